@@ -62,7 +62,7 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     @property
     def size(self) -> int:
         """Length of the whole body."""
-        return len(self.body) + sum(map(len, self.rest))
+        return len(self.body) + sum(map(len, self.rest)) if self.rest else len(self.body)
 
 
 class Refusal(Exception):

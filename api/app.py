@@ -1,7 +1,7 @@
 """The ASGI application of one node.
 
-Requests find their handler in one dictionary and run in the server's own task, without middleware: routing must not
-cost more than the work. Probes and the API document, which are not in the dictionary, are routes of Starlette.
+Requests find their handler in one dictionary, without middleware: routing must not cost more than the work. Probes and
+the API document, which are not in the dictionary, are routes of Starlette.
 
 An unexpected exception is answered with HTTP 500 and raised again, so that the server logs it.
 """
@@ -56,6 +56,8 @@ OTHER_RIGHTS: Mapping[str, Right | None] = {
     "/openapi.html": None,
 }
 """The rights that paths outside the table of endpoints need. One that is missing keeps a node from starting."""
+BRIEF_OPERATIONS = ("lookup", "service", "heartbeat", "register")
+"""Nearly all requests. They run without a task, so their handlers cannot use ``asyncio.timeout``."""
 
 _SLASHES = re.compile("//+")
 
@@ -112,6 +114,7 @@ class Application:
         deployment: Deployment,
     ) -> None:
         self.endpoints = endpoints
+        self.brief_paths = frozenset(path for path, each in endpoints.items() if each.operation in BRIEF_OPERATIONS)
         self.open_paths = foreign
         self.sockets = sockets
         self._context = context
@@ -247,8 +250,9 @@ class Application:
                 answer = self._context.refused(request, endpoint.kind, exc)
             outcome, revision, said = answer.outcome, answer.revision, answer.headers
             if (
-                answer.size >= COMPRESSED_BYTES_MIN
-                and accepts_gzip(request.headers.get(b"accept-encoding", b""))
+                b"accept-encoding" in request.headers
+                and answer.size >= COMPRESSED_BYTES_MIN
+                and accepts_gzip(request.headers[b"accept-encoding"])
                 and GZIP_HEADERS[0] not in answer.headers
             ):
                 packed = await self._compressor.compressed(answer.body, *answer.rest)

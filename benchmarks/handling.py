@@ -144,6 +144,7 @@ class Server:
         )
         self._config.load()
         self._left = 0
+        self._failure = b""
         self._done = asyncio.Event()
         self._protocols = [self._connect(number) for number in range(CONNECTIONS)]
 
@@ -154,13 +155,15 @@ class Server:
         for index in range(CONNECTIONS):
             self._send(index)
         await self._done.wait()
+        if self._failure:
+            raise click.ClickException(f"not a success: {self._failure!r}")
 
     def _connect(self, index: int) -> OneWriteProtocol:
         protocol = OneWriteProtocol(config=self._config, server_state=ServerState(), app_state={})
 
         def answered(data: bytes) -> None:
             if not data.startswith(b"HTTP/1.1 200") or b'"status":"success"' not in data:
-                raise click.ClickException(f"not a success: {data!r}")
+                self._failure = data
             self._left -= 1
             if self._left >= CONNECTIONS:
                 asyncio.get_running_loop().call_soon(self._send, index)

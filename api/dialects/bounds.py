@@ -7,7 +7,8 @@ counted. So the bytes are counted first, which takes a few milliseconds for the 
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+
+import msgspec
 
 from artemis.api.faults import HttpFault, too_large
 
@@ -29,7 +30,7 @@ PART_BYTES = 64 * 1024
 """Counted together."""
 
 
-class BoundedJson(NamedTuple):
+class BoundedJson(msgspec.Struct, frozen=True):
     """A JSON text that is cheap to decode. Only ``bounded`` makes one."""
 
     content: bytes

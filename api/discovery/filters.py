@@ -46,8 +46,9 @@ class DiscoveryFilters:
         switched off, because its thread may never end."""
         for name, chosen in list(self._filters.items()):
             try:
-                async with asyncio.timeout(SECONDS_MAX):
-                    keys = await asyncio.to_thread(_keys, chosen, service_id, records)
+                # A timeout needs a task, and look-ups have none.
+                work = asyncio.to_thread(_keys, chosen, service_id, records)
+                keys = await asyncio.create_task(asyncio.wait_for(work, SECONDS_MAX))
             except TimeoutError:
                 self._filters.pop(name, None)
                 text = "the discovery filter %s took more than %g s for %s; it is off until the node restarts"

@@ -17,7 +17,9 @@ _ZONES = frozenset(("zone_id", "zone_ids", "zoneids"))
 
 def read_filter(request: Request) -> Wanted | None:
     """None if the request names no place. Only the query of GET does."""
-    query = request.query if request.scope["method"] == "GET" else ()
+    if request.scope["method"] != "GET":
+        return None
+    query = request.query
     regions, zones = (
         frozenset(
             canonical(item) for name, value in query if name.lower() in names for item in value.split(",") if item

@@ -123,8 +123,8 @@ class Heartbeats:
         A request id is not passed on. Renewing twice is harmless, but a remembered answer is not: it would acknowledge
         a renewal that did not restart the lease.
         """
-        clock = asyncio.get_running_loop().time
-        started = clock()
+        loop = asyncio.get_running_loop()
+        started = loop.time()
         find = self._node.registry.find
         lease_ids: list[int] = []
         leased: list[int] = []
@@ -141,7 +141,9 @@ class Heartbeats:
             command = _renewal(lease_ids, keys, unleased, conditional)
             outcome = await propose(self._node, command, Renewed, None, timeout_ms)
         else:
-            outcome = await self._renew_leases(lease_ids, timeout_ms)
+            outcome = await self._renew_leases(loop, lease_ids, timeout_ms)
+            if not outcome.missing_leases:
+                return [], [], outcome.revision
         missing = [unleased[index] for index in outcome.missing_keys]
         refused = [
             msgspec.structs.replace(conflict, position=unleased[conflict.position]) for conflict in outcome.refused
@@ -151,7 +153,7 @@ class Heartbeats:
             # here and the second one in the log. The key says whether the instance still exists.
             again = [leased[index] for index in outcome.missing_leases]
             command = _renewal((), keys, again, conditional)
-            left_ms = max(1, timeout_ms - int((clock() - started) * 1000))
+            left_ms = max(1, timeout_ms - int((loop.time() - started) * 1000))
             try:
                 outcome = await propose(self._node, command, Renewed, None, left_ms)
             except Unavailable as exc:
@@ -165,20 +167,22 @@ class Heartbeats:
             refused.sort(key=lambda conflict: conflict.position)
         return missing, refused, outcome.revision
 
-    async def _renew_leases(self, lease_ids: list[int], timeout_ms: int) -> Renewed:
+    async def _renew_leases(self, loop: asyncio.AbstractEventLoop, lease_ids: list[int], timeout_ms: int) -> Renewed:
         """Renew leases in one command with other heartbeats."""
         timeout_s = timeout_ms / 1000
-        deadline = asyncio.get_running_loop().time() + timeout_s
+        deadline = loop.time() + timeout_s
         shared = self._newest
         if shared is None or not shared.takes(deadline, timeout_s):
             shared = self._newest = _Shared(self._node, deadline - min(SPREAD_S, timeout_s / 10), shared)
         first = len(shared.lease_ids)
         shared.lease_ids += lease_ids
-        # The command goes on for the others if this client gives up.
-        outcome = await asyncio.shield(shared.outcome)
+        # The command goes on for the others if this caller is cancelled. Without a task it cannot be.
+        outcome = await (asyncio.shield(shared.outcome) if asyncio.current_task(loop) else shared.outcome)
         if isinstance(outcome, ArtemisError):
             raise outcome.with_traceback(None)
         missing = outcome.missing_leases
+        if not missing:
+            return outcome
         own = missing[bisect_left(missing, first) : bisect_left(missing, first + len(lease_ids))]
         return Renewed(outcome.revision, tuple([position - first for position in own]))
 

@@ -115,6 +115,8 @@ class NodeApplication(Protocol):
     """What the server asks of the application of a node. Others are served without."""
 
     budgets: Budgets
+    brief_paths: frozenset[str]
+    """Their handlers end within a time budget, and need no task (``Share.step``)."""
 
     def has_socket(self, path: str) -> bool:
         """True if a WebSocket is served at ``path``, which is as it was sent."""
@@ -130,6 +132,7 @@ class ServerConfig(uvicorn.Config):
     admission: Admission
     turns: Turns
     heads: KnownHeads
+    brief_paths: frozenset[str]
 
 
 def backlog_of(listeners: Iterable[socket.socket]) -> Callable[[], bool]:

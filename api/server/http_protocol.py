@@ -18,6 +18,9 @@ header again for each part that arrives: a header of 100 MB would block the even
 
 *Known heads.* The parser is left out for a request that came whole and has a head that was parsed before.
 
+*No task.* Look-ups, heartbeats and registrations (``NodeApplication.brief_paths``) run without a task of asyncio. With
+a known head they begin at once, and a stale look-up is answered in the call that read it.
+
 *Ignored upgrades.* The parser ends a request whose client offers another protocol at its head, and uvicorn would serve
 it without its body. Java's ``HttpClient`` and ``curl --http2`` offer HTTP/2 with every request. Only a WebSocket
 handshake at the path of a WebSocket is accepted. Other requests are parsed again without the offer.
@@ -225,6 +228,7 @@ class OneWriteProtocol(HttpToolsProtocol):
         self._kept_bytes = 0
         self.flow: Flow = Flow(transport)
         self._admission.enter(transport, self.client)
+        self._brief_paths = self.config.brief_paths if self._admission.refusal(transport) is None else ()
 
     def data_received(self, data: bytes) -> None:
         self._unset_keepalive_if_required()
@@ -232,7 +236,8 @@ class OneWriteProtocol(HttpToolsProtocol):
             self._keep(data, 0)
         else:
             self._share.run(self._parse, data, 0)
-        self._read_on_later()
+        if self._kept:
+            self._read_on_later()
 
     @property
     def is_answering(self) -> bool:
@@ -271,9 +276,13 @@ class OneWriteProtocol(HttpToolsProtocol):
         parsed, body = found
         self._unparsed = 0
         self._begun = self._arrivals.begun(self._accepted_at)
-        self.scope = {**parsed, **self._place, "state": self.app_state.copy(), ELAPSED: self._elapsed()}
+        self.scope = {**parsed, **self._place, ELAPSED: self._elapsed()}
         self.cycle = WholeRequest(self, cast(HTTPScope, self.scope), body)
-        self._start_asgi_task(self.cycle, cast(ASGI3Application, self.app))
+        app = cast(ASGI3Application, self.app)
+        if parsed["path"] in self._brief_paths and not self._share.must_wait:
+            self._share.step(RequestResponseCycle.run_asgi(self.cycle, app))
+        else:
+            self._start_asgi_task(self.cycle, app)
         return True
 
     def _remember(self, data: bytes) -> None:
@@ -436,7 +445,8 @@ class OneWriteProtocol(HttpToolsProtocol):
         self.server_state.total_requests += 1
         if self.transport.is_closing():
             return
-        self.flow.resume_reading()
+        if self.flow.read_paused:
+            self.flow.resume_reading()
         if self.pipeline:
             self._start_asgi_task(*self.pipeline.pop())
         if self._kept or self.is_answering:
@@ -480,6 +490,10 @@ class OneWriteProtocol(HttpToolsProtocol):
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: ASGI3Application) -> None:
         if not isinstance(cycle, OneWriteCycle):
             cycle.__class__ = OneWriteCycle
+        if cycle.scope["path"] in self._brief_paths:
+            # Not yet: the parser may have the body too.
+            self.loop.call_soon(self._share.resume, RequestResponseCycle.run_asgi(cycle, app))
+            return
         is_probe = cycle.scope["path"] in ALWAYS_SERVED
         cast(OneWriteCycle, cycle).share = self._turns.share(self.client, probes=True) if is_probe else self._share
         refusal = self._admission.refusal(self.transport)

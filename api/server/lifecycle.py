@@ -315,4 +315,5 @@ def uvicorn_config(
     config.admission = Admission(budgets, connections_max)
     config.turns = Turns(budgets, clock, worked)
     config.heads = KnownHeads()
+    config.brief_paths = app.brief_paths if isinstance(app, NodeApplication) else frozenset()
     return config

@@ -80,9 +80,33 @@ class Share:
         else:
             asyncio.get_running_loop().call_soon(self.run, step)
 
+    def step(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work`` up to its next ``await``, and the rest in turns of the client. Call this inside ``run``.
+
+        There is no task: ``work`` cannot be cancelled or use ``asyncio.timeout``, and must handle its own errors.
+        """
+        try:
+            awaited = work.send(None)
+        except StopIteration:
+            return
+        if awaited is None:  # asyncio.sleep(0)
+            asyncio.get_running_loop().call_soon(self.resume, work)
+        else:
+            awaited._asyncio_future_blocking = False  # as a task does: else nobody else could await it
+            awaited.add_done_callback(partial(self.resume, work))
+
+    def resume(self, work: Coroutine[Any, Any, None], _awaited: object = None) -> None:
+        """Take the next ``step`` of ``work`` now, or when it is the client's turn."""
+        began = self._clock()
+        if self._spent_s >= MODEST_SECONDS and self._must_wait(began):
+            self._turns.wait(self, partial(self.run, self.step, work))
+        else:
+            self.step(work)
+            self._spend(began)
+
     @coroutine
     def steps(self, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
-        """Await ``work``. Each of its steps waits for a turn of the client."""
+        """Await ``work`` in a task. Each of its steps waits for a turn of the client."""
         awaited, began = None, None
         try:
             while True:
@@ -120,7 +144,8 @@ class Share:
 
     def _spend(self, began: float) -> None:
         now = self._clock()
-        self._spent_s = max(0.0, self._spent_s - MODEST_PART * (began - self._at)) + now - began
+        left_s = self._spent_s - MODEST_PART * (began - self._at)
+        self._spent_s = now - began + (left_s if left_s > 0.0 else 0.0)
         self._at = now
         self._turns.spent(began, now, greedy=self._spent_s >= MODEST_SECONDS)
 
@@ -174,7 +199,8 @@ class Turns:
     def spent(self, began: float, now: float, *, greedy: bool) -> None:
         """A client had a step."""
         if greedy:
-            self._greedy_s = min(DEBT_SECONDS_MAX, self._debt(now) + now - began)
+            debt_s = self._debt(now) + now - began
+            self._greedy_s = debt_s if debt_s < DEBT_SECONDS_MAX else DEBT_SECONDS_MAX
             self._modest_at += now - began  # in this time no other could have a step
         else:
             self._modest_at = now

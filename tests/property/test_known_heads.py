@@ -93,7 +93,7 @@ def streams(draw: st.DrawFn) -> list[Packet]:
 
 
 class Server:
-    """The HTTP side of a node that remembers heads of ``known_bytes`` together."""
+    """The HTTP side of a node that remembers heads of ``known_bytes`` together. 0: each request has a task too."""
 
     def __init__(self, known_bytes: int) -> None:
         self.metrics = CollectorRegistry()
@@ -101,6 +101,8 @@ class Server:
         self._config = uvicorn_config(app, connections_max=CONNECTIONS_MAX, keep_alive_s=5, shutdown_timeout_s=1)
         self._config.load()
         self._config.heads = KnownHeads(known_bytes)
+        if not known_bytes:
+            self._config.brief_paths = frozenset()
 
     def connect(self) -> tuple[ToldTransport, OneWriteProtocol]:
         transport = ToldTransport()
@@ -152,6 +154,19 @@ def test_the_second_request_with_a_head_needs_no_parser(lines: tuple[str, ...]) 
             protocol.data_received(post(FIND, LOOK_UP, *lines))
             await until(lambda count=count: transport.written.count(b"HTTP/1.1 200 OK") == count)  # type: ignore[misc]
             protocol.parser = None  # type: ignore[assignment]
+
+    asyncio.run(story())
+
+
+def test_heartbeats_that_share_a_command_are_all_answered_without_tasks() -> None:
+    async def story() -> None:
+        server = Server(1_000_000)
+        await server.answers([Packet(post(REGISTER, WRITE), True)])
+        clients = [server.connect() for _ in range(2)]
+        for _, protocol in clients:
+            protocol.data_received(post(HEARTBEAT, WRITE))
+            assert not protocol.tasks
+        await until(lambda: all(b'"status":"success"' in transport.written for transport, _ in clients))
 
     asyncio.run(story())
 
