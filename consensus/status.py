@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Literal
+
+import msgspec
 
 UNKNOWN_US = 2**53
 """An unknown age, in microseconds. Exact as a JSON number."""
@@ -22,8 +23,7 @@ REMOVED = "it was removed from the cluster"
 Role = Literal["leader", "follower", "candidate"]
 
 
-@dataclass(frozen=True, slots=True)
-class PeerStatus:
+class PeerStatus(msgspec.Struct, frozen=True):
     """What a node knows about one peer."""
 
     node_id: str
@@ -35,8 +35,7 @@ class PeerStatus:
     """Whether the peer's state is right and current. None if the peer has said nothing for some seconds."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberStatus:
+class MemberStatus(msgspec.Struct, frozen=True):
     """What a node knows about one member, itself included."""
 
     node_id: str
@@ -48,8 +47,7 @@ class MemberStatus:
     """On the leader: how many entries it lacks. None on other nodes."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberList:
+class MemberList(msgspec.Struct, frozen=True):
     """The configuration of the cluster that is in force on a node."""
 
     members: tuple[MemberStatus, ...]
@@ -57,8 +55,7 @@ class MemberList:
     """Ids of former members."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
+class NodeStatus(msgspec.Struct, frozen=True):
     """What a node knows about itself. Indexes are log positions."""
 
     node_id: str
