@@ -11,11 +11,12 @@ It gets such an index from the leader and waits until this node has applied it. 
 - A leader confirms nothing before the first entry of its own term is applied. Until then it may not know everything
   that was acknowledged under earlier leaders.
 - One round serves all reads that wait for it. No message is sent per read.
+- While reads keep coming, a round asks only the members that confirmed the last one. If they are late, it asks all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from artemis.consensus.applied_state import AppliedState
@@ -36,11 +37,14 @@ ROUNDS_AT_ONCE = 4
 ASK_AGAIN_SECONDS = 0.1
 """Time after which an unanswered question is repeated: a link may have lost it or its answer."""
 
+ASK_OTHERS_SECONDS = 0.005
+"""Time after which a question to a bare majority goes to all members."""
+
 
 @dataclass(slots=True)
 class _Confirmation:
     index: int
-    asked_at: float
+    again_at: float
     callbacks: list[Callable[[int], None]]
     answered: set[str]
 
@@ -53,6 +57,9 @@ class Confirmations:
         self._waiting: list[Callable[[int], None]] = []
         self._rounds: dict[int, _Confirmation] = {}
         self._last_round = 0
+        self._quickest: set[str] = set()
+        """The members that confirmed the last round."""
+        self._asked_all_at = float("-inf")
 
     def follow(self, voters: frozenset[str], needed: int) -> None:
         """The members have changed. A majority is ``needed`` of ``voters`` besides this node."""
@@ -86,8 +93,16 @@ class Confirmations:
                 callback(commit_index)
             return None
         self._last_round += 1
-        self._rounds[self._last_round] = _Confirmation(commit_index, now, callbacks, set())
+        self._rounds[self._last_round] = _Confirmation(commit_index, now + ASK_AGAIN_SECONDS, callbacks, set())
         return self._last_round
+
+    def ask_first(self, number: int, peers: Sequence[str], now: float) -> Sequence[str]:
+        """The peers that get the question of the new round ``number``. Now and then all do, to find the quickest."""
+        if not self._quickest or now - self._asked_all_at >= ASK_AGAIN_SECONDS:
+            self._asked_all_at = now
+            return peers
+        self._rounds[number].again_at = now + ASK_OTHERS_SECONDS
+        return [peer for peer in peers if peer in self._quickest]
 
     def on_answer(self, peer: str, number: int) -> None:
         """``peer``, which has a vote, confirmed in this term that this node led when round ``number`` was asked."""
@@ -99,12 +114,13 @@ class Confirmations:
     def _finish_if_confirmed(self, number: int, round_: _Confirmation) -> None:
         if len(round_.answered) >= self._needed:
             del self._rounds[number]
+            self._quickest = round_.answered
             for callback in round_.callbacks:
                 callback(round_.index)
 
     def due_at(self) -> float:
         """When the next question must be repeated, in monotonic seconds."""
-        return min([round_.asked_at for round_ in self._rounds.values()], default=float("inf")) + ASK_AGAIN_SECONDS
+        return min([round_.again_at for round_ in self._rounds.values()], default=float("inf"))
 
     def ask_again(self, now: float) -> list[int]:
         """Return the rounds whose question to the other members is due again."""
@@ -120,7 +136,7 @@ class _Waiter:
 @dataclass(slots=True)
 class _Round:
     waiters: list[_Waiter]
-    asked_at: float
+    again_at: float
     index: int | None = None
 
 
@@ -157,7 +173,7 @@ class ReadBarriers:
         if not self._waiting or len(self._rounds) >= ROUNDS_AT_ONCE:
             return None
         self._last_round += 1
-        self._rounds[self._last_round] = _Round(self._waiting, now)
+        self._rounds[self._last_round] = _Round(self._waiting, now + ASK_AGAIN_SECONDS)
         self._waiting = []
         return self._last_round
 
@@ -167,8 +183,8 @@ class ReadBarriers:
             return float("inf")
         lists = [self._waiting, *(round_.waiters for round_ in self._rounds.values())]
         expires = min([waiter.deadline for waiters in lists for waiter in waiters], default=float("inf"))
-        asked = min([round_.asked_at for round_ in self._rounds.values() if round_.index is None], default=float("inf"))
-        return min(expires, asked + ASK_AGAIN_SECONDS)
+        again = min([round_.again_at for round_ in self._rounds.values() if round_.index is None], default=float("inf"))
+        return min(expires, again)
 
     def ask_again(self, now: float) -> list[int]:
         """Return the rounds whose question to the leader is due again."""
@@ -218,9 +234,9 @@ class ReadBarriers:
 
 
 def _repeat(rounds: Mapping[int, _Confirmation] | Mapping[int, _Round], now: float) -> list[int]:
-    due = [number for number, round_ in rounds.items() if now - round_.asked_at >= ASK_AGAIN_SECONDS]
+    due = [number for number, round_ in rounds.items() if now >= round_.again_at]
     for number in due:
-        rounds[number].asked_at = now
+        rounds[number].again_at = now + ASK_AGAIN_SECONDS
     return due
 
 
@@ -332,14 +348,16 @@ class Reads:
         number = barriers.start(now)
         if number is not None:
             confirmations.ask(lambda index: barriers.on_index(number, index))
-        probes = confirmations.ask_again(now)
+        for again in confirmations.ask_again(now):
+            self._send_probe(again, self.core.peers())
         probe = confirmations.start(self.core.commit_index, now)
         if probe is not None:
-            probes.append(probe)
-            self.timer.set_by(now + ASK_AGAIN_SECONDS)
-        for asked in probes:
-            for peer in self.core.peers():
-                self.outbox.send(peer, ReadProbe(self.core.term, asked))
+            self._send_probe(probe, confirmations.ask_first(probe, self.core.peers(), now))
+            self.timer.set_by(confirmations.due_at())
+
+    def _send_probe(self, number: int, peers: Sequence[str]) -> None:
+        for peer in peers:
+            self.outbox.send(peer, ReadProbe(self.core.term, number))
 
     def _ask_the_leader(self) -> None:
         leader = self.core.leader_id

@@ -8,10 +8,11 @@ import pytest
 
 from artemis import snapshot
 from artemis.consensus.engine import Engine
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Bounds, Timing
 from tests.simulation.clients import FOREVER_MS, Answer, elements_of, register
 from tests.simulation.cluster import Cluster
 from tests.simulation.invariants import ObservedEngine
+from tests.simulation.network import NetworkSettings
 from tests.simulation.settings import Settings
 from tests.simulation.world import World
 
@@ -25,6 +26,15 @@ def new_cluster(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cl
 
 def settled_cluster(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cluster:
     cluster = new_cluster(seed, members, bounds)
+    cluster.start_all()
+    settle(cluster)
+    return cluster
+
+
+def quick_cluster(seed: str, members: int = 3) -> Cluster:
+    """A settled cluster in one data centre, with the timing of real nodes."""
+    network = NetworkSettings(latency_min=0.0001, latency_max=0.0003)
+    cluster = Cluster(World(seed), Settings(members=members, network=network, timing=Timing()))
     cluster.start_all()
     settle(cluster)
     return cluster

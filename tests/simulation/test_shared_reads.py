@@ -7,9 +7,10 @@ from collections import Counter
 import pytest
 
 from artemis.consensus.messages import Message
+from artemis.consensus.reads import ASK_OTHERS_SECONDS
 from artemis.errors import ArtemisError
 from tests.simulation.cluster import Cluster
-from tests.simulation.directed import engine_of, followers_of, leader_of, settled_cluster
+from tests.simulation.directed import engine_of, followers_of, leader_of, quick_cluster, settled_cluster
 from tests.simulation.invariants import ObservedEngine
 
 READ_MESSAGES = ("ReadIndexRequest", "ReadIndexReply", "ReadProbe", "ReadProbeReply")
@@ -75,3 +76,29 @@ def messages_under(reads_per_second: int) -> int:
 def test_under_load_what_is_sent_follows_round_trips_and_not_reads() -> None:
     light, heavy = messages_under(1_000), messages_under(12_000)
     assert heavy <= 1.2 * light
+
+
+def read_seconds(cluster: Cluster, node: str) -> float:
+    began, passed = cluster.world.now, list[ArtemisError | None]()
+    engine_of(cluster, node).reads.barrier(2_000, passed.append)
+    assert cluster.world.run_until_true(lambda: passed == [None], within=2, step=0.0005)
+    return cluster.world.now - began
+
+
+@pytest.mark.parametrize("members", [3, 5])
+def test_reads_in_a_row_ask_a_bare_majority(members: int) -> None:
+    cluster = quick_cluster("reads in a row", members)
+    sent = counting(cluster)
+    for _ in range(50):
+        read_seconds(cluster, leader_of(cluster))
+    assert sent["ReadProbe"] <= 55 * (members // 2)
+
+
+@pytest.mark.parametrize("silent", [0, 1])
+def test_a_silent_member_delays_one_read_a_little(silent: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = quick_cluster("a silent member")
+    leader = leader_of(cluster)
+    read_seconds(cluster, leader)
+    monkeypatch.setattr(engine_of(cluster, followers_of(cluster)[silent]).outbox, "send", lambda *_: None)
+    assert read_seconds(cluster, leader) < 2 * ASK_OTHERS_SECONDS
+    assert read_seconds(cluster, leader) < ASK_OTHERS_SECONDS
