@@ -12,6 +12,7 @@ from artemis.consensus.acknowledged import Acknowledged
 from artemis.consensus.admission import Admission
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
+from artemis.consensus.leadership import Leadership
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import (
@@ -41,7 +42,6 @@ from artemis.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
-from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Reads
 from artemis.consensus.snapshotting import Snapshotting
@@ -57,7 +57,7 @@ class Dispatch:
 
     core: RaftCore
     outbox: Outbox
-    proposals: Proposals
+    leadership: Leadership
     reads: Reads
     digests: StateDigests
     acknowledged: Acknowledged
@@ -84,7 +84,7 @@ class Dispatch:
             case ReadIndexReply() if message.term == core.term:
                 self.reads.barriers.on_index(message.round, message.index)
             case Forward() if self._leads(message.term):
-                self.proposals.orderer.add(peer, message.incarnation, message.proposals)
+                self.leadership.on_forward(peer, message)
             case ReadIndexRequest() if self._leads(message.term):
                 self.reads.confirmations.ask(lambda index: self._answer_read(peer, message, index))
             case ReadProbeReply() if self._leads(message.term) and peer in core.peers():
@@ -134,6 +134,7 @@ class Dispatch:
     def _answer_read(self, peer: str, request: ReadIndexRequest, index: int) -> None:
         if request.term == self.core.term:
             self.outbox.send(peer, ReadIndexReply(request.term, request.round, index))
+            self.leadership.on_awaited(index)
 
     def _snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         if self.admission.done:

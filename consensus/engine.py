@@ -142,7 +142,7 @@ class Engine:
         )
         self.readiness = Readiness(core, state, outbox, clock, timer, durability, digests, admission, snapshots)
         self._dispatch = Dispatch(
-            core, outbox, proposals, reads, digests, self.acknowledged, admission, snapshots, membership, changes
+            core, outbox, self.leadership, reads, digests, self.acknowledged, admission, snapshots, membership, changes
         )
 
     # -- life --------------------------------------------------------------------------------------------------------

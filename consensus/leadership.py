@@ -12,13 +12,17 @@ from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
 from artemis.consensus.lease_clock import REST_STEP_MS, LeaseClock
-from artemis.consensus.messages import TimeoutNow
+from artemis.consensus.messages import Forward, TimeoutNow
 from artemis.consensus.proposals import Orderer
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Confirmations
 from artemis.consensus.settings import Bounds, Timing
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import Clock
+
+ANNOUNCE_SECONDS = 0.005
+"""Shortest time between messages that only tell the commit index, unless a follower waits for it. While writes keep
+coming, the next entry tells it sooner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +53,12 @@ class Leadership:
     _lease_clock: LeaseClock | None = None
     _announced_commit: int = 0
     """The last commit index sent to the followers."""
+    _quiet_until: float = float("-inf")
+    """Before this time a new commit index gets no message of its own."""
+    _awaited: int = 0
+    """The last entry that a request on a follower waits for."""
+    _forwarded: bool = False
+    """The orderer may hold a proposal of a follower."""
     _resignation: Resignation | None = None
     """While set, nothing is appended, so that a follower can catch up completely (Raft dissertation 3.10)."""
     _successor: str | None = None
@@ -64,7 +74,18 @@ class Leadership:
         self.orderer.clear()
         self.confirmations.clear()
         self._lease_clock = None
-        self._announced_commit = 0
+        self._announced_commit = self._awaited = 0
+
+    def on_forward(self, peer: str, message: Forward) -> None:
+        """Queue the proposals of a follower."""
+        self.orderer.add(peer, message.incarnation, message.proposals)
+        self._forwarded = True
+
+    def on_awaited(self, index: int) -> None:
+        """A request on a follower waits until entry ``index`` is applied there."""
+        self._awaited = max(self._awaited, index)
+        if index > self._announced_commit:
+            self.timer.wake()
 
     @property
     def resigning(self) -> bool:
@@ -92,6 +113,8 @@ class Leadership:
     def due_at(self) -> float:
         """When the leader must act although nothing arrives, in monotonic seconds."""
         due = min(self.confirmations.due_at(), self._step_at)
+        if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
+            due = min(due, self._quiet_until)
         return due if self._resignation is None else min(due, self._resignation.deadline)
 
     @property
@@ -116,11 +139,23 @@ class Leadership:
         if self._resignation is not None:
             self._hand_over(self._resignation)
         while core.leader_ready and (entry := self._next_entry()) is not None:
-            core.append(entry)
-            appended = True
-        if appended or core.commit_index > self._announced_commit:
+            index, appended = core.append(entry), True
+            if self._forwarded:
+                self._awaited, self._forwarded = index, bool(self.orderer)
+        if appended or self._must_announce():
             self._announced_commit = core.commit_index
             core.replication.broadcast()
+
+    def _must_announce(self) -> bool:
+        """Whether the commit index needs a message of its own now."""
+        if self.core.commit_index <= self._announced_commit:
+            return False
+        now = self.clock()
+        if now < self._quiet_until and self._awaited <= self._announced_commit:
+            self.timer.set_by(self._quiet_until)
+            return False
+        self._quiet_until = now + ANNOUNCE_SECONDS
+        return True
 
     def _next_entry(self) -> bytes | None:
         """Encode the entry to append now, or return None. Reasons for one: waiting proposals, a due step of the lease
