@@ -255,7 +255,7 @@ class Engine:
             core.tick()
             if core.behind and core.applied_index > applied:
                 self.timer.wake()  # apply the next slice after the messages that arrived meanwhile
-        if core.role == "leader" and not self._may_campaign():
+        if core.role == "leader" and (not self._may_campaign() or self.leadership.interrupted):
             core.elections.step_down()
         if (core.term, core.leader_id) != self._seen:
             self._notice_leadership()

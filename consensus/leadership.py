@@ -62,6 +62,7 @@ class Leadership:
     _resignation: Resignation | None = None
     """While set, nothing is appended, so that a follower can catch up completely (Raft dissertation 3.10)."""
     _successor: str | None = None
+    _stalls_before: int = 0
 
     @property
     def _in_flight_max(self) -> int:
@@ -75,6 +76,16 @@ class Leadership:
         self.confirmations.clear()
         self._lease_clock = None
         self._announced_commit = self._awaited = 0
+        self._stalls_before = self.timer.stalls.count
+
+    @property
+    def interrupted(self) -> bool:
+        """True if this leader stood still for long, and must step down even if nobody took its place.
+
+        Forwarded proposals in its sockets may be as old as the stall. The lease clock stood still too, so it would not
+        refuse them. In a new term they are void, and their nodes send again only those with time left.
+        """
+        return self.timer.stalls.count > self._stalls_before and bool(self.core.peers())
 
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queue the proposals of a follower."""

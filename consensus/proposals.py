@@ -119,7 +119,7 @@ class Session:
         """Return the proposals that the leader of ``target`` lacks, as (number, bytes) in order.
 
         ``target`` is (term, leader, link generation). A new target gets all open proposals, oldest first. A proposal
-        that no leader got before its deadline fails: after a stall it is still open, but its caller has given up.
+        past its deadline fails instead: after a stall it is still open, but its caller has given up.
         """
         if target != self._handed_to:
             self._handed_to = target
@@ -132,8 +132,8 @@ class Session:
             pending = self._pending.get(seq)
             if pending is None:
                 continue
-            if not pending.left and pending.deadline <= now:
-                self._take(seq).resolve(Unavailable(NOT_SENT, definite=True))
+            if pending.deadline <= now:
+                self._time_out(pending)
                 continue
             pending.left = True
             batch.append((seq, pending.data))
@@ -166,12 +166,11 @@ class Session:
         late = [pending for pending in self._pending.values() if pending.deadline <= now]
         self._soonest = min((p.deadline for p in self._pending.values() if p.deadline > now), default=float("inf"))
         for pending in late:
-            self._take(pending.seq).resolve(
-                Unavailable(
-                    "no majority confirmed the write in time" if pending.left else NOT_SENT,
-                    definite=not pending.left,
-                )
-            )
+            self._time_out(pending)
+
+    def _time_out(self, pending: Pending) -> None:
+        reason = "no majority confirmed the write in time" if pending.left else NOT_SENT
+        self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.left))
 
     def fail_all(self, reason: str) -> None:
         """Fail all open proposals with ``reason``."""

@@ -23,12 +23,15 @@ class StallWatch:
     """Remembers the last long stall of the event loop. Times are monotonic seconds."""
 
     def __init__(self) -> None:
+        self.count = 0
+        """Long stalls since the start."""
         self._ended_at = float("-inf")
         self._seconds = 0.0
 
     def ended(self, now: float, seconds: float) -> None:
         """The loop runs again after a stall of ``seconds``."""
         if seconds >= LONG_STALL_SECONDS:
+            self.count += 1
             self._ended_at, self._seconds = now, seconds
 
     def reason(self, now: float) -> str | None:
@@ -111,6 +114,7 @@ class Timer:
         """Tick at ``deadline``, or earlier to notice stalls. If it has passed, tick in one period."""
         if self.stopped:
             return
+        self.after_stall()  # one in the middle of a step would be forgotten with the former deadline
         now = self._clock()
         wait = deadline - now
         if wait <= 0:

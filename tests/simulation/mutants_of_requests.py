@@ -11,6 +11,7 @@ import pytest
 
 from artemis.consensus.dispatch import Dispatch
 from artemis.consensus.engine import Engine
+from artemis.consensus.leadership import Leadership
 from artemis.consensus.messages import Forward, Message, ReadProbeReply, TimeProof
 from artemis.consensus.proposals import Session
 from artemis.consensus.raft.core import RaftCore
@@ -186,3 +187,12 @@ def go_on_after_an_exception(patch: pytest.MonkeyPatch) -> None:
         guarded(self, swallowing)
 
     patch.setattr(Engine, "_guarded", deaf)
+
+
+@mutant(
+    "P7",
+    "leadership.Leadership.interrupted",
+    Named("simulation/test_worst_moments.py::test_a_forward_that_waited_for_a_stopped_leader_has_no_effect"),
+)
+def keep_leading_after_a_long_stall(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Leadership, "interrupted", False)

@@ -12,6 +12,7 @@ from artemis.outcomes import Registered
 from artemis.registry import Registry
 from tests.simulation.clients import FOREVER_MS, Answer, register
 from tests.simulation.cluster import Cluster
+from tests.simulation.directed import converge, engine_of, followers_of, leader_of, write
 from tests.simulation.settings import Settings
 from tests.simulation.world import Violation, World
 from tests.support.member import Member
@@ -126,3 +127,21 @@ def test_a_follower_that_needs_a_snapshot_costs_one_question_per_turn() -> None:
     member.lead_with_n3_far_behind()
     member.core.replication.broadcast()
     assert member.snapshots_for == ["n3"]
+
+
+@pytest.mark.parametrize("origin_stops", [False, True], ids=["its node gives up", "its node stops too"])
+def test_a_forward_that_waited_for_a_stopped_leader_has_no_effect(origin_stops: bool) -> None:
+    """Nobody takes the leader's place, and the lease clock stands still with it."""
+    cluster = started("an old forward")
+    leader, (origin, third) = leader_of(cluster), followers_of(cluster)
+    cluster.pause(leader)
+    cluster.pause(third)
+    engine_of(cluster, origin).proposals.propose(register("s", ("old",), FOREVER_MS), None, 2_000, lambda _: None)
+    cluster.world.run_for(0.2)
+    if origin_stops:
+        cluster.pause(origin)
+    cluster.world.run_for(20.0)
+    for node in (leader, origin, third):
+        cluster.resume(node)
+    assert write(cluster, third, "new")
+    converge(cluster, "new")

@@ -145,3 +145,12 @@ def test_entries_are_counted_and_timed_until_they_are_applied() -> None:
     orderer.on_applied(9, now=2.0)
     assert orderer.in_flight == 0
     assert (sum(orderer.commits.counts), orderer.commits.seconds) == (2, 1.5)
+
+
+def test_a_proposal_past_its_deadline_is_not_sent_to_the_next_leader() -> None:
+    mine, results = session(), list[Outcome | ArtemisError]()
+    propose(mine, results, deadline=1.0)
+    mine.hand_over((1, "n2", 1), 0.5)
+    assert mine.hand_over((2, "n3", 2), 20.0) == []
+    assert isinstance(results[0], Unavailable)
+    assert not results[0].definite
