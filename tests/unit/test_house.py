@@ -102,7 +102,7 @@ LAYERS = {
         "compression",
         "rate_limits server",
         "budget",
-        "addresses cache faults replicated_registry",
+        "addresses cache faults frames replicated_registry",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above."""

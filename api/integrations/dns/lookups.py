@@ -11,7 +11,8 @@ from time import monotonic
 import msgspec
 
 from artemis.api.cache import BoundedCache
-from artemis.api.integrations.dns.messages import Found, Lookup, Questions, frame, read_frame
+from artemis.api.frames import frame, read_frame
+from artemis.api.integrations.dns.messages import Found, Lookup, Questions
 
 KEPT_BYTES_MAX = 16 * 1024 * 1024
 KEPT_OVERHEAD_BYTES = 800

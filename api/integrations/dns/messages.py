@@ -6,14 +6,9 @@ The DNS process sends ``Questions``. The node answers each lookup in order with 
 
 from __future__ import annotations
 
-import asyncio
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
-
-T = TypeVar("T")
-
-_encoder = msgspec.msgpack.Encoder()
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,15 +69,3 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
     """How long this may be used without asking again."""
     hosts: msgspec.Raw = msgspec.Raw(b"\x90")
     """An encoded list of ``Host``."""
-
-
-def frame(message: object) -> bytes:
-    """``message`` with its length before it."""
-    encoded = _encoder.encode(message)
-    return len(encoded).to_bytes(4, "big") + encoded
-
-
-async def read_frame(reader: asyncio.StreamReader, decoder: msgspec.msgpack.Decoder[T]) -> T:
-    """The next message. Raises ``IncompleteReadError`` when the other side is gone."""
-    size = int.from_bytes(await reader.readexactly(4), "big")
-    return decoder.decode(await reader.readexactly(size))

@@ -12,8 +12,9 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from artemis.api.cache import ShownRecords
+from artemis.api.frames import frame, read_frame
 from artemis.api.integrations.dns.directory import Directory
-from artemis.api.integrations.dns.messages import Questions, Setup, frame, read_frame
+from artemis.api.integrations.dns.messages import Questions, Setup
 from artemis.api.integrations.targets import LeftOut
 from artemis.api.rate_limits import DEFAULT_LIMITS
 from artemis.api.replicated_registry import ReplicatedRegistry
