@@ -72,6 +72,7 @@ def create_app(
     left_out: LeftOut | None = None,
     filters: Mapping[str, Filter] | None = None,
     door: Door | None = None,
+    requests: HttpMetrics | None = None,
 ) -> Application:
     """Create the application for ``node``.
 
@@ -79,6 +80,7 @@ def create_app(
     collectors; the process may add its own. ``deployment``: settings and place of the node, for the status plane.
     ``left_out``: what other views of this node cannot show, for the metrics. ``filters``: functions that leave
     instances out of look-ups, by name. ``door``: by default, without a token of this node and an audit log.
+    ``requests``: where they are counted.
     """
     metrics = metrics or CollectorRegistry()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
@@ -98,7 +100,7 @@ def create_app(
     text = "What other machines can do because of the settings; /readyz?verbose names it."
     Gauge("artemis_weaknesses", text, registry=metrics).set_function(lambda: len(deployment.weaknesses))
     foreign = open_paths(context, views)
-    return Application(context, endpoints, foreign, sockets, metrics, deployment)
+    return Application(context, endpoints, foreign, sockets, metrics, deployment, requests or HttpMetrics())
 
 
 class Application:
@@ -112,6 +114,7 @@ class Application:
         sockets: Sockets,
         metrics: CollectorRegistry,
         deployment: Deployment,
+        requests: HttpMetrics,
     ) -> None:
         self.endpoints = endpoints
         self.brief_paths = frozenset(path for path, each in endpoints.items() if each.operation in BRIEF_OPERATIONS)
@@ -125,7 +128,7 @@ class Application:
         self._feed = context.feed
         self.budgets = context.budgets
         self._compressor = Compressor()
-        self._metrics = HttpMetrics()
+        self._metrics = requests
         metrics.register(self._metrics)
         self._console = Site(self, context, sockets.budget) if context.settings.console else None
         self.door = context.door

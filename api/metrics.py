@@ -54,6 +54,8 @@ _RUST_COUNTERS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
 """The names that the earlier Rust server documented, beside ``artemis_active_instances``."""
 
 Labels = tuple[str, ...]
+Observed = tuple[dict[Labels, int], dict[str, tuple[list[int], float]]]
+"""Requests by operation and outcome; buckets and sum of their durations by operation."""
 P = ParamSpec("P")
 
 
@@ -110,6 +112,21 @@ class HttpMetrics(Collector):
         """Count one request."""
         self._counts[operation, outcome] += 1
         self._durations[operation].observe(seconds)
+
+    def take(self) -> Observed:
+        """What was counted since the last call, for ``add`` in another process."""
+        taken = dict(self._counts), {name: (each.counts, each.seconds) for name, each in self._durations.items()}
+        self._counts.clear()
+        self._durations.clear()
+        return taken
+
+    def add(self, observed: Observed) -> None:
+        """Count the requests of another process."""
+        self._counts.update(observed[0])
+        for operation, (counts, seconds) in observed[1].items():
+            own = self._durations[operation]
+            own.counts = [sum(pair) for pair in zip(own.counts, counts, strict=True)]
+            own.seconds += seconds
 
     def collect(self) -> Iterator[Metric]:
         labels = ("operation", "outcome")
@@ -205,6 +222,15 @@ def of_dns(process: DnsProcess) -> Iterator[Metric]:
         ("artemis_dns_connections", "Open TCP connections for DNS.", report.connections),
         ("artemis_dns_cache_bytes", "Size of the caches of the DNS process.", report.cache_bytes),
     )
+
+
+def of_readers(current: int, lent: int, failures: int) -> Iterator[Metric]:
+    """The reader processes. Their look-ups are counted with those of the node."""
+    yield from _gauges(
+        ("artemis_readers", "Reader processes that keep up with the node.", current),
+        ("artemis_reader_connections", "Client connections that readers serve.", lent),
+    )
+    yield from _counters(("artemis_reader_failures", "Readers that ended, fell behind or differed.", failures))
 
 
 def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:

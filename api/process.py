@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import faulthandler
-import gc
 import logging
 import os
 import resource
@@ -32,9 +31,21 @@ from artemis.api.config.table import ConfigError, quote, shown, values
 from artemis.api.discovery.filters import DiscoveryFilters, Filter, installed
 from artemis.api.integrations.dns.process import DnsProcess, DnsSockets
 from artemis.api.integrations.targets import LeftOut
-from artemis.api.metrics import EventLoopMetrics, Scraped, of_backups, of_certificates, of_dns, of_links, of_log
+from artemis.api.metrics import (
+    EventLoopMetrics,
+    HttpMetrics,
+    Scraped,
+    of_backups,
+    of_certificates,
+    of_dns,
+    of_links,
+    of_log,
+)
+from artemis.api.readers.lending import LendingProtocol, Readers
 from artemis.api.reload import Reload, announced, cluster_settings
 from artemis.api.server import logs, systemd
+from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, Listener, Parts, StartError, serve
 from artemis.api.settings import Config
 from artemis.api.status.probes import summary
@@ -46,11 +57,6 @@ from artemis.consensus.tls.certificates import Certificates, TlsFiles
 from artemis.errors import InvalidInput
 
 logger = logging.getLogger(__name__)
-
-SWITCH_INTERVAL_S = 0.0002
-GC_THRESHOLDS = (50_000, 20, 100)
-DIGITS_MAX = 640
-"""The least that Python allows."""
 
 FILES_BESIDE_CONNECTIONS = 200
 """Listeners, links to peers, journal segments, the connections that are refused, and some to spare."""
@@ -98,7 +104,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     reload = Reload(live, certificates)
     node_config = _node_config(config, live.secrets, reload.link_tls, raft_socket, rejoin=rejoin)
     parts = _parts(config, listeners, node_config, dns_sockets, audit, reload)
-    _tune_interpreter()
+    tune_interpreter()
     faulthandler.enable()  # the watchdog of systemd aborts a process that hangs: the log then shows where
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:
@@ -218,6 +224,7 @@ def _parts(
     metrics.register(loop_metrics)
     # The loop keeps weak references only. They are cancelled when it closes.
     tasks: list[asyncio.Future[None]] = []
+    readers, requests = Readers(config), HttpMetrics()
 
     async def start_node(on_fatal: Callable[[str], None]) -> Node:
         try:
@@ -245,8 +252,12 @@ def _parts(
             left_out=left_out,
             filters=filters,
             door=_door(config, node, audit),
+            requests=requests,
         )
-        reload.begin(node, app)
+        metrics.register(Scraped(readers.metrics))
+        if config.readers:
+            tasks.extend(readers.begin(node, app, requests))
+        reload.begin(node, app, readers)
         return app
 
     def on_stall(seconds: float) -> None:
@@ -265,25 +276,13 @@ def _parts(
         in_terminal=sys.stderr.isatty(),
         reload=lambda: tasks.append(asyncio.ensure_future(reload.on_signal())),
         report=partial(_report, config.http.request_timeout_ms),
+        plain_protocol=partial(LendingProtocol, readers) if config.readers else OneWriteProtocol,
     )
 
 
 async def _report(request_timeout_ms: int, node: Node) -> None:
     if address := os.environ.get("NOTIFY_SOCKET"):
         await systemd.report(address, lambda: summary(node.status(), request_timeout_ms))
-
-
-def _tune_interpreter() -> None:
-    # The disk thread needs the interpreter for a moment after each fsync. By default a busy loop gives it up only
-    # every 5 ms, and each commit waits for that.
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # Converting a number takes time quadratic in its digits: 2 MB of numbers with 4,300 digits each cost 0.1 s.
-    sys.set_int_max_str_digits(DIGITS_MAX)
-    # The registry is large and has no cycles: a full collection would walk 100,000 instances (50 ms) to find nothing.
-    # The first number is above what the open requests of many connections hold, so that their objects, which no cycle
-    # keeps, are gone before anybody looks: with 10,000 heartbeats of 100 at 128 connections cost 1.4 x the work.
-    gc.set_threshold(*GC_THRESHOLDS)
-    gc.freeze()
 
 
 def _create_data_dir(path: Path) -> None:

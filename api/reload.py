@@ -9,6 +9,7 @@ from collections.abc import Collection
 from artemis.api.app import Application
 from artemis.api.config.sources import LiveSettings, Reloaded
 from artemis.api.config.table import ConfigError
+from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
 from artemis.api.settings import Config
 from artemis.api.status.deployment import of_config
@@ -36,10 +37,11 @@ class Reload:
         self._running = asyncio.Event()
         self._one_at_a_time = asyncio.Lock()
 
-    def begin(self, node: Node, app: Application) -> None:
-        """``node`` runs, and is served by ``app``."""
+    def begin(self, node: Node, app: Application, readers: Readers) -> None:
+        """``node`` runs, and is served by ``app`` and ``readers``."""
         self._node = node
         self._app = app
+        self._readers = readers
         self._running.set()
 
     async def read(self) -> Reloaded:
@@ -84,6 +86,7 @@ class Reload:
         earlier = cluster_settings(before)
         self._node.announce_later(announced(config), [each for each in cluster_settings(config) if each not in earlier])
         self._app.use(config.http)
+        self._readers.use(config)
         earlier_weaknesses = set(self.deployment.weaknesses)
         self.deployment.become(of_config(config))
         for weakness in self.deployment.weaknesses:

@@ -325,6 +325,12 @@ class Config(Struct, frozen=True, kw_only=True):
     ] = 10_000
     keep_alive_s: Annotated[int, Meta(ge=1, le=86_400), "Time after which an idle client connection is closed."] = 90
     shutdown_timeout_s: Annotated[int, Meta(ge=0, le=600), "Time for open requests to finish when the node stops."] = 5
+    readers: Annotated[
+        int,
+        Meta(ge=0, le=16),
+        "Further processes that answer look-ups on connections without TLS. Each needs a core, and memory for a copy"
+        " of the registry.",
+    ] = 0
     http: HttpSettings = HttpSettings()
     tls: TlsSettings = TlsSettings()
     protection: ProtectionSettings = ProtectionSettings()

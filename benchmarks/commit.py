@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import click
 import uvloop
 
-from artemis.api.process import GC_THRESHOLDS, SWITCH_INTERVAL_S
+from artemis.api.server.interpreter import GC_THRESHOLDS, SWITCH_INTERVAL_S
 from artemis.commands import Register, Registration
 from artemis.consensus.node import Node, NodeConfig
 from artemis.errors import Unavailable

@@ -21,9 +21,9 @@ import uvloop
 from uvicorn.server import ServerState
 
 from artemis.api.app import create_app
-from artemis.api.process import GC_THRESHOLDS
 from artemis.api.server.arrivals import Arrivals
 from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.settings import HttpSettings
 from artemis.client.testing import _Node

@@ -16,7 +16,7 @@ import click
 
 from artemis import snapshot
 from artemis.api.dialects.java import Java
-from artemis.api.process import GC_THRESHOLDS
+from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.commands import (
     Command,
     Configure,

@@ -25,12 +25,16 @@ class Applying:
     digests: StateDigests
     listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called with the applied index whenever it grows. Must not raise."""
+    copies: list[Callable[[int, bytes | None], None]] = field(default_factory=list)
+    """See ``RegistryNode.on_entry``."""
 
     def apply(self, index: int, payload: bytes) -> None:
         """Apply the committed entry ``index``. ``payload`` is empty for a leader's no-op."""
         now = self.clock()
         self.state.free_replaced()
         if payload:
+            for copy in self.copies:
+                copy(index, payload)
             entry = decode_entry(payload)
             self.proposals.on_applied(entry, self.state.apply(index, entry, now))
         self.digests.on_applied()
@@ -39,6 +43,8 @@ class Applying:
 
     def replace(self, registry: Registry, index: int) -> None:
         """Replace the state by ``registry``, which a snapshot holds for entry ``index``."""
+        for copy in self.copies:
+            copy(index, None)
         self.state.replace(registry, self.clock())
         self.digests.on_replaced()
         self.proposals.on_replaced()

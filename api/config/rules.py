@@ -67,6 +67,9 @@ def _addresses(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
         yield "plain_listen", tls.cert_file is not None, "needs tls_cert_file; without it, listen is plain"
         yield "plain_listen", not _overlap(plain, listen), f"must differ from listen ({listen})"
         yield "plain_listen", raft is None or not _overlap(plain, raft), f"must differ from raft_listen ({raft})"
+    if config.readers:
+        yield "readers", tls.cert_file is None or plain is not None, "needs plain_listen: readers do not serve TLS"
+        yield "readers", hasattr(os, "memfd_create"), "needs Linux, and a Python with os.memfd_create"
     host = config.advertise.address.host
     yield "advertise", not config.advertise.address.is_unspecified, f"clients cannot connect to {host}"
     probes = config.http.probe_listen

@@ -44,7 +44,7 @@ from artemis.api.server.turns import Turns
 from artemis.errors import Unavailable
 
 _CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-_CLOCK: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK_ID)
+CLOCK: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK_ID)
 """Counts the time in which the host is suspended, where the system has such a clock."""
 
 GAP_SECONDS: Final = 0.1
@@ -60,7 +60,7 @@ CERTIFICATE: Final = "artemis.certificate"
 class Arrivals:
     """Knows how old the bytes can be that the node reads. Without ticks, they count as new."""
 
-    def __init__(self, has_backlog: Callable[[], bool] = lambda: False, clock: Callable[[], float] = _CLOCK) -> None:
+    def __init__(self, has_backlog: Callable[[], bool] = lambda: False, clock: Callable[[], float] = CLOCK) -> None:
         """``has_backlog``: whether a connection waits to be accepted. ``clock``: monotonic seconds."""
         self._has_backlog = has_backlog
         self._clock = clock
@@ -86,6 +86,11 @@ class Arrivals:
         self._marked_at = self._clock()
         self._had_backlog = self._has_backlog()
 
+    @property
+    def read_to(self) -> float:
+        """What is read now from an open connection arrived after this time. Infinite before the first ticks."""
+        return self._read_to
+
     def now(self) -> float:
         """The time, for ``begun``."""
         return self._clock()
@@ -108,6 +113,23 @@ class Arrivals:
 
     def _since(self, sent_at: float) -> float:
         return self._clock() - sent_at
+
+
+class Delayed(Arrivals):
+    """The same for one connection that this process has not read from ``since`` until now."""
+
+    def __init__(self, arrivals: Arrivals, since: float) -> None:
+        super().__init__(clock=arrivals.now)
+        self._arrivals = arrivals
+        self._until = arrivals.now()
+        self._delay = self._until - since
+
+    def begun(self, accepted_at: float) -> float:
+        has_waited = self._delay > GAP_SECONDS and self._arrivals.read_to <= self._until
+        return self._arrivals.begun(accepted_at) - (self._delay if has_waited else 0.0)
+
+    def elapsed(self, begun: float) -> Callable[[], float]:
+        return self._arrivals.elapsed(begun)
 
 
 @runtime_checkable

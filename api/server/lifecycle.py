@@ -98,14 +98,17 @@ class Parts(Generic[N]):
     """Called on SIGHUP otherwise."""
     report: Callable[[N], Coroutine[None, None, None]]
     """Runs while clients can connect, and is cancelled when the node begins to stop."""
+    plain_protocol: Callable[..., OneWriteProtocol] = OneWriteProtocol
+    """Makes the protocol of a connection without TLS."""
 
 
 class _Server(uvicorn.Server):
     """uvicorn without signal handling: the node must be closed after the last request, and only once."""
 
-    def __init__(self, config: ServerConfig, listeners: Sequence[Listener], asked_to_stop: asyncio.Event) -> None:
+    def __init__(self, config: ServerConfig, parts: Parts[N], asked_to_stop: asyncio.Event) -> None:
         super().__init__(config)
-        self._listeners = listeners
+        self._listeners = parts.listeners
+        self._plain_protocol = parts.plain_protocol
         self._asked_to_stop = asked_to_stop
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -117,7 +120,8 @@ class _Server(uvicorn.Server):
             self.servers.append(await loop.create_server(connect, sock=listener.socket, backlog=BACKLOG))
 
     def _connect(self, certificates: Certificates | None, handshakes: Handshakes) -> asyncio.Protocol:
-        http = OneWriteProtocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
+        protocol = self._plain_protocol if certificates is None else OneWriteProtocol
+        http = protocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
         if certificates is None:
             return http
         return TlsConnection(certificates.now.server, http, certificates.client_failed, handshakes=handshakes)
@@ -261,7 +265,7 @@ async def _serve_http(parts: Parts[N], node: N, arrivals: Arrivals, stop: _Stop)
         clock=time.perf_counter,
         worked=time.thread_time,
     )
-    server = _Server(config, parts.listeners, stop.asked)
+    server = _Server(config, parts, stop.asked)
     slow = SlowRequests(lambda: server.server_state.connections)
     slow.start(asyncio.get_running_loop())
     serving = asyncio.ensure_future(server.serve([listener.socket for listener in parts.listeners]))

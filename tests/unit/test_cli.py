@@ -83,6 +83,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "ttl_ms_max": "2003",
         "plain_listen": "127.0.0.1:25",
         "probe_listen": "127.0.0.1:26",
+        "readers": "2",
         "tls_cert_file": str(tmp_path / "cert"),
         "tls_key_file": str(tmp_path / "key"),
         "tls_ca_file": str(tmp_path / "ca"),

@@ -88,6 +88,7 @@ LAYERS = {
         "cli",
         "process",
         "reload",
+        "readers",
         "app",
         "openapi",
         "endpoints metrics console",

@@ -1,0 +1,69 @@
+"""Tells the look-ups that a reader may answer from all other bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import httptools
+
+from artemis.api.cache import BoundedCache
+from artemis.api.endpoints import Endpoint
+
+OPERATIONS = ("lookup", "service", "services", "delta")
+"""They change nothing and have no rate limit, so the node can answer one again that a reader has begun."""
+REQUEST_BYTES_MAX = 8 * 1024
+KEPT_BYTES_MAX = 4 * 1024 * 1024
+
+
+class Head(NamedTuple):
+    """The part of an ASGI scope that a head gives, and where the body begins and ends."""
+
+    scope: Mapping[str, Any]
+    start: int
+    end: int
+
+
+class _Headers(list[tuple[bytes, bytes]]):
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.append((name.lower(), value))
+
+
+class LookupHeads:
+    """Reads heads, and remembers those of look-ups."""
+
+    def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
+        self._paths = {path.encode() for path, endpoint in endpoints.items() if endpoint.operation in OPERATIONS}
+        self._kept: BoundedCache[bytes, Head] = BoundedCache(
+            KEPT_BYTES_MAX, lambda sent, head: 2 * len(sent) + 150 * len(head.scope["headers"]) + 1000
+        )
+
+    def find(self, data: bytes) -> Head | None:
+        """The head, if ``data`` is a small, ordinary look-up and nothing more. Its body may be incomplete."""
+        sent = data[: data.find(b"\r\n\r\n", 0, REQUEST_BYTES_MAX) + 4]
+        head = self._kept.get(sent) or self._parse(sent)
+        return head if head is not None and len(data) <= head.end < REQUEST_BYTES_MAX else None
+
+    def _parse(self, sent: bytes) -> Head | None:
+        method, _, rest = sent.partition(b" ")
+        url, _, rest = rest.partition(b" ")
+        path = url.partition(b"?")[0]
+        if path not in self._paths or method not in (b"GET", b"POST") or not rest.startswith(b"HTTP/1.1\r\n"):
+            return None
+        headers = _Headers()
+        try:
+            httptools.HttpRequestParser(headers).feed_data(sent)
+            query = httptools.parse_url(url).query or b""
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            return None
+        for name, value in headers:
+            may_close = name.endswith(b"connection") and value.lower() != b"keep-alive"
+            if may_close or name in (b"transfer-encoding", b"expect"):
+                return None
+        length = dict(headers).get(b"content-length", b"0")
+        if not length.isdigit() or len(length) > 9:
+            return None
+        scope = {"method": method.decode(), "path": path.decode(), "query_string": query, "headers": headers}
+        head = Head(scope, len(sent), len(sent) + int(length))
+        self._kept.keep(sent, head)
+        return head

@@ -1,0 +1,198 @@
+"""The node's side: starts readers, replaces them, and lends them connections."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import mmap
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+from prometheus_client.core import Metric
+
+from artemis.api.app import Application
+from artemis.api.metrics import HttpMetrics, of_readers
+from artemis.api.readers.feed import TICK_SECONDS, Feed
+from artemis.api.readers.heads import LookupHeads
+from artemis.api.readers.messages import Applied, Loan, Settings
+from artemis.api.server.arrivals import Delayed
+from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.settings import Config
+from artemis.consensus.node import RegistryNode
+
+logger = logging.getLogger(__name__)
+
+LOOKUPS_IN_A_ROW = 8
+"""A connection is lent with the last of so many. One that also writes would only go to and fro."""
+RESTART_SECONDS = 1.0
+
+
+class Reader(NamedTuple):
+    """A process, as the node knows it."""
+
+    feed: Feed
+    descriptors: socket.socket
+    lent: dict[int, LendingProtocol]
+    """By their file descriptor in the node."""
+
+
+class Readers:
+    """All readers of a node."""
+
+    def __init__(self, config: Config) -> None:
+        self._count = config.readers
+        self._running: list[Reader] = []
+        self._failures = 0
+        self._starting = asyncio.Lock()
+        self.use(config)
+
+    def begin(self, node: RegistryNode, app: Application, metrics: HttpMetrics) -> list[asyncio.Task[None]]:
+        """Keep the readers running until the returned tasks are cancelled."""
+        self.heads = LookupHeads(app.endpoints)
+        node.on_entry(self._on_entry)
+        return [asyncio.create_task(self._keep_one(node, metrics)) for _ in range(self._count)]
+
+    def use(self, config: Config) -> None:
+        """Pass on reloaded settings."""
+        self._settings = Settings(config.http, config.keep_alive_s, config.log_level, config.log_format)
+        for reader in self._running:
+            reader.feed.change(self._settings)
+
+    def least_busy(self) -> Reader | None:
+        """The reader for the next connection."""
+        current = (reader for reader in self._running if reader.feed.is_current)
+        return min(current, key=lambda reader: len(reader.lent), default=None)
+
+    def metrics(self) -> Iterator[Metric]:
+        """For a scrape."""
+        current = sum(reader.feed.is_current for reader in self._running)
+        return of_readers(current, sum(len(reader.lent) for reader in self._running), self._failures)
+
+    def _on_entry(self, index: int, payload: bytes | None) -> None:
+        for reader in self._running:
+            if payload is None:
+                reader.feed.recall()
+            else:
+                reader.feed.change(Applied(index, payload))
+
+    async def _keep_one(self, node: RegistryNode, metrics: HttpMetrics) -> None:
+        while True:
+            async with self._starting:  # each start copies the state, and must have a turn of its own
+                await asyncio.sleep(TICK_SECONDS)
+            if not node.status().ready:
+                continue
+            try:
+                failure = await self._run_one(node, metrics)
+            except OSError as exc:
+                failure = f"it cannot run: {exc}"
+            if failure is not None:
+                self._failures += 1
+                logger.error("a reader is replaced, because %s", failure)
+            await asyncio.sleep(RESTART_SECONDS)
+
+    async def _run_one(self, node: RegistryNode, metrics: HttpMetrics) -> str | None:
+        """Returns what went wrong."""
+        with ExitStack() as own:
+            with ExitStack() as given:
+                stream, far_stream = _pair(socket.SOCK_STREAM, own, given)
+                descriptors, far_descriptors = _pair(socket.SOCK_SEQPACKET, own, given)
+                memory = os.memfd_create("changes")
+                given.callback(os.close, memory)
+                os.ftruncate(memory, 8)
+                changes = memoryview(mmap.mmap(memory, 8)).cast("Q")
+                incoming, writer = await asyncio.open_unix_connection(sock=stream)
+                own.callback(writer.transport.abort)
+                process = _start(far_stream, far_descriptors, memory)
+            reader = Reader(Feed(node, writer, changes, self._settings), descriptors, {})
+            self._running.append(reader)
+            try:
+                await reader.feed.run(incoming, metrics, lambda loan: reader.lent.pop(loan.number).take_back(loan))
+            finally:
+                self._running.remove(reader)
+                process.kill()
+                # Nobody knows how much of a request was read, or of an answer written.
+                for connection in reader.lent.values():
+                    connection.transport.abort()
+                await asyncio.to_thread(process.wait)
+        return None if reader.feed.recalled and not reader.lent else reader.feed.failure
+
+
+def _pair(kind: socket.SocketKind, own: ExitStack, given: ExitStack) -> tuple[socket.socket, int]:
+    near, far = socket.socketpair(type=kind)
+    near.setblocking(False)
+    return own.enter_context(near), given.enter_context(far).fileno()
+
+
+def _start(*files: int) -> subprocess.Popen[bytes]:
+    command = (sys.executable, "-P", "-m", "artemis.api.readers.borrowed", *map(str, files))
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=files)
+    logger.info("a reader starts as process %d", process.pid)
+    return process
+
+
+class LendingProtocol(OneWriteProtocol):
+    """A connection without TLS. While it is lent, it counts as open and idle here, and is not read."""
+
+    _reader: Reader | None = None
+    _lookups = 0
+    _stops = False
+
+    def __init__(self, readers: Readers, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._readers = readers
+
+    def data_received(self, data: bytes) -> None:
+        if self.idle and self._is_between:
+            self._lookups = self._lookups + 1 if self._readers.heads.find(data) else 0
+            if self._lookups >= LOOKUPS_IN_A_ROW and not self.transport.get_write_buffer_size() and self._lend(data):
+                return
+        super().data_received(data)
+
+    def _lend(self, data: bytes) -> bool:
+        self._lookups = 0
+        reader = self._readers.least_busy()
+        if reader is None:
+            return False
+        number = self.transport.get_extra_info("socket").fileno()
+        try:
+            socket.send_fds(reader.descriptors, [b"."], [number])
+        except OSError:  # too many are on their way, or the reader is gone
+            return False
+        self.flow.full = True
+        self.flow.pause_reading()
+        self._reader, reader.lent[number] = reader, self
+        reader.feed.tell(Loan(number, data, self.config.arrivals.read_to))
+        return True
+
+    def take_back(self, loan: Loan) -> None:
+        """Go on where the reader has stopped."""
+        self._reader = None
+        if loan.ended or self.transport.is_closing():
+            self.transport.close()
+            return
+        self._arrivals = Delayed(self.config.arrivals, loan.since)
+        self.flow.full = False
+        self.transport.write(loan.unsent)
+        self.on_response_complete()
+        if loan.received:
+            super().data_received(loan.received)
+        if self._stops:
+            self.shutdown()
+
+    def timeout_keep_alive_handler(self) -> None:
+        if self._reader is None:
+            super().timeout_keep_alive_handler()
+        else:
+            self.timeout_keep_alive_task = None
+
+    def shutdown(self) -> None:
+        if self._reader is None:
+            super().shutdown()
+        else:
+            self._stops = True
+            self._reader.feed.recall()
