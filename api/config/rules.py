@@ -69,7 +69,7 @@ def _addresses(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
         yield "plain_listen", raft is None or not _overlap(plain, raft), f"must differ from raft_listen ({raft})"
     if config.readers:
         yield "readers", tls.cert_file is None or plain is not None, "needs plain_listen: readers do not serve TLS"
-        yield "readers", hasattr(os, "memfd_create"), "needs Linux, and a Python with os.memfd_create"
+        yield "readers", os.access("/dev/shm", os.W_OK), "needs Linux, and the right to write in /dev/shm"
     host = config.advertise.address.host
     yield "advertise", not config.advertise.address.is_unspecified, f"clients cannot connect to {host}"
     probes = config.http.probe_listen

@@ -121,7 +121,7 @@ class Borrowed:
         self._received, self._since = loan.received, loan.since
         """As in ``Loan``. Between requests, ``_since`` is the time of the last answer."""
         self._body = self._unsent = b""
-        self._answering: asyncio.Task[None] | None = None
+        self._answering = False
         self._has_more = False
         owner.connections.add(self)
         sock.setblocking(False)
@@ -138,8 +138,6 @@ class Borrowed:
     def give_back(self, *, ended: bool = False) -> None:
         """Leave the connection to the node, with the request that has no answer yet."""
         owner = self._owner
-        if self._answering is not None:
-            self._answering.cancel()
         owner.connections.remove(self)
         owner.loop.remove_reader(self._socket.fileno())
         self._socket.close()
@@ -149,12 +147,12 @@ class Borrowed:
     def check(self, keep_alive_s: int) -> None:
         """Give it back if the client has been silent for too long."""
         silent_s = self._owner.arrivals.read_to - self._since
-        if self._answering is None and silent_s > (BODY_SECONDS if self._received else keep_alive_s):
+        if not self._answering and silent_s > (BODY_SECONDS if self._received else keep_alive_s):
             self.give_back(ended=not self._received)
 
     def _read(self) -> None:
         owner = self._owner
-        if self._answering is not None:
+        if self._answering:
             self._has_more = True
             owner.loop.remove_reader(self._socket.fileno())
             return
@@ -172,7 +170,8 @@ class Borrowed:
         if head is None or data == b"":
             self.give_back()
         elif len(self._received) == head.end:
-            self._answering = owner.loop.create_task(self._answer(head))
+            self._answering = True
+            self._share.resume(self._answer(head))
 
     async def _answer(self, head: Head) -> None:
         owner, scope = self._owner, {**head.scope, **self._place}
@@ -180,21 +179,22 @@ class Borrowed:
         try:
             await owner.copy.catch_up()
             owner.door.admit(scope, owner.app.endpoints[scope["path"]].right)
-            await self._share.steps(owner.app(scope, self._receive, self._send))
+            await owner.app(scope, self._receive, self._send)
         except ForNode:
             logger.debug("a request of %s is left to the node", scope["client"][0])
-        finally:
-            self._answering = None
-            if not (self._received or self._unsent or self._has_more):
-                self._since = CLOCK()
-            elif self in owner.connections:
-                self.give_back()
+        except Exception:  # the boundary of a request, as in uvicorn
+            logger.exception("a request failed in a reader, and is left to the node")
+        self._answering = False
+        if not (self._received or self._unsent or self._has_more):
+            self._since = CLOCK()
+        elif self in owner.connections:
+            self.give_back()
 
     async def _receive(self) -> Message:
         return {"type": "http.request", "body": self._body}
 
     async def _send(self, message: Message) -> None:
-        if message["type"] != ANSWER:
+        if message["type"] != ANSWER or self not in self._owner.connections:
             return
         body, rest = message["body"], message["rest"]
         if len(body) + sum(map(len, rest)) > ANSWER_BYTES_MAX:

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
-from dataclasses import replace
 from typing import NoReturn
+
+from msgspec.structs import replace
 
 from artemis import snapshot
 from artemis.api.frames import frame, read_frame

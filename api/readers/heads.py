@@ -11,7 +11,8 @@ from artemis.api.cache import BoundedCache
 from artemis.api.endpoints import Endpoint
 
 OPERATIONS = ("lookup", "service", "services", "delta")
-"""They change nothing and have no rate limit, so the node can answer one again that a reader has begun."""
+"""They change nothing and have no rate limit, so the node can answer one again that a reader has begun. They
+run without a task there (``Share.step``)."""
 REQUEST_BYTES_MAX = 8 * 1024
 KEPT_BYTES_MAX = 4 * 1024 * 1024
 

@@ -9,6 +9,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any, NamedTuple
@@ -101,8 +102,7 @@ class Readers:
             with ExitStack() as given:
                 stream, far_stream = _pair(socket.SOCK_STREAM, own, given)
                 descriptors, far_descriptors = _pair(socket.SOCK_SEQPACKET, own, given)
-                memory = os.memfd_create("changes")
-                given.callback(os.close, memory)
+                memory = given.enter_context(tempfile.TemporaryFile(dir="/dev/shm")).fileno()
                 os.ftruncate(memory, 8)
                 changes = memoryview(mmap.mmap(memory, 8)).cast("Q")
                 incoming, writer = await asyncio.open_unix_connection(sock=stream)

@@ -113,6 +113,7 @@ LONGER_FUNCTIONS: dict[str, int] = {}
 """Functions over the limit, as ``path:name``, with the length they must not exceed. May only shrink."""
 
 BROAD_EXCEPTS = {
+    "api/readers/borrowed.py:_answer": "the boundary of a request: it is logged, and the node answers it",
     "api/discovery/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
     "api/discovery/filters.py:kept": "a filter given by the user may raise anything, and look-ups must go on",
     "api/server/turns.py:steps": "passes everything on to the work that it drives, as a task does",
