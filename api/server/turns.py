@@ -147,7 +147,7 @@ class Share:
         left_s = self._spent_s - MODEST_PART * (began - self._at)
         self._spent_s = now - began + (left_s if left_s > 0.0 else 0.0)
         self._at = now
-        self._turns.spent(began, now, greedy=self._spent_s >= MODEST_SECONDS)
+        self._turns.spent(self, began, now, greedy=self._spent_s >= MODEST_SECONDS)
 
 
 def _resume(waiting: asyncio.Future[None]) -> None:
@@ -171,6 +171,9 @@ class Turns:
         self._looked_at = -PAUSE_SECONDS
         self._modest_at = 0.0
         """The last step of another client."""
+        self._modest: Share | None = None
+        self._modest_before = 0.0
+        """That client, and ``_modest_at`` without its steps: if it turns greedy, it must not wait for itself."""
         self._waiting: dict[Share, deque[Callable[[], None]]] = {}
         """Steps of greedy clients. The first client is next."""
         self._resumes = False
@@ -196,13 +199,17 @@ class Turns:
             self._paid_s, self._looked_at = paid_s, now
         return self._greedy_s
 
-    def spent(self, began: float, now: float, *, greedy: bool) -> None:
+    def spent(self, share: Share, began: float, now: float, *, greedy: bool) -> None:
         """A client had a step."""
         if greedy:
+            if share is self._modest:
+                self._modest, self._modest_at = None, self._modest_before
             debt_s = self._debt(now) + now - began
             self._greedy_s = debt_s if debt_s < DEBT_SECONDS_MAX else DEBT_SECONDS_MAX
             self._modest_at += now - began  # in this time no other could have a step
         else:
+            if share is not self._modest:
+                self._modest, self._modest_before = share, self._modest_at
             self._modest_at = now
 
     def wait(self, share: Share, step: Callable[[], None], *, again: bool = False) -> None:

@@ -145,6 +145,28 @@ def test_a_client_that_is_alone_loses_no_time(seconds: float) -> None:
     play(story)
 
 
+def test_a_client_does_not_wait_for_its_own_modest_steps() -> None:
+    """Each pause would make it modest again, and so cause the next one."""
+
+    async def story(scene: Scene) -> None:
+        await asyncio.sleep(1.0)
+        await asyncio.gather(*(scene.task(GREEDY, SHORT_S, 50) for _ in range(40)))
+        assert scene.loop.now == pytest.approx(1.0 + scene.loop.worked)
+
+    play(story)
+
+
+def test_work_without_a_task_takes_turns_too() -> None:
+    async def story(scene: Scene) -> None:
+        await scene.task(HONEST, SHORT_S)
+        for _ in range(10):
+            scene.share(GREEDY).resume(scene.steps(LONG_S, 3))
+        while scene.loop.worked < 40 * LONG_S:
+            assert await scene.slowest(1) <= LONG_S + 2 * STEPS * SHORT_S
+
+    play(story)
+
+
 def test_a_client_that_was_greedy_is_forgiven() -> None:
     async def story(scene: Scene) -> None:
         scene.share(GREEDY).run(scene.work, LONG_S)
