@@ -115,6 +115,8 @@ class Roster(NamedTuple):
     """``empty``: no data yet. ``grown``: the members are named by the log, and no longer by the settings."""
     removed: frozenset[str] = frozenset()
     """They are told so, and get no link."""
+    named: frozenset[str] = frozenset()
+    """Members by the settings, or by the word of another member. Their certificates open a link too."""
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -5,6 +5,7 @@
 Links lead to the members of every configuration that may still count: the last committed one and all later ones. The
 newest entry may be truncated, and only a member that it removed may be able to lead then. A node that is in none of
 them may lead as well, if this node's log is too short to name it. So each member tells on a new link where it listens.
+It also tells who the members are: with TLS, nothing else tells the certificate of such a leader from that of a client.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ class Membership:
     on_dropped: Callable[[str], None]
     """Gets each connected peer whose link was closed here."""
     _heard: dict[str, Address] = field(default_factory=dict)
+    _named_by: dict[str, tuple[str, ...]] = field(default_factory=dict)
     _connected_to: dict[str, Address] = field(default_factory=dict)
 
     def follow(self) -> None:
@@ -57,6 +59,8 @@ class Membership:
         self.confirmations.follow(core.voters, core.quorum - 1)
         self.digests.follow(core.peers(), core.voters)
         self.connect()
+        for peer in sorted(self.outbox.links_up):
+            self.on_connected(peer)
 
     def connect(self) -> None:
         """Have a link to each member that may count, and to no other. Call it when a configuration is committed."""
@@ -75,7 +79,9 @@ class Membership:
         state: Literal["empty", "founded", "grown"] = "empty"
         if self.core.journal.founders:  # a rejoining member has the state before it knows the founders
             state = "grown" if self.core.joined or known != [founding] else "founded"
-        self.links.follow(Roster(wanted, founding.voters, state, removed))
+        self._named_by = {peer: names for peer, names in self._named_by.items() if peer in wanted}
+        named = frozenset(self.addresses).union(*self._named_by.values())
+        self.links.follow(Roster(wanted, founding.voters, state, removed, named))
         before, self._connected_to = self._connected_to, wanted
         for peer in [peer for peer in self.outbox.links_up if wanted.get(peer) != before.get(peer)]:
             self.on_dropped(peer)
@@ -128,11 +134,11 @@ class Membership:
         """The link to ``peer`` is up. Its log may be too short to say where this member listens."""
         address = self.addresses.get(self.core.node_id)
         if address is not None and self.core.journal.configurations.newest is not None:
-            self.outbox.send(peer, Contact(*address))
+            self.outbox.send(peer, Contact(*address, tuple(self.core.peers())))
 
     def on_contact(self, peer: str, message: Contact) -> None:
-        """``peer`` says where it listens."""
-        address = (message.host, message.port)
-        if self._heard.get(peer) != address and len(self._heard) < CONTACTS_MAX:
-            self._heard[peer] = address
-            self.connect()
+        """``peer`` says where it listens, and who the members are."""
+        if len(self._heard) < CONTACTS_MAX:
+            self._heard[peer] = (message.host, message.port)
+        self._named_by[peer] = message.members
+        self.connect()

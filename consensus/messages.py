@@ -216,6 +216,8 @@ class Contact(msgspec.Struct, frozen=True, array_like=True, tag=22):
 
     host: str
     port: int
+    members: tuple[str, ...] = ()
+    """As the sender knows them. The receiver accepts their certificates. A version without this field skips it."""
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, array_like=True, tag=23):

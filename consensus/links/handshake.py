@@ -120,7 +120,7 @@ class Running(NamedTuple):
 class Identity:
     """The configuration that both ends compare: cluster, node id, founders and shared secret."""
 
-    __slots__ = ("_founders_digest", "_state", "accepted", "cluster", "members", "node_id", "removed")
+    __slots__ = ("_founders_digest", "_state", "accepted", "certified", "cluster", "members", "node_id", "removed")
 
     def __init__(self, *, node_id: str, cluster: str, members: Iterable[str], secret: bytes | None) -> None:
         self.node_id = node_id
@@ -133,6 +133,8 @@ class Identity:
             raise InvalidInput("node_id", f"{node_id!r} must be one of the members {', '.join(self.members)}")
         self.use(() if secret is None else (secret,))
         self.follow(self.members, "founded", frozenset())
+        self.certified = frozenset(self.members)
+        """The names that count in a dialer's certificate. Those of removed members too: they must hear of it."""
 
     def follow(
         self, founders: Iterable[str], state: Literal["empty", "founded", "grown"], removed: frozenset[str]
@@ -210,7 +212,7 @@ class ListenerHandshake:
 
     def _receive_hello(self) -> bytes:
         received = self._received
-        if self.names is not None and self.names.isdisjoint(self._identity.members):
+        if self.names is not None and self.names.isdisjoint(self._identity.certified):
             raise refusal(Reason.CERTIFICATE, f"it names {', '.join(sorted(self.names))}, and no member")
         if not MAGIC.startswith(received[: len(MAGIC)]):
             raise HandshakeRefused(Reason.MALFORMED)
@@ -225,7 +227,7 @@ class ListenerHandshake:
         if len(received) < end:
             return b""
         self._dialer, process = _checked_dialer(received[_PREFIX.size :], self._identity)
-        _check_certificate(self._dialer, self.names)
+        _check_certificate(self._dialer, self.names and self.names & self._identity.certified)
         running = self._running(self._dialer)
         if running is not None and process is not None and process != running.process:
             raise refusal(Reason.SECOND_PROCESS, f"{self._dialer!r} runs at {running.address}")

@@ -153,6 +153,7 @@ class TcpLinks:
     def follow(self, roster: Roster) -> None:
         """See ``world.Links``. An address that cannot be used gets no link: the log must not stop this node."""
         self._identity.follow(roster.founders, roster.state, roster.removed)
+        self._identity.certified = roster.founders.union(roster.peers, roster.named, roster.removed)
         before = self._addresses
         self._addresses = {peer: address for peer, address in roster.peers.items() if _fault(address) is None}
         if self._context is None or self._inbound is None or self._closed:

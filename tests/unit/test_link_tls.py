@@ -14,6 +14,7 @@ import pytest
 from artemis.api.cli.authority import Authority
 from artemis.consensus import messages
 from artemis.consensus.links.tls import LinkTls
+from artemis.consensus.members import Roster
 from artemis.consensus.tls.certificates import Certificates, TlsFiles
 from tests.support.links import RUNNERS, SECRET, Nodes, Run, eventually, hint, run_clean
 
@@ -111,6 +112,18 @@ def test_both_ends_say_why_a_member_is_refused(
     run(scenario)
     told = {record.getMessage().partition(" ")[0] for record in caplog.records if text.split()[-1] in record.message}
     assert told >= {"closed", "no"}, caplog.text
+
+
+def test_a_grown_cluster_accepts_only_certificates_that_were_named(run: Run, member: Member) -> None:
+    async def scenario() -> None:
+        async with Nodes("n1", "n2", tls={"n1": member("n1"), "n2": member("n2")}) as nodes:
+            roster = Roster({}, frozenset({"n1"}), "grown")
+            nodes.links["n1"].follow(roster)
+            await eventually(lambda: nodes.links["n2"].counters.lost["certificate"] > 0)
+            nodes.links["n1"].follow(roster._replace(named=frozenset({"n2"})))
+            await eventually(lambda: nodes.links["n2"].connected("n1"))
+
+    run(scenario)
 
 
 def test_a_member_with_a_revoked_certificate_has_no_link(run: Run, member: Member) -> None:
