@@ -130,7 +130,7 @@ class Door:
         The right ``admin`` is always needed. Otherwise strangers could make themselves tokens for the day from which
         rights are enforced.
 
-        Raises ``HttpFault``: 401 without a valid token, 403 if the right is not enough.
+        Raises ``HttpFault``: 401 without a valid token, 403 if the right is not enough, 503 if it cannot tell.
         """
         if right is None or (self._mode == "off" and right != "admin"):
             return
@@ -145,6 +145,8 @@ class Door:
         scope[CALLER] = caller
         if caller.rank >= RANKS[right] or (right == "register" and self._mode == "warn"):
             return  # a warning about a write names the service, see ``refusal``
+        if enforced and caller.token is None and scope.get(CERTIFICATE):
+            self._check_current()
         message = f"{caller.name} may not do this: it needs the right {right}"
         self._note(caller.address, "right", f"{message} ({scope['path'][:PATH_CHARACTERS_MAX]})", refused=enforced)
         if enforced:
@@ -188,6 +190,11 @@ class Door:
                 return self._holder(scope, token)
         return self._anonymous(scope)
 
+    def _check_current(self) -> None:
+        """A node that starts, joins or rejoins may lack a valid token. After a 401 its client would ask no other."""
+        if not self._node.status().ready:
+            raise _fault(HTTPStatus.SERVICE_UNAVAILABLE, "this node is not ready, and does not know the token")
+
     def _holder(self, scope: MutableMapping[str, Any], token: Token) -> Caller:
         now_ms = self._now_ms()
         if token.ends_at_ms is not None and now_ms >= token.ends_at_ms:
@@ -210,6 +217,7 @@ class Door:
                     raise _fault(HTTPStatus.UNAUTHORIZED, "Authorization: is not base64") from exc
         token = self._by_digest.get(digest_of(secret))
         if token is None:
+            self._check_current()
             raise _fault(HTTPStatus.UNAUTHORIZED, UNKNOWN_TOKEN)
         if len(value) <= HEADER_BYTES_MAX:
             if len(self._by_header) >= HEADERS_KEPT:

@@ -136,6 +136,16 @@ def test_a_limited_token_changes_no_other_service_as_a_client_of_consul() -> Non
     assert site.node.registry.instance_count == 1
 
 
+def test_a_node_that_may_lack_a_token_sends_its_client_to_another() -> None:
+    site = Site()
+    site.node.ready = False
+    assert site.ask(SERVICES, {}).status_code == 401
+    answer = site.ask(REGISTER, {"instances": [camel_instance()]}, **bearer("not-here-yet"))
+    assert (answer.status_code, answer.headers["x-artemis-outcome"]) == (503, "not-applied")
+    site.certificate = ["orders"]
+    assert site.ask(SERVICES, {}).status_code == 503
+
+
 def test_addresses_have_rights_of_their_own() -> None:
     site = Site(anonymous_register=("10.0.0.0/8",), anonymous_read=("0.0.0.0/0", "2001:db8::/32"))
     body = {"instances": [camel_instance()]}
