@@ -11,7 +11,7 @@
     proxy      links that can be cut per direction, and what was said on them
     namespaces the same with packets that are lost in the kernel
     workload   the generator: unique elements added and whole-service reads, on all nodes
-    nemesis    kill -9, SIGSTOP and cut links, of leader and followers, by a seeded plan
+    nemesis    faults of processes, links, disks, members and versions, by a seeded plan
     owners     clients with short leases that stop and come back
     leases     a run with them; tails is its arithmetic, lease_report the verdict
     watchers   clients that watch one node after the other

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import secrets
 import shutil
 import sys
-import time
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -13,19 +14,34 @@ import click
 from jepsen_lite.checker import EXIT_CODES, check
 from jepsen_lite.cluster import Cluster, ClusterError
 from jepsen_lite.commands import (
-    STORE,
     diskfaults_command,
+    finish,
     fsync_audit_command,
     leases_command,
+    new_directory,
     powercut_command,
+    store_option,
     strangers_command,
     watch_command,
+    with_mounts,
 )
 from jepsen_lite.history import load
+from jepsen_lite.images import ImageError
+from jepsen_lite.nemesis import NEMESES, Target
+from jepsen_lite.powercut import ImageCluster
+from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.report import summary
 from jepsen_lite.run import Settings, run
+from tools.upgrade import install
 
 HISTORY = "history.jsonl"
+TARGETS: tuple[Target, ...] = ("leader", "follower")
+IMAGE_BYTES = 512 * 1024 * 1024
+"""Room for the snapshots and the log of the longest run. The files are sparse."""
+
+
+class _FragileCluster(ImageCluster, ProxiedCluster):
+    """Its disks and its links can fail."""
 
 
 @click.group()
@@ -37,23 +53,42 @@ def main() -> None:
 @click.option("--seed", type=int, default=None, help="Repeats the plan of faults and loads.  [default: drawn]")
 @click.option("--time", "seconds", type=float, default=60.0, show_default=True, help="Seconds of faults under load.")
 @click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Cluster size.")
-@click.option("--members", is_flag=True, help="Members join and leave while others are dead.")
-@click.option("--keep", is_flag=True, help="Keep the data directories too, not only history and logs.")
-@click.option("--store", type=click.Path(path_type=Path), default=STORE, help="Where runs are saved.")
-def run_command(seed: int | None, seconds: float, nodes: int, members: bool, keep: bool, store: Path) -> None:
-    """Run the set workload with kill -9 and SIGSTOP on leader and followers."""
+@click.option("--faults", default="kill,pause", show_default=True, help=f"all, or some of {','.join(NEMESES)}.")
+@click.option("--upgrade-from", metavar="COMMIT", help="The older version. It must read today's log format.")
+@click.option("--secure", is_flag=True, help="TLS for clients and between members, and tokens.")
+@click.option("--keep", is_flag=True, help="Keep the data directories too, unless they are images for disk faults.")
+@store_option
+def run_command(
+    *,
+    seed: int | None,
+    seconds: float,
+    nodes: int,
+    faults: str,
+    upgrade_from: str | None,
+    secure: bool,
+    keep: bool,
+    store: Path,
+) -> None:
+    """Run the set workload with faults of the leader and of followers. Those of the disk need root."""
+    names = list(NEMESES) if faults == "all" else faults.split(",")
+    if not set(names) <= NEMESES.keys():
+        raise click.UsageError(f"--faults {faults}: must be all, or some of {','.join(NEMESES)}")
+    if ("upgrade" in names) != bool(upgrade_from):
+        raise click.UsageError("the fault upgrade needs --upgrade-from, and the reverse")
     seed = secrets.randbelow(1_000_000) if seed is None else seed
-    again = f"--seed {seed} --time {seconds:g} --nodes {nodes}{' --members' * members}"
-    print(f"seed {seed}   (again: python -m jepsen_lite run {again})", flush=True)
-    directory = store / f"{time.strftime('%Y%m%dT%H%M%S')}-{seed}"
-    cluster = Cluster(directory, size=nodes)
-    print(f"history and logs in {directory}", flush=True)
+    directory = (with_mounts if "disk" in names else new_directory)(store, str(seed))
+    print(f"seed {seed}", flush=True)
+    kinds = [(kind, target) for target in TARGETS for name in names for kind in NEMESES[name]]
+    settings = Settings(seed=seed, seconds=seconds, adders=nodes + 3, readers=nodes + 1, faults=kinds)
+    make: Callable[..., Cluster] = ProxiedCluster if "cut" in names else Cluster
+    if "disk" in names:
+        make = functools.partial(_FragileCluster, image_bytes=IMAGE_BYTES)
+    cluster = make(directory, size=nodes, secure=secure, older=install(upgrade_from) if upgrade_from else None)
     try:
         with cluster:
-            verdict = run(cluster, Settings(seed=seed, seconds=seconds, changes_members=members), directory / HISTORY)
-    except ClusterError as exc:
-        print(f"the cluster did not come up or back:\n{exc}\nverdict: inconclusive")
-        sys.exit(EXIT_CODES["inconclusive"])
+            verdict = run(cluster, settings, directory / HISTORY)
+    except (ClusterError, ImageError) as exc:
+        finish("inconclusive", f"the cluster did not come up or back:\n{exc}")
     finally:
         if not keep:
             for node in cluster.ids:

@@ -1,6 +1,6 @@
 """The verdict on a history of unique-element adds and whole-service reads. A pure function of its events.
 
-What must hold (``linearizable`` reads unless said otherwise):
+What must hold in each set (``linearizable`` reads unless said otherwise):
 
 - **lost, stale-read**: an element is *known* from the acknowledgement of its add, or from the end of the first read
   that returned it. A read that begins later returns it. ``lost`` when no later read has it either, else ``stale-read``.
@@ -28,7 +28,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from jepsen_lite.history import Event, Operation, pair
+from jepsen_lite.history import Event, Operation, by_set, pair
 from jepsen_lite.linearizability import set_workload
 from jepsen_lite.witness import Limits, distrust, thin
 
@@ -76,15 +76,14 @@ def check(events: Sequence[Event], limits: Limits | None = None) -> Verdict:
     faults += distrust(events, operations)
     if faults:
         return Verdict("inconclusive", reasons=tuple(f"harness: {fault}" for fault in faults[:20]))
-    reads = list(_reads(operations))
-    anomalies = [
-        *_duplicates(operations),
-        *_phantoms(operations, reads),
-        *_missing(operations, reads),
-        *_revision_order(operations),
-        *_revision_contents(reads),
-        *_two_leaders(operations),
-    ]
+    anomalies = list(_duplicates(operations))
+    read_stats: Counter[str] = Counter()
+    for part in by_set(operations).values():
+        reads = list(_reads(part))
+        anomalies += (*_phantoms(part, reads), *_missing(part, reads), *_revision_contents(reads))
+        read_stats["linearizable reads"] += sum(read.linearizable for read in reads)
+        read_stats["elements at the end"] += max((len(read.elements) for read in reads if read.final), default=0)
+    anomalies += (*_revision_order(operations), *_two_leaders(operations))
     undecided: tuple[str, ...] = ()
     if not anomalies:
         anomalies += (Anomaly("revision-misplaced", detail) for detail in set_workload.misplaced(operations))
@@ -93,7 +92,7 @@ def check(events: Sequence[Event], limits: Limits | None = None) -> Verdict:
             anomalies += (Anomaly("not-linearizable", reason) for reason in searched.reasons)
         elif searched.verdict == "unknown":
             undecided = searched.reasons
-    stats = _stats(operations, reads)
+    stats = _stats(operations) | read_stats
     if anomalies:
         return Verdict("invalid", tuple(anomalies), stats=stats)
     reasons = (*undecided, *thin(events, operations, limits))
@@ -249,17 +248,12 @@ def _two_leaders(operations: Sequence[Operation]) -> Iterator[Anomaly]:
             yield Anomaly("two-leaders", f"term {done.term}: {first}, and {done.leader} by operation {done.op}")
 
 
-def _stats(operations: Sequence[Operation], reads: Sequence[_Read]) -> dict[str, int]:
+def _stats(operations: Sequence[Operation]) -> dict[str, int]:
     kinds = Counter(
         (operation.invoke.f, operation.completion.type if operation.completion else "info") for operation in operations
     )
     terms = {done.term for operation in operations if (done := operation.ok) and done.term is not None}
-    return {
-        **{f"{f} {kind}": count for (f, kind), count in sorted(kinds.items())},
-        "linearizable reads": sum(read.linearizable for read in reads),
-        "terms seen": len(terms),
-        "elements at the end": max((len(read.elements) for read in reads if read.final), default=0),
-    }
+    return {f"{f} {kind}": count for (f, kind), count in sorted(kinds.items())} | {"terms seen": len(terms)}
 
 
 def _some(elements: Sequence[str], most: int = 5) -> str:

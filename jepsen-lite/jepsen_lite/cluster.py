@@ -19,6 +19,7 @@ import http.client
 import os
 import random
 import socket
+import ssl
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -27,6 +28,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self, TypeVar
 
+import orjson
+
+from artemis.api.cli.authority import Authority
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.registry import REGION, SERVICE, ZONE, service_body
@@ -104,7 +108,8 @@ class Cluster:
     """``size`` nodes n1, n2, … A context manager: entering starts and waits until ready, leaving tears down.
 
     ``command`` replaces the node program, ``arguments`` are added to every node's command line, ``environment`` to its
-    environment.
+    environment. ``secure``: TLS for clients and between members, and clients need ``credentials``. ``older``: the
+    ``artemis-node`` of another version, for ``change_version``.
     """
 
     def __init__(
@@ -115,6 +120,8 @@ class Cluster:
         command: Sequence[str] | None = None,
         arguments: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
+        secure: bool = False,
+        older: Path | None = None,
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
@@ -126,12 +133,47 @@ class Cluster:
         self._program = [*(command or node_command())]
         self._arguments = [*arguments]
         self._environment = environment or {}
+        self._older = older
+        self._authority = Authority.create("jepsen") if secure else None
+        self.tls = None
+        if self._authority is not None:
+            self.tls = ssl.create_default_context(cadata=self._authority.issued.certificate.decode())
+        self.credentials: dict[str, str] = {}
+        """Headers with which a client may register and read."""
         self.nodes = {node: self._process(node) for node in ids}
         self.founders = ids
         self._reaper = Reaper()
 
     def _process(self, node: str) -> NodeProcess:
-        return NodeProcess(node, self.command_of(node), self.directory / f"{node}.log", self._environment)
+        command = [*self.command_of(node), *self._secure(node)]
+        return NodeProcess(node, command, self.directory / f"{node}.log", self._environment)
+
+    def _secure(self, node: str) -> list[str]:
+        """Give the node its certificate. Returns its flags for TLS and tokens."""
+        if self._authority is None:
+            return []
+        issued, port = self._authority.issue(node, [HOST]), self.addresses[node].http_port
+        flags = ["--tls-members=require", "--access=enforce", f"--advertise=https://{HOST}:{port}"]
+        for name, pem in {
+            "cert": issued.certificate,
+            "key": issued.key,
+            "ca": self._authority.issued.certificate,
+        }.items():
+            path = self.directory / f"{node}-{name}.pem"
+            path.touch(0o600)
+            path.write_bytes(pem)
+            flags.append(f"--tls-{name}-file={path}")
+        return flags
+
+    def is_older(self, node: str) -> bool:
+        """True if the node is started as the older version."""
+        return self.nodes[node].command[0] == str(self._older)
+
+    def change_version(self, node: str) -> None:
+        """From its next start on, the node runs the other one of the two versions."""
+        process, older = self.nodes[node], [str(self._older)]
+        before, after = (older, self._program) if self.is_older(node) else (self._program, older)
+        process.command = (*after, *process.command[len(before) :])
 
     def add(self, node: str) -> Address:
         """A node whose ``peers`` name all others and itself. It is not started. Returns where it will listen."""
@@ -185,13 +227,16 @@ class Cluster:
             for node in self.ids:
                 self.restart(node)
             self.wait_ready()
+            if self.tls is not None:
+                created = self.manage("/api/tokens/create", {"id": "jepsen", "right": "register"})
+                self.credentials["authorization"] = f"Bearer {orjson.loads(created)['token']}"
         except BaseException:
             self.close()
             raise
 
-    def restart(self, node: str) -> None:
-        """Start a dead node. Does not wait; see ``wait_ready``."""
-        self.nodes[node].start(self._reaper)
+    def restart(self, node: str, *once: str) -> None:
+        """Start a dead node, this time with the flags ``once``. Does not wait; see ``wait_ready``."""
+        self.nodes[node].start(self._reaper, *once)
 
     def kill(self, *nodes: str) -> None:
         """SIGKILL all of them, then reap: the last is hit while the first is not yet gone."""
@@ -258,13 +303,29 @@ class Cluster:
         found = self._fetch(node, "GET", path, None, timeout_s)
         return "" if found is None else found[2].decode(errors="replace")
 
+    def manage(self, path: str, request: Mapping[str, str]) -> bytes:
+        """Ask one founder after the other, with its admin token, until one agrees. Raises ``ClusterError``."""
+        deadline, found = time.monotonic() + READY_S, None
+        while time.monotonic() < deadline:
+            for node in [node for node in self.running() if node in self.founders]:
+                token = (self.data_dir(node) / "admin-token").read_text().strip()
+                found = self._fetch(node, "POST", path, orjson.dumps(request), 3.0, authorization=f"Bearer {token}")
+                if found is not None and found[0] == 200:
+                    return found[2]
+            time.sleep(POLL_S)
+        raise ClusterError(f"not within {READY_S:g} s: {path} {request}: {found}")
+
     def _fetch(
-        self, node: str, method: str, path: str, body: bytes | None, timeout_s: float
+        self, node: str, method: str, path: str, body: bytes | None, timeout_s: float, **more: str
     ) -> tuple[int, Mapping[str, str], bytes] | None:
-        connection = http.client.HTTPConnection(HOST, self.addresses[node].http_port, timeout=timeout_s)
+        port = self.addresses[node].http_port
+        if self.tls is None:
+            connection = http.client.HTTPConnection(HOST, port, timeout=timeout_s)
+        else:
+            connection = http.client.HTTPSConnection(HOST, port, timeout=timeout_s, context=self.tls)
         try:
             headers = {"content-type": "application/json", "x-artemis-consistency": "stale"} if body else {}
-            connection.request(method, path, body, headers)
+            connection.request(method, path, body, headers | self.credentials | more)
             answer = connection.getresponse()
             content = answer.read()
             return answer.status, {name.lower(): value for name, value in answer.getheaders()}, content

@@ -51,8 +51,7 @@ CANNOT = "cannot mount images: "
 def powercut_command(rounds: int, seed: int | None, nodes: int, program: str, store: Path) -> None:
     """Cut the power of all nodes under load. Needs root, for loop mounts; changes no mount that others see."""
     seed = secrets.randbelow(1_000_000) if seed is None else seed
-    arguments = ["--rounds", str(rounds), "--seed", str(seed), "--nodes", str(nodes), "--program", program]
-    directory = _with_mounts(store, "powercut", arguments, f"powercut-{seed}")
+    directory = with_mounts(store, f"powercut-{seed}")
     print(f"seed {seed}", flush=True)
     judge(
         directory,
@@ -65,14 +64,14 @@ def powercut_command(rounds: int, seed: int | None, nodes: int, program: str, st
 @store_option
 def diskfaults_command(store: Path) -> None:
     """A full and a stuck disk, at the leader and at a follower. Needs root, for loop mounts."""
-    directory = _with_mounts(store, "diskfaults", [], "diskfaults")
+    directory = with_mounts(store, "diskfaults")
     judge(directory, lambda: ImageCluster(directory), diskfaults)
 
 
-def _with_mounts(store: Path, command: str, arguments: Sequence[str], name: str) -> Path:
+def with_mounts(store: Path, name: str) -> Path:
     """A directory in which images can be mounted. Ends the command when they cannot."""
     try:
-        enter_namespace("jepsen_lite", [command, *arguments, "--store", str(store)])
+        enter_namespace("jepsen_lite", sys.argv[1:])
     except ImageError as exc:
         finish("inconclusive", f"{CANNOT}{exc}")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that the teardown runs

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -55,8 +56,8 @@ async def _one(cluster: ImageCluster, fault: str, victim: str, writes: Writes) -
     others = [node for node in cluster.ids if node != victim]
     async with writing(cluster, writes, [*others, *others, victim]):
         await writes.more(WRITES)
-        with _full(cluster, victim) if fault == "full" else _stuck(cluster, victim):
-            reason = await asyncio.to_thread(_reason, cluster, victim)
+        with full(cluster, victim) if fault == "full" else stuck(cluster, victim):
+            reason = await asyncio.to_thread(complaint, cluster, victim)
             leader = await asyncio.to_thread(_leader_among, cluster, others)
             await writes.more(WRITES)
             if cluster.nodes[victim].state != "running":
@@ -66,8 +67,8 @@ async def _one(cluster: ImageCluster, fault: str, victim: str, writes: Writes) -
     return f"{victim} said {reason!r}; {leader} leads; {victim} came back by itself"
 
 
-def _reason(cluster: ImageCluster, victim: str) -> str:
-    """What ``/readyz?verbose`` says of the journal."""
+def complaint(cluster: ImageCluster, victim: str) -> str:
+    """What ``/readyz?verbose`` says of the journal. Raises ``ClusterError`` if it says nothing."""
     deadline = time.monotonic() + NOTICED_S
     while time.monotonic() < deadline:
         report = cluster.text(victim, "/readyz?verbose")
@@ -89,14 +90,15 @@ def _leader_among(cluster: ImageCluster, nodes: list[str]) -> str:
 
 
 @contextlib.contextmanager
-def _full(cluster: ImageCluster, node: str) -> Iterator[None]:
+def full(cluster: ImageCluster, node: str) -> Iterator[None]:
+    """A file takes all free blocks."""
     filler = cluster.images[node].mounted_on / "filler"
     try:
         with filler.open("wb", buffering=0) as file:
             for size in (1 << 20, 1 << 12):
                 try:
                     while True:
-                        file.write(bytes(size))
+                        os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), size)
                 except OSError as exc:
                     if exc.errno != errno.ENOSPC:
                         raise ImageError(f"{filler}: {exc}") from exc
@@ -106,7 +108,7 @@ def _full(cluster: ImageCluster, node: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _stuck(cluster: ImageCluster, node: str) -> Iterator[None]:
+def stuck(cluster: ImageCluster, node: str) -> Iterator[None]:
     """Thaws also when this process is killed: its child sees the end of the pipe. Nothing could end the node else."""
     path = str(cluster.images[node].mounted_on)
     guard = subprocess.Popen(

@@ -20,6 +20,13 @@ from jepsen_lite.registry import Consistency, Evidence
 
 EventType = Literal["invoke", "ok", "fail", "info"]
 Detail = str | int | float | list[str]
+ENDS = {
+    **dict.fromkeys(("kill", "members", "wipe", "upgrade"), "restart"),
+    "pause": "resume",
+    **dict.fromkeys(("cut", "mute", "deaf"), "heal"),
+    **dict.fromkeys(("full", "stuck"), "repair"),
+}
+"""Each kind of fault, and the event that ends it."""
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -34,6 +41,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     value: str | list[str] | dict[str, Detail] | None = None
     """The element added; the elements read, in the order of the answer and with repetitions; details of a fault."""
     op: int | None = None
+    key: int = 0
+    """Of an invocation: the number of the set."""
     node: str | None = None
     consistency: Consistency | None = None
     final: bool = False
@@ -103,6 +112,14 @@ def load(path: Path) -> list[Event]:
             except (msgspec.DecodeError, UnicodeDecodeError) as exc:
                 raise ValueError(f"{path}:{number}: {exc}") from exc
     return events
+
+
+def by_set(operations: Iterable[Operation]) -> dict[int, list[Operation]]:
+    """The operations of each set, in their order."""
+    sets: dict[int, list[Operation]] = {}
+    for operation in operations:
+        sets.setdefault(operation.invoke.key, []).append(operation)
+    return sets
 
 
 def pair(events: Iterable[Event]) -> tuple[list[Operation], list[str]]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from jepsen_lite import nemesis
 from jepsen_lite.checker import Result
 from jepsen_lite.cluster import Cluster
-from jepsen_lite.history import Detail
+from jepsen_lite.history import ENDS, Detail
 from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.pool import Pool
 from jepsen_lite.registry import REGISTER, UNREGISTER, instance, instances_body
@@ -134,7 +134,7 @@ class _Run:
                 raise result
 
     def _note(self, f: str, _node: str | None, _value: Mapping[str, Detail]) -> None:
-        self.journal.faults += f in nemesis.ENDS
+        self.journal.faults += f in ENDS
 
     # writers
 

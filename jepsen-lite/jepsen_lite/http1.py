@@ -3,13 +3,14 @@
 Ordinary clients hide it: a refused connection and a reset after the request was sent arrive as one kind of error, and
 the first proves that nothing happened while the second proves nothing. Here they are two exceptions.
 
-Not done: pipelining, redirects, TLS, proxies.
+Not done: pipelining, redirects, proxies.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -46,10 +47,11 @@ class Connection:
     One request at a time; a caller that wants concurrency opens several.
     """
 
-    def __init__(self, host: str, port: int, source: str | None = None) -> None:
+    def __init__(self, host: str, port: int, source: str | None = None, *, tls: ssl.SSLContext | None = None) -> None:
         """``source``: the client's own address."""
         self.host = host
         self.port = port
+        self._tls = tls
         self._local = None if source is None else (source, 0)
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
@@ -100,7 +102,7 @@ class Connection:
             self.close()
         if self._streams is None:
             self._streams = await asyncio.open_connection(
-                self.host, self.port, limit=HEAD_BYTES_MAX, local_addr=self._local
+                self.host, self.port, limit=HEAD_BYTES_MAX, local_addr=self._local, ssl=self._tls
             )
         return self._streams
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from jepsen_lite import nemesis
 from jepsen_lite.checker import Result
 from jepsen_lite.cluster import Cluster, ClusterError
-from jepsen_lite.history import Detail
+from jepsen_lite.history import ENDS, Detail
 from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.lease_report import Least, Run, Struck, judge, table
 from jepsen_lite.owners import TIMEOUT_S, Habits, Leases, Owner, service_of
@@ -119,7 +119,7 @@ class _LeaseRun:
     def _note(self, f: str, node: str | None, value: Mapping[str, Detail]) -> None:
         if node is None:
             return
-        if f in nemesis.ENDS:
+        if f in ENDS:
             self._struck.append(Struck(f, node, str(value["role"]), self._clock()))
         elif f == "ready":
             fault = next(fault for fault in reversed(self._struck) if fault.node == node)

@@ -26,7 +26,6 @@ import subprocess
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 
 from jepsen_lite.cluster import HOST, ClusterError
 from jepsen_lite.proxy import CHUNK_BYTES, SeverableCluster
@@ -95,11 +94,6 @@ class NamespaceCluster(SeverableCluster):
             door.close()
         while self._made:
             _ip("netns", "del", self._made.pop())
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def _make(self) -> None:
         for name in (self._switch, *self._namespaces.values()):

@@ -1,4 +1,4 @@
-"""Faults on real processes, of the leader and of followers: ``kill -9``, SIGSTOP, and links that are cut.
+"""Faults on real processes, of the leader and of followers: signals, links, disks, members and versions.
 
 The plan is drawn from a seed before the run, so that one number repeats it; which process it hits depends on who leads
 at that moment and is noted. A fault is noted after it acted, and its end before it is ended: the noted interval lies
@@ -8,18 +8,32 @@ within the real one.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
+import shutil
+import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from jepsen_lite import members
-from jepsen_lite.cluster import Cluster, ClusterError
-from jepsen_lite.history import Detail, Event, Recorder
+from jepsen_lite import diskfaults, members
+from jepsen_lite.cluster import READY_S, Cluster, ClusterError
+from jepsen_lite.history import ENDS, Detail, Event, Recorder
+from jepsen_lite.powercut import ImageCluster
 from jepsen_lite.proxy import SeverableCluster
 
-Kind = Literal["kill", "pause", "cut", "mute", "deaf"]
-"""``cut``: no byte between the node and any other; ``mute``: none from it; ``deaf``: none to it."""
+Kind = Literal["kill", "pause", "cut", "mute", "deaf", "full", "stuck", "wipe", "members", "upgrade"]
+"""``cut``: no byte between the node and any other; ``mute``: none from it; ``deaf``: none to it. ``full``, ``stuck``:
+its disk. ``wipe``: it dies, loses its data and rejoins. ``members``: it dies, and meanwhile a member joins or leaves.
+``upgrade``: it is stopped, and starts as the other version."""
+NEMESES: dict[str, tuple[Kind, ...]] = {
+    "kill": ("kill",),
+    "pause": ("pause",),
+    "cut": ("cut", "mute", "deaf"),
+    "disk": ("full", "stuck", "wipe"),
+    "members": ("members",),
+    "upgrade": ("upgrade",),
+}
 Target = Literal["leader", "follower", "followers"]
 """``followers``: all of them, so that no majority is left."""
 PROCESS_FAULTS: tuple[tuple[Kind, Target], ...] = (
@@ -38,9 +52,10 @@ ALL_FAULTS: tuple[tuple[Kind, Target], ...] = (
     ("pause", "followers"),
 )
 """With faults of links, for a ``SeverableCluster``."""
-ENDS: dict[Kind, str] = {"kill": "restart", "pause": "resume", "cut": "heal", "mute": "heal", "deaf": "heal"}
 LONGEST_S = 4.0
 """Longer than several election timeouts, shorter than any lease of the set workload."""
+BACK_S = 90.0
+"""For a node to be ready again: it may have to take 100,000 instances, on a busy machine."""
 Note = Callable[[str, str | None, Mapping[str, Detail]], None]
 """Takes what happened, to which node, and details."""
 
@@ -52,12 +67,18 @@ class Fault:
     lasts_s: float
     then_quiet_s: float
     """Time from the heal to the next fault."""
-    changes_members: bool = False
-    """Meanwhile a member joins or leaves."""
+    beside: Kind | None = None
+    """Strikes another follower at the same time."""
 
 
-def plan(seed: int, seconds: float, kinds: Sequence[tuple[Kind, Target]] = PROCESS_FAULTS) -> list[Fault]:
-    """Faults for a run of that length: every one of ``kinds`` comes before any is repeated, the leader's first."""
+def plan(
+    seed: int, seconds: float, kinds: Sequence[tuple[Kind, Target]] = PROCESS_FAULTS, *, pairs: bool = False
+) -> list[Fault]:
+    """Faults for a run of that length: every one of ``kinds`` comes before any is repeated, the leader's first.
+
+    ``pairs``: half of them have a second one beside them, for a cluster that can lose two members.
+    """
+    others = [kind for kind, _ in kinds if kind not in ("members", "upgrade")] if pairs else []
     rng = random.Random(seed)
     shortest, longest = 0.8, min(LONGEST_S, max(1.2, seconds / 6))
     faults: list[Fault] = []
@@ -68,7 +89,8 @@ def plan(seed: int, seconds: float, kinds: Sequence[tuple[Kind, Target]] = PROCE
         round_of_all.sort(key=lambda kind: kind[1] != "leader")
         for kind, target in round_of_all:
             lasts, quiet = rng.uniform(shortest, longest), rng.uniform(0.5, 1.5)
-            faults.append(Fault(kind=kind, target=target, lasts_s=lasts, then_quiet_s=quiet))
+            beside = rng.choice(others) if others and kind != "members" and rng.random() < 0.5 else None
+            faults.append(Fault(kind=kind, target=target, lasts_s=lasts, then_quiet_s=quiet, beside=beside))
             used += lasts + quiet
     return faults
 
@@ -98,6 +120,7 @@ async def unleash(
     await asyncio.wait([carried_out], timeout=seconds)
     stop.set()
     await carried_out
+    _note_the_dead(cluster, note)
     try:
         await asyncio.to_thread(cluster.heal)
     except ClusterError as exc:
@@ -113,75 +136,103 @@ async def _carry_out(cluster: Cluster, faults: Sequence[Fault], note: Note, stop
         if stop.is_set():
             return
         try:
-            leader = await asyncio.to_thread(cluster.leader)
-        except ClusterError as exc:
-            note("no-leader", None, {"error": str(exc)[:300]})
-            continue
-        nodes = [leader]
-        if fault.target != "leader":
-            nodes = [other for other in cluster.running() if other != leader]
-        if fault.target == "follower":
-            nodes = [rng.choice(nodes)]
-        await _strike(cluster, fault, nodes, note, stop)
+            if _note_the_dead(cluster, note):
+                await asyncio.to_thread(cluster.heal)
+            await _strike(cluster, fault, rng, note, stop)
+        except (ClusterError, subprocess.TimeoutExpired) as exc:
+            note("trouble", None, {"error": f"{fault.kind} of the {fault.target}: {exc}"[:2000]})
         await _until(stop, fault.then_quiet_s)
 
 
-async def _strike(cluster: Cluster, fault: Fault, nodes: list[str], note: Note, stop: asyncio.Event) -> None:
-    pids = {node: cluster.nodes[node].pid for node in nodes}
-    await asyncio.to_thread(_begin, cluster, fault.kind, nodes)
-    role = "leader" if fault.target == "leader" else "follower"
-    for node in nodes:
-        note(fault.kind, node, {"role": role, "pid": pids[node], "for_s": round(fault.lasts_s, 3)})
-    if fault.changes_members:
-        did, member = await asyncio.to_thread(members.come_or_go, cluster)
-        note(did, member, {})
-    await _until(stop, fault.lasts_s)
-    for node in nodes:
-        note(ENDS[fault.kind], node, {})
-    await asyncio.to_thread(_end, cluster, fault.kind, nodes)
-    for node in nodes:
-        try:
-            if fault.kind == "pause":
-                # It serves at once. Readiness comes seconds later, for a node that stood still is watched for a while.
-                await asyncio.to_thread(cluster.leader)
+def _note_the_dead(cluster: Cluster, note: Note) -> bool:
+    """Between faults all nodes run. True if one does not."""
+    dead = [process for process in cluster.nodes.values() if process.state == "dead"]
+    for process in dead:
+        note("trouble", None, {"error": f"{process.node_id} ended with {process.exit_code}:\n{process.log_tail(5)}"})
+    return bool(dead)
+
+
+def _victims(cluster: Cluster, fault: Fault, leader: str, rng: random.Random) -> dict[str, Kind]:
+    followers = [node for node in cluster.running() if node != leader]
+    nodes = [leader] if fault.target == "leader" else followers
+    if fault.target == "follower":
+        nodes = [rng.choice(followers)]
+    if fault.kind == "upgrade":
+        nodes = [node for node in cluster.running() if cluster.is_older(node)] or nodes
+    beside = {rng.choice([node for node in followers if node not in nodes]): fault.beside} if fault.beside else {}
+    return beside | dict.fromkeys(nodes, fault.kind)
+
+
+async def _strike(cluster: Cluster, fault: Fault, rng: random.Random, note: Note, stop: asyncio.Event) -> None:
+    leader = await asyncio.to_thread(cluster.leader)
+    victims, did, member = _victims(cluster, fault, leader, rng), "", ""
+    # All ends are noted before the first is made: healing one link heals them all.
+    with contextlib.ExitStack() as undo, contextlib.ExitStack() as ends:
+        for node, kind in victims.items():
+            about: dict[str, Detail] = {
+                "role": "leader" if node == leader else "follower",
+                "pid": cluster.nodes[node].pid,
+            }
+            if await asyncio.to_thread(_begin, cluster, kind, node, undo):
+                note(kind, node, about)
+                ends.callback(note, ENDS[kind], node, {})
             else:
-                await asyncio.to_thread(cluster.wait_ready, [node])
-            note("ready", node, {"pid": cluster.nodes[node].pid})
-        except ClusterError as exc:
-            note("not-ready", node, {"error": str(exc)[-300:]})
-    if fault.changes_members and did == "join":
+                note("unnoticed", node, {"kind": kind})
+        if fault.kind == "members":
+            did, member = await asyncio.to_thread(members.come_or_go, cluster)
+            note(did, member, {})
+        await _until(stop, fault.lasts_s)
+        ends.close()
+        await asyncio.to_thread(undo.close)
+    for node, kind in victims.items():
+        if kind == "pause":
+            # It serves at once. Readiness comes seconds later, for a node that stood still is watched for a while.
+            await asyncio.to_thread(cluster.leader)
+        else:
+            await asyncio.to_thread(cluster.wait_ready, [node], BACK_S)
+        note("ready", node, {"pid": cluster.nodes[node].pid})
+        if kind == "upgrade":
+            note("to-older" if cluster.is_older(node) else "to-newer", node, {})
+    if did == "join":
+        await asyncio.to_thread(cluster.wait_ready, [member], BACK_S)
         await asyncio.to_thread(members.promote, cluster, member)
+        note("promote", member, {})
 
 
-def _begin(cluster: Cluster, kind: Kind, nodes: list[str]) -> None:
+def _begin(cluster: Cluster, kind: Kind, node: str, undo: contextlib.ExitStack) -> bool:
+    """Strike, and leave the end to ``undo``. False if the node has not noticed a fault of its disk."""
     match kind:
-        case "kill":
-            cluster.kill(*nodes)
+        case "kill" | "members":
+            cluster.kill(node)
+            undo.callback(cluster.restart, node)
+        case "wipe":
+            cluster.kill(node)
+            shutil.rmtree(cluster.data_dir(node))
+            undo.callback(cluster.restart, node, "--rejoin")
+        case "upgrade":
+            if code := cluster.nodes[node].terminate(READY_S):
+                raise ClusterError(f"{node} ended with {code} after SIGTERM")
+            cluster.change_version(node)
+            undo.callback(cluster.restart, node)
         case "pause":
-            for node in nodes:
-                cluster.pause(node)
-        case "cut" | "mute" | "deaf":
-            if not isinstance(cluster, SeverableCluster):
-                raise ClusterError(f"{kind}: the links of this cluster cannot be cut")
-            for node in nodes:
-                for other in cluster.ids:
-                    if other != node and kind != "deaf":
-                        cluster.links.cut(node, other)
-                    if other != node and kind != "mute":
-                        cluster.links.cut(other, node)
-
-
-def _end(cluster: Cluster, kind: Kind, nodes: list[str]) -> None:
-    match kind:
-        case "kill":
-            for node in nodes:
-                cluster.restart(node)
-        case "pause":
-            for node in nodes:
-                cluster.resume(node)
+            cluster.pause(node)
+            undo.callback(cluster.resume, node)
         case "cut" | "mute" | "deaf":
             assert isinstance(cluster, SeverableCluster)
-            cluster.links.heal()
+            undo.callback(cluster.links.heal)
+            for other in cluster.ids:
+                if other != node and kind != "deaf":
+                    cluster.links.cut(node, other)
+                if other != node and kind != "mute":
+                    cluster.links.cut(other, node)
+        case "full" | "stuck":
+            assert isinstance(cluster, ImageCluster)
+            undo.enter_context((diskfaults.full if kind == "full" else diskfaults.stuck)(cluster, node))
+            try:
+                diskfaults.complaint(cluster, node)
+            except ClusterError:
+                return False
+    return True
 
 
 async def _until(stop: asyncio.Event, seconds: float) -> None:

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jepsen_lite.checker import Result
 from jepsen_lite.cluster import Cluster, ClusterError
-from jepsen_lite.images import Canaries, Image, ImageError, copy_all
+from jepsen_lite.images import IMAGE_BYTES, Canaries, Image, ImageError, copy_all
 from jepsen_lite.load import READ_S, Writes, read_all, writing
 
 SERVICE_ID = "power-cut"
@@ -28,9 +27,23 @@ ACKNOWLEDGED = (150, 400)
 class ImageCluster(Cluster):
     """A cluster whose nodes have their data on images of their own, mounted while the context is open."""
 
-    def __init__(self, directory: Path, *, size: int = 3, command: Sequence[str] | None = None) -> None:
-        super().__init__(directory, size=size, command=command)
-        self.images = {node: Image(directory / f"{node}.img", directory / node) for node in self.ids}
+    def __init__(self, directory: Path, *, image_bytes: int = IMAGE_BYTES, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self._image_bytes = image_bytes
+        self.images: dict[str, Image] = {}
+
+    def restart(self, node: str, *once: str) -> None:
+        if node not in self.images:
+            image = Image(self.directory / f"{node}.img", self.directory / node, size_bytes=self._image_bytes)
+            self.images[node] = image
+            image.make()
+            image.mount()
+        super().restart(node, *once)
+
+    def forget(self, node: str) -> int | None:
+        code = super().forget(node)
+        self.images.pop(node).remove()
+        return code
 
     def data_dir(self, node: str) -> Path:
         return self.directory / node / "data"
@@ -45,24 +58,8 @@ class ImageCluster(Cluster):
             image.swap()
         return canaries
 
-    def __enter__(self) -> ImageCluster:
-        try:
-            for image in self.images.values():
-                image.make()
-                image.mount()
-            super().__enter__()
-        except BaseException:
-            self._remove()
-            raise
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._remove()
-
-    def _remove(self) -> None:
-        self.close()
+    def close(self) -> None:
+        super().close()
         for image in self.images.values():
             image.remove()
 

@@ -18,7 +18,7 @@ REAP_S = 10.0
 
 
 class NodeProcess:
-    """A process with a command that stays the same over restarts. Output is appended to ``log_path``."""
+    """A process that can be started again. Output is appended to ``log_path``."""
 
     def __init__(self, node_id: str, command: Sequence[str], log_path: Path, environment: Mapping[str, str]) -> None:
         self.node_id = node_id
@@ -45,13 +45,13 @@ class NodeProcess:
         """Of the last start: None while it runs, minus the signal number when a signal ended it."""
         return None if self._process is None else self._process.poll()
 
-    def start(self, reaper: Reaper) -> None:
+    def start(self, reaper: Reaper, *once: str) -> None:
         if self.state != "dead":
             raise RuntimeError(f"{self.node_id} runs already as process {self.pid}")
         self._forget()
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                self.command,
+                (*self.command, *once),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -7,6 +7,9 @@
 ``cut("n1", "n2")`` holds every byte from n1 to n2: what n1 sends on the connection it dialed, and its answers on the
 connection n2 dialed. ``heal`` lets held bytes through, so old connections deliver late, as TCP does after a partition.
 
+A member that joins has one address for all others, in the log. Its links go through ports for ``ANYONE``, where the
+kernel says which process has dialed.
+
 Weaker than lost packets in two ways: the kernel goes on acknowledging to the sender until buffers are full, and a dial
 into a cut succeeds and then stays silent. Messages between the nodes meet the same fate either way.
 """
@@ -16,37 +19,39 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import re
 import socket
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import Protocol
+from typing import Any, Protocol
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 
 TAPE_BYTES = 64 * 1024
 TAPES_MAX = 64
 CHUNK_BYTES = 64 * 1024
+ANYONE = "*"
 Pair = tuple[str, str]
 
 
 class Proxies:
     """A listening port for each ordered pair of nodes, served by a thread of its own. Callable from any thread."""
 
-    def __init__(self, ids: Sequence[str]) -> None:
+    def __init__(self, ids: Sequence[str], owner: Callable[[int, int], str | None] = lambda *_: None) -> None:
+        """``owner``: the node that has a connection from one port to another."""
+        self._owner = owner
         pairs = list(itertools.permutations(ids, 2))
         self.ports = dict(zip(pairs, free_ports(len(pairs)), strict=True))
         """(who dials, who is dialed) -> port."""
         self.tapes: dict[Pair, list[bytearray]] = {pair: [] for pair in pairs}
         """The first bytes the dialer sent on each of its first connections."""
         self._listeners = {pair: _bound(port) for pair, port in self.ports.items()}
-        self._targets: Mapping[str, int] = {}
-        self._open = {pair: asyncio.Event() for pair in pairs}
-        self._delay_s = dict.fromkeys(pairs, 0.0)
+        self._targets: dict[str, int] = {}
+        self._open = defaultdict[Pair, asyncio.Event](_open_gate)
+        self._delay_s = defaultdict[Pair, float](float)
         self._tasks: set[asyncio.Task[None]] = set()
-        for gate in self._open.values():
-            gate.set()
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
         self._thread = threading.Thread(target=self._serve, name="proxies", daemon=True)
@@ -56,9 +61,22 @@ class Proxies:
         self._targets = dict(targets)
         self._thread.start()
 
+    def port(self, dialer: str, node: str, target: int) -> int:
+        """Where ``dialer`` finds ``node``, which listens on ``target``."""
+        pair = (dialer, node) if (dialer, node) in self.ports else (ANYONE, node)
+        if pair not in self.ports:
+            self._targets[node], self.ports[pair] = target, free_ports(1)[0]
+
+            def listen() -> None:
+                self._listeners[pair] = _bound(self.ports[pair])
+                self._tasks.add(self._loop.create_task(self._accept(pair, self._listeners[pair])))
+
+            self._on_loop(listen)
+        return self.ports[pair]
+
     def cut(self, sender: str, receiver: str) -> None:
         """Hold every byte from ``sender`` to ``receiver``; the other direction stays open. Returns when it holds."""
-        self._on_loop(self._open[sender, receiver].clear)
+        self._on_loop(lambda: self._open[sender, receiver].clear())
 
     def isolate(self, node: str) -> None:
         """Cut both directions between ``node`` and every other."""
@@ -75,9 +93,12 @@ class Proxies:
 
     def heal(self) -> None:
         """Open every direction again, and let none be slow."""
-        for pair, gate in self._open.items():
-            self._delay_s[pair] = 0.0
-            self._on_loop(gate.set)
+        self._delay_s.clear()
+        self._on_loop(self._open_all)
+
+    def _open_all(self) -> None:
+        for gate in self._open.values():
+            gate.set()
 
     def close(self) -> None:
         if self._thread.is_alive():
@@ -122,13 +143,18 @@ class Proxies:
         dialer, listener = pair
         near_reader, near = await asyncio.open_connection(sock=accepted)
         try:
+            if dialer == ANYONE:
+                owner = await asyncio.to_thread(self._owner, accepted.getpeername()[1], self.ports[pair])
+                if owner is None:
+                    raise ConnectionAbortedError("the dialer is gone")
+                dialer = owner
             await self._open[dialer, listener].wait()
             far_reader, far = await asyncio.open_connection(HOST, self._targets[listener])
         except OSError:
             near.transport.abort()
             return
         tape = bytearray()
-        if len(self.tapes[pair]) < TAPES_MAX:
+        if pair in self.tapes and len(self.tapes[pair]) < TAPES_MAX:
             self.tapes[pair].append(tape)
         there = self._loop.create_task(self._pump(near_reader, far, (dialer, listener), tape))
         back = self._loop.create_task(self._pump(far_reader, near, (listener, dialer), None))
@@ -157,6 +183,12 @@ class Proxies:
                 writer.write(data)
                 await writer.drain()
         await gate.wait()  # the end of a connection does not pass a cut either
+
+
+def _open_gate() -> asyncio.Event:
+    gate = asyncio.Event()
+    gate.set()
+    return gate
 
 
 def _bound(port: int) -> socket.socket:
@@ -194,24 +226,27 @@ class SeverableCluster(Cluster):
 class ProxiedCluster(SeverableCluster):
     """A cluster whose nodes reach each other only through ``proxies``."""
 
-    def __init__(
-        self, directory: Path, *, size: int = 3, command: Sequence[str] | None = None, arguments: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, directory: Path, *, size: int = 3, **options: Any) -> None:
         # Bound before the nodes' own ports are drawn, so that none is drawn twice.
-        self.proxies = Proxies([f"n{number}" for number in range(1, size + 1)])
+        self.proxies = Proxies([f"n{number}" for number in range(1, size + 1)], self._owner)
         self.links = self.proxies
-        super().__init__(directory, size=size, command=command, arguments=arguments)
+        super().__init__(directory, size=size, **options)
         self.proxies.start({node: address.raft_port for node, address in self.addresses.items()})
 
     def raft_ports(self, node: str) -> dict[str, int]:
         direct = super().raft_ports(node)
-        return {peer: port if peer == node else self.proxies.ports[node, peer] for peer, port in direct.items()}
+        return {peer: port if peer == node else self.proxies.port(node, peer, port) for peer, port in direct.items()}
 
     def close(self) -> None:
         super().close()
         self.proxies.close()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+    def _owner(self, source: int, target: int) -> str | None:
+        ends = rf":{source:04X} \w+:{target:04X} 01(?: +\S+){{5}} +(\d+)"  # established; its inode (proc_net(5))
+        sockets = [f"socket:[{inode}]" for inode in re.findall(ends, Path("/proc/net/tcp").read_text())]
+        for node, process in list(self.nodes.items()):
+            for descriptor in Path(f"/proc/{process.pid}/fd").iterdir() if process.state != "dead" else ():
+                with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                    if descriptor.readlink().name in sockets:
+                        return node
+        return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Sequence
 
 from jepsen_lite.checker import Verdict
@@ -10,17 +11,20 @@ from jepsen_lite.history import Event, pair
 from jepsen_lite.witness import NANOSECONDS, faults_of, leader_changes
 
 SHOWN_MAX = 12
+DEEDS = ("join", "promote", "leave", "to-older", "to-newer", "unnoticed")
 
 
 def summary(events: Sequence[Event], verdict: Verdict) -> str:
-    """What happened, fault by fault, and the verdict."""
+    """What happened, with the faults that struck, and the verdict."""
     operations, _ = pair(events)
-    lines = ["", "fault          node  role      from      lasted"]
-    for fault in faults_of(events):
-        lasted = "to the end" if fault.end is None else f"{(fault.end - fault.begin) / NANOSECONDS:5.2f} s"
-        begin = fault.begin / NANOSECONDS
-        lines.append(f"{fault.kind:<14} {fault.node:<5} {fault.role:<9} {begin:6.2f} s  {lasted}")
-    lines += ["", *(f"{name:<24} {count:>8}" for name, count in verdict.stats.items())]
+    faults = faults_of(events)
+    struck = Counter((fault.kind, fault.role) for fault in faults)
+    lines = ["", f"{'fault':<15} {'leader':>8} {'follower':>8}"]
+    for kind in sorted({fault.kind for fault in faults}):
+        lines.append(f"{kind:<15} {struck[kind, 'leader']:>8} {struck[kind, 'follower']:>8}")
+    counts = Counter(event.f for event in events if event.f in DEEDS)
+    counts["two faults at once"] = sum(later.begin < (one.end or 0) for one, later in itertools.pairwise(faults))
+    lines += ["", *(f"{name:<24} {count:>8}" for name, count in (*sorted(counts.items()), *verdict.stats.items()))]
     lines += [f"{'leader changes':<24} {leader_changes(operations):>8}"]
     lines += [f"{'longest without an ok add':<24} {_longest_gap(events):>7.2f} s", ""]
     lines += [f"{anomaly.kind}: {anomaly.detail}" for anomaly in verdict.anomalies[:SHOWN_MAX]]

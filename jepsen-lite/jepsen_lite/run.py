@@ -8,20 +8,25 @@ final reads, because a missing element must mean loss and not lag.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from jepsen_lite import nemesis
 from jepsen_lite.checker import Verdict, check
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.history import Event, Recorder, load
+from jepsen_lite.registry import Consistency
 from jepsen_lite.witness import Limits
 from jepsen_lite.workload import Counters, Worker, keep_adding, keep_reading
 
 WARM_UP_S = 30.0
 SETTLE_S = 30.0
+ELEMENTS_MAX = 100_000
+"""A long run adds more slowly, so that the state fits the quota and the images."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,8 +41,8 @@ class Settings:
     read_pause_s: float = 0.15
     warm_up_adds: int = 50
     limits: Limits = field(default_factory=Limits)
-    changes_members: bool = False
-    """Members join and leave while others are dead. Clients use those that stay."""
+    faults: Sequence[tuple[nemesis.Kind, nemesis.Target]] = ()
+    """Each kind must strike. Without any: kills and pauses, as many as there is time for."""
 
 
 def run(cluster: Cluster, settings: Settings, history: Path, say: Callable[[str], None] = print) -> Verdict:
@@ -60,13 +65,14 @@ class _Run:
         self._nodes = cluster.ids
         self._concurrency = settings.adders + settings.readers + 1
         self._workers = [
-            Worker(process, self._concurrency, cluster.addresses, recorder, self._counters)
+            Worker(process, self._concurrency, cluster, recorder, self._counters)
             for process in range(self._concurrency)
         ]
 
     async def play(self) -> None:
         settings = self._settings
-        self._mark("start", {"seed": settings.seed, "seconds": settings.seconds, "nodes": self._nodes})
+        kinds: list[str] = sorted({kind for kind, _ in settings.faults})
+        self._mark("start", {"seed": settings.seed, "seconds": settings.seconds, "nodes": self._nodes, "faults": kinds})
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._start_clients(tasks)
@@ -87,7 +93,8 @@ class _Run:
             rng = random.Random(settings.seed * 1000 + at)
             if at < settings.adders:
                 nodes = self._round(at)
-                tasks.create_task(keep_adding(worker, nodes, self._counters, settings.add_pause_s, rng))
+                pause_s = max(settings.add_pause_s, settings.adders * settings.seconds / ELEMENTS_MAX)
+                tasks.create_task(keep_adding(worker, nodes, self._counters, pause_s, rng))
             else:
                 nodes = self._round(at - settings.adders)
                 tasks.create_task(keep_reading(worker, nodes, self._counters, settings.read_pause_s, rng))
@@ -111,26 +118,34 @@ class _Run:
     async def _break(self) -> None:
         """Carry out the plan of faults for the time asked, then heal."""
         settings = self._settings
-        plan, note = nemesis.plan(settings.seed, settings.seconds), nemesis.recorded_in(self._recorder)
-        if settings.changes_members:
-            plan = [replace(fault, changes_members=fault.kind == "kill") for fault in plan]
+        kinds, note = settings.faults or nemesis.PROCESS_FAULTS, nemesis.recorded_in(self._recorder)
+        plan = nemesis.plan(settings.seed, settings.seconds, kinds, pairs=len(self._nodes) >= 5)
         if not_healed := await nemesis.unleash(self._cluster, plan, note, settings.seed, settings.seconds):
             # Judged all the same: what was acknowledged so far must be readable from the others.
-            self._say(f"not healed: {not_healed}")
+            note("trouble", None, {"error": f"not healed: {not_healed}"})
 
     async def _read_back(self) -> None:
         """Wait for each node to catch up, then read it. One that does not is read all the same: the reads show it."""
         reader = self._workers[-1]
         for node in self._nodes:
-            deadline = asyncio.get_running_loop().time() + SETTLE_S
-            while asyncio.get_running_loop().time() < deadline:
-                seen = (await reader.read(node, "stale")).rev
+            deadline = time.monotonic() + SETTLE_S
+            while time.monotonic() < deadline:
+                seen = (await reader.read(node, 0, "stale")).rev
                 if seen is not None and seen >= self._counters.highest_rev:
                     break
                 await asyncio.sleep(0.05)
         for node in self._nodes:
-            await reader.read(node, "linearizable", final=True)
-            await reader.read(node, "stale", final=True)
+            await self._read_sets(reader, node)
+
+    async def _read_sets(self, reader: Worker, node: str) -> None:
+        """A read is tried again: on a busy machine, one of thousands meets an election."""
+        levels: tuple[Consistency, ...] = ("linearizable", "stale")
+        for key, level in itertools.product(range(self._counters.key + 1), levels):
+            deadline = time.monotonic() + SETTLE_S
+            while (await reader.read(node, key, level, final=True)).type != "ok":
+                if time.monotonic() > deadline:
+                    return
+                await asyncio.sleep(0.05)
 
     def _mark(self, f: str, value: dict[str, str | int | float | list[str]]) -> None:
         self._recorder.record(Event(index=0, time=0, process="harness", type="info", f=f, value=value))

@@ -5,21 +5,21 @@ told from the history alone:
 
 - outcomes are derived again from the recorded evidence;
 - the clock is compared with the seconds the run was asked to take;
-- a node that was killed or stopped must not have answered anything asked and answered within that time.
+- a node that was killed or stopped must not have answered anything asked and answered within that time;
+- a node that was cut off must not have acknowledged such an add.
 """
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from jepsen_lite.history import Event, Operation
+from jepsen_lite.history import ENDS, Event, Operation
 from jepsen_lite.registry import outcome_of
 
 NANOSECONDS = 1_000_000_000
-BEGINS = {"kill": "restart", "pause": "resume"}
-"""Each fault and the event that ends it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +35,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A time during which a node was dead or stopped. ``end`` is None when the history ends before."""
+    """A time during which a node had a fault. ``end`` is None when the history ends before."""
 
     kind: str
     node: str
@@ -47,14 +47,11 @@ class Fault:
 def faults_of(events: Sequence[Event]) -> list[Fault]:
     """The nemesis's events as intervals."""
     found: list[Fault] = []
+    events = [event for event in events if event.process == "nemesis"]
     for position, event in enumerate(events):
-        if event.process != "nemesis" or event.f not in BEGINS or not isinstance(event.value, dict):
+        if event.f not in ENDS or not isinstance(event.value, dict):
             continue
-        ends = (
-            later.time
-            for later in events[position + 1 :]
-            if later.process == "nemesis" and later.f == BEGINS[event.f] and later.node == event.node
-        )
+        ends = (later.time for later in events[position + 1 :] if later.f == ENDS[event.f] and later.node == event.node)
         role = str(event.value.get("role", "?"))
         found.append(Fault(event.f, event.node or "?", role, event.time, next(ends, None)))
     return found
@@ -74,11 +71,19 @@ def thin(events: Sequence[Event], operations: Sequence[Operation], limits: Limit
         yield f"{len(adds)} acknowledged adds, {limits.ok_adds} needed"
     if len(linearizable) < limits.ok_reads:
         yield f"{len(linearizable)} linearizable reads, {limits.ok_reads} needed"
-    for node in _nodes(events):
-        for level in ("linearizable", "stale"):
-            if not any(read.final and read.node == node and read.consistency == level for read in reads):
-                yield f"no final {level} read from {node}"
+    keys = {operation.invoke.key for operation in operations} or {0}
+    finals = {(done.node, done.consistency, op.invoke.key) for op in operations if (done := op.ok) and done.final}
+    for node, level in itertools.product(_planned(events, "nodes"), ("linearizable", "stale")):
+        if any((node, level, key) not in finals for key in keys):
+            yield f"no final {level} read from {node}"
+    if refused := sum(event.evidence is not None and event.evidence.status == 401 for event in events):
+        yield f"{refused} adds with a valid token got 401"
+    for event in events:
+        if event.f == "trouble" and isinstance(event.value, dict):
+            yield f"at {event.time / NANOSECONDS:.0f} s: {event.value['error']}"
     faults = faults_of(events)
+    for kind in sorted(set(_planned(events, "faults")) - {fault.kind for fault in faults}):
+        yield f"no fault of the kind {kind} struck"
     if len(faults) < limits.faults:
         yield f"{len(faults)} faults, {limits.faults} needed"
     if limits.leader_changes and not any(fault.role == "leader" for fault in faults):
@@ -120,10 +125,14 @@ def _outcomes(operations: Sequence[Operation]) -> Iterator[str]:
 
 
 def _idle_faults(events: Sequence[Event], operations: Sequence[Operation]) -> Iterator[str]:
+    calls = [operation.invoke.time for operation in operations]
     for fault in faults_of(events):
-        for operation in operations:
+        if ENDS[fault.kind] == "repair":
+            continue  # it may pass requests on; the fault is noted only after the node has reported it
+        first = bisect.bisect_right(calls, fault.begin)
+        for operation in operations[first : None if fault.end is None else bisect.bisect_left(calls, fault.end)]:
             done = operation.ok
-            if done is None or operation.invoke.node != fault.node or operation.invoke.time <= fault.begin:
+            if done is None or done.node != fault.node or (ENDS[fault.kind] == "heal" and done.f == "read"):
                 continue
             if fault.end is None or done.time < fault.end:
                 yield f"{fault.node} answered operation {done.op} after its {fault.kind}: the fault did nothing"
@@ -136,7 +145,7 @@ def _revisions(operations: Sequence[Operation]) -> Iterator[str]:
         yield f"{blind} answers without a revision"
 
 
-def _nodes(events: Sequence[Event]) -> list[str]:
+def _planned(events: Sequence[Event], what: str) -> list[str]:
     start = next((event for event in events if event.process == "harness" and event.f == "start"), None)
-    nodes = start.value.get("nodes") if start is not None and isinstance(start.value, dict) else None
-    return nodes if isinstance(nodes, list) else []
+    names = start.value.get(what) if start is not None and isinstance(start.value, dict) else None
+    return names if isinstance(names, list) else []

@@ -11,7 +11,7 @@ import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from jepsen_lite.cluster import HOST, Address
+from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.history import Event, EventType, Recorder
 from jepsen_lite.http1 import Answer, Connection, Lost, NotSent
 from jepsen_lite.registry import (
@@ -29,7 +29,9 @@ from jepsen_lite.registry import (
     service_body,
 )
 
-SERVICE_ID = "jepsen-set"
+SERVICE_ID = "jepsen-set-{}"
+SET_ELEMENTS = 200
+"""Then the next service is filled. With a single one, the history would grow with the square of the time."""
 TTL_MS = 24 * 3600 * 1000
 """No element ends by itself during a run: this workload is about writes, not leases."""
 TIMEOUT_S = 3.0
@@ -48,6 +50,11 @@ class Counters:
     warm: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when ``warm_up_adds`` adds were acknowledged."""
 
+    @property
+    def key(self) -> int:
+        """The set that is being filled."""
+        return self.elements // SET_ELEMENTS
+
     def count_add(self) -> None:
         self.ok_adds += 1
         if self.ok_adds >= self.warm_up_adds:
@@ -61,13 +68,16 @@ class Worker:
         self,
         process: int,
         concurrency: int,
-        addresses: Mapping[str, Address],
+        cluster: Cluster,
         recorder: Recorder,
         counters: Counters,
     ) -> None:
         self.process = process
         self._concurrency = concurrency
-        self._connections = {node: Connection(HOST, address.http_port) for node, address in addresses.items()}
+        self._connections = {
+            node: Connection(HOST, address.http_port, tls=cluster.tls) for node, address in cluster.addresses.items()
+        }
+        self._credentials = cluster.credentials
         self._recorder = recorder
         self._counters = counters
 
@@ -75,8 +85,8 @@ class Worker:
         """Register one new element through ``node``."""
         self._counters.elements += 1
         element = f"e{self._counters.elements}"
-        op = self._invoke("add", node, value=element)
-        body = instances_body([instance(SERVICE_ID, element, ttl_ms=TTL_MS)])
+        op = self._invoke("add", node, self._counters.key, value=element)
+        body = instances_body([instance(SERVICE_ID.format(self._counters.key), element, ttl_ms=TTL_MS)])
         headers = {"x-artemis-request-id": f"set-{element}"}
         answer, evidence, error = await self._attempt(node, REGISTER, body, headers)
         kind = outcome_of(evidence)
@@ -84,11 +94,11 @@ class Worker:
             self._counters.count_add()
         return self._complete(kind, "add", node, op, answer, value=element, evidence=evidence, error=error)
 
-    async def read(self, node: str, consistency: Consistency, *, final: bool = False) -> Event:
-        """Read the whole service from ``node``. A read that gets no answer is ``fail``: it changed nothing."""
-        op = self._invoke("read", node, consistency=consistency, final=final)
+    async def read(self, node: str, key: int, consistency: Consistency, *, final: bool = False) -> Event:
+        """Read a whole set from ``node``. A read that gets no answer is ``fail``: it changed nothing."""
+        op = self._invoke("read", node, key, consistency=consistency, final=final)
         answer, evidence, error = await self._attempt(
-            node, SERVICE, service_body(SERVICE_ID), read_headers(consistency)
+            node, SERVICE, service_body(SERVICE_ID.format(key)), read_headers(consistency)
         )
         found = instance_ids(answer) if answer is not None else None
         given = answer.headers.get("x-artemis-consistency") if answer is not None else None
@@ -114,7 +124,9 @@ class Worker:
         self, node: str, path: str, body: bytes, headers: Mapping[str, str]
     ) -> tuple[Answer | None, Evidence, str | None]:
         try:
-            answer = await self._connections[node].request("POST", path, body, headers, timeout_s=TIMEOUT_S)
+            answer = await self._connections[node].request(
+                "POST", path, body, {**headers, **self._credentials}, timeout_s=TIMEOUT_S
+            )
         except NotSent as exc:
             return None, Evidence(sent=False), str(exc)
         except Lost as exc:
@@ -125,6 +137,7 @@ class Worker:
         self,
         f: str,
         node: str,
+        key: int,
         *,
         value: str | None = None,
         consistency: Consistency | None = None,
@@ -138,6 +151,7 @@ class Worker:
             type="invoke",
             f=f,
             op=op,
+            key=key,
             node=node,
             value=value,
             consistency=consistency,
@@ -205,7 +219,9 @@ async def keep_reading(
     levels: tuple[Consistency, ...] = ("linearizable", "linearizable", "stale")
     while not counters.stopping:
         for node in rng.sample(nodes, len(nodes)):
-            await worker.read(node, rng.choice(levels))
+            # Now and then the set before: a node that lags may lack the last elements of that one only.
+            key = max(0, counters.key - (rng.random() < 0.2))
+            await worker.read(node, key, rng.choice(levels))
             await asyncio.sleep(pause_s * rng.uniform(0.5, 1.5))
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from artemis.api.cli import tools
 from artemis.api.server.lifecycle import EXIT_REMOVED
+from jepsen_lite import members
 from jepsen_lite.cluster import HOST, Cluster, node_command
 from jepsen_lite.registry import outcome_of
 from tests.cluster.calls import Calls, attempt, calls_on, eventually
@@ -97,6 +98,19 @@ async def test_members_come_and_go_under_load(calls: Calls) -> None:
         assert acknowledged <= await calls.eventual_ids(node, "orders")
     survivor = await asyncio.to_thread(only_one_survives, cluster)
     assert acknowledged <= await calls.eventual_ids(survivor, "orders")
+
+
+def test_with_tls_a_member_follows_a_leader_that_joined_while_it_was_away(tmp_path: Path) -> None:
+    with Cluster(tmp_path, secure=True) as cluster:
+        away = cluster.followers()[0]
+        cluster.kill(away)
+        _, new = members.come_or_go(cluster)
+        members.promote(cluster, new)
+        cluster.manage(members.CHANGE, {"id": new, "change": "lead"})
+        cluster.restart(away)
+        cluster.wait_ready()
+        cluster.manage(members.CHANGE, {"id": new, "change": "remove"})
+        assert cluster.forget(new) == EXIT_REMOVED
 
 
 def only_one_survives(cluster: Cluster) -> str:

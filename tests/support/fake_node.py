@@ -88,11 +88,12 @@ class FakeNode:
 
     async def service(self, request: Request) -> Response:
         level = request.headers.get("x-artemis-consistency", "linearizable")
+        wanted = (await request.json())["discoveryConfig"]["serviceId"]
         revision = self.revision()
         if self.bug == "stale" and self.node_id == "n3" and level == "linearizable":
             revision = max(0, revision - 3)
         rows = self.db.execute("select body from item where rev <= ? order by rev", (revision,)).fetchall()
-        instances = [json.loads(body) for (body,) in rows]
+        instances = [item for (body,) in rows if (item := json.loads(body))["serviceId"] == wanted]
         if self.bug == "invent":
             instances.append({"instanceId": "ghost"})
         body = {"responseStatus": STATUS, "service": {"serviceId": "x", "instances": instances}}

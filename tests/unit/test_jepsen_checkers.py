@@ -366,6 +366,40 @@ def test_a_nemesis_that_does_nothing_is_not_believed() -> None:
     assert "the fault did nothing" in verdict.reasons[0]
 
 
+@pytest.mark.parametrize(("through", "result"), [("n2", "valid"), ("n3", "inconclusive")])
+def test_a_node_that_is_cut_off_may_be_read_but_acknowledges_nothing(through: str, result: str) -> None:
+    def plant(script: Script) -> None:
+        script.put(process="nemesis", type="info", f="cut", node="n3", value={"role": "follower"})
+        script.read("n3", level="stale")
+        script.add("meanwhile", node=through)
+        script.put(process="nemesis", type="info", f="heal", node="n3", value={})
+
+    assert check(legal(plant)).result == result
+
+
+def test_a_node_that_ended_and_a_fault_that_never_struck_are_named() -> None:
+    def plant(script: Script) -> None:
+        start = {"seconds": 1.0, "nodes": NODES, "faults": ["kill", "wipe"]}
+        script.events[0] = msgspec.structs.replace(script.events[0], value=start)
+        script.put(process="nemesis", type="info", f="trouble", value={"error": "n2 ended"})
+
+    assert check(legal(plant)).reasons == ("at 2 s: n2 ended", "no fault of the kind wipe struck")
+
+
+@pytest.mark.parametrize(("found", "result"), [(["other"], "valid"), ([], "invalid"), (None, "inconclusive")])
+def test_each_set_is_judged_and_needs_its_final_reads(found: list[str] | None, result: str) -> None:
+    def plant(script: Script) -> None:
+        first, elements = len(script.events), list(script.elements)
+        script.add("other")
+        if found is not None:
+            script.elements = found
+            script.finish()
+        script.events[first:] = [msgspec.structs.replace(event, key=1) for event in script.events[first:]]
+        script.elements = elements
+
+    assert check(legal(plant)).result == result
+
+
 def test_answers_without_a_revision_are_not_believed() -> None:
     verdict = check(edit(legal(), lambda event: msgspec.structs.replace(event, rev=None)))
     assert verdict.result == "inconclusive"

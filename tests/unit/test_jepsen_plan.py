@@ -8,7 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from jepsen_lite.__main__ import main
-from jepsen_lite.nemesis import ALL_FAULTS, ENDS, LONGEST_S, leader_kills, plan
+from jepsen_lite.history import ENDS
+from jepsen_lite.nemesis import ALL_FAULTS, LONGEST_S, leader_kills, plan
 
 pytestmark = pytest.mark.tools
 

@@ -123,4 +123,4 @@ def test_an_undecided_search_makes_a_run_inconclusive(monkeypatch: pytest.Monkey
     monkeypatch.setattr(set_workload, "search", lambda operations: found)
     verdict = check(two_open_adds("e1", "e2").events())
     assert verdict.result == "inconclusive"
-    assert "the set: undecided after 0 steps" in verdict.reasons
+    assert "set 0: undecided after 0 steps" in verdict.reasons

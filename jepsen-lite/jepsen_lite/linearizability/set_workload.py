@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from jepsen_lite.history import Operation
+from jepsen_lite.history import Operation, by_set
 from jepsen_lite.linearizability.check import Report, check_all
 from jepsen_lite.linearizability.instance_set import InstanceSet
 from jepsen_lite.linearizability.operations import set_operations
 
-STEPS_MAX = 500_000
+STEPS_MAX = 5_000_000
 
 
 def search(operations: Sequence[Operation], steps_max: int = STEPS_MAX) -> Report:
     """Whether one order of all adds and linearizable reads explains the history."""
-    return check_all({"the set": set_operations(operations)}, InstanceSet(), steps_max=steps_max)
+    sets = {f"set {key}": set_operations(part) for key, part in by_set(operations).items()}
+    return check_all(sets, InstanceSet(), steps_max=steps_max)
 
 
 def misplaced(operations: Sequence[Operation]) -> Iterator[str]:
@@ -32,10 +33,15 @@ def misplaced(operations: Sequence[Operation]) -> Iterator[str]:
             other = taken.setdefault(done.rev, element)
             if other != element:
                 yield f"{element} and {other} were both added at revision {done.rev}"
-    in_order = sorted(revisions, key=revisions.__getitem__)
+    for part in by_set(operations).values():
+        yield from _misread(part, revisions)
+
+
+def _misread(operations: Sequence[Operation], revisions: dict[str, int]) -> Iterator[str]:
+    acknowledged = revisions.keys() & {operation.invoke.value for operation in operations}
+    in_order = sorted(acknowledged, key=revisions.__getitem__)
     below: set[str] = set()
     position = 0
-    acknowledged = frozenset(revisions)
     reads = [done for operation in operations if (done := operation.ok) and operation.invoke.f == "read"]
     for read in sorted(reads, key=lambda read: read.rev or 0):
         if read.rev is None or not isinstance(read.value, list):
