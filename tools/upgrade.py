@@ -35,6 +35,8 @@ FORMAT_S = 20.0
 
 def install(commit: str) -> Path:
     """Install this commit into an environment of its own, and return its ``artemis-node``."""
+    # A name such as HEAD~1 means another commit tomorrow.
+    commit = subprocess.check_output(["git", "rev-parse", "--verify", commit], cwd=ROOT, text=True).strip()
     directory = ROOT / ".venv" / "releases" / commit
     program = directory / "bin" / "artemis-node"
     if not program.exists():
