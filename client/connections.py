@@ -1,6 +1,7 @@
 """Connections to the nodes for asyncio, on top of httpx. Imported on first use, because httpcore takes a while to load.
 
-They differ from those of httpx in one way: look-ups of names are bounded (``names``).
+They differ from those of httpx in two ways: look-ups of names are bounded (``names``), and a request that is cancelled
+during the TLS handshake leaves no socket.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ _ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolEr
 class _Backend(httpcore.AnyIOBackend):
     def __init__(self, names: Names) -> None:
         self._names = names
+        self.newest: httpcore.AsyncNetworkStream | None = None
+        """The pool does not know a connection before its TLS handshake is done."""
 
     async def connect_tcp(
         self,
@@ -40,10 +43,12 @@ class _Backend(httpcore.AnyIOBackend):
             raise httpcore.ConnectError(str(exc)) from exc
         for address, timeout_s, is_last in shares(addresses, ends_at):
             try:
-                return await super().connect_tcp(address, port, timeout_s, local_address, socket_options)
+                self.newest = await super().connect_tcp(address, port, timeout_s, local_address, socket_options)
             except (httpcore.ConnectError, httpcore.ConnectTimeout) as exc:
                 if is_last:
                     raise type(exc)(_root_of(exc)) from exc
+            else:
+                return self.newest
         raise AssertionError("a name without addresses")
 
 
@@ -55,11 +60,12 @@ def _root_of(exc: BaseException) -> str:
 
 
 class AwaitingTransport(httpx.AsyncBaseTransport):
-    """Connections of one ``httpx.AsyncClient``."""
+    """Connections of one ``httpx.AsyncClient``. For one request at a time."""
 
     def __init__(self, tls: ssl.SSLContext, names: Names) -> None:
+        self._backend = _Backend(names)
         self._pool = httpcore.AsyncConnectionPool(
-            ssl_context=tls, keepalive_expiry=KEEP_ALIVE_S, network_backend=_Backend(names)
+            ssl_context=tls, keepalive_expiry=KEEP_ALIVE_S, network_backend=self._backend
         )
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -76,3 +82,5 @@ class AwaitingTransport(httpx.AsyncBaseTransport):
     async def aclose(self) -> None:
         """Close all connections."""
         await self._pool.aclose()
+        if self._backend.newest is not None:
+            await self._backend.newest.aclose()

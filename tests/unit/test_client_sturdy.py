@@ -148,6 +148,22 @@ def test_cancelled_look_ups_leave_no_socket() -> None:
         asyncio.run(run(address))
 
 
+def test_a_look_up_that_is_cancelled_in_the_tls_handshake_closes_its_connection() -> None:
+    async def run(server: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        url = f"https://127.0.0.1:{server.getsockname()[1]}"
+        async with asyncio.timeout(DEADLINE_S), AsyncArtemisClient([url]) as client:
+            asking = asyncio.create_task(client.lookup("orders"))
+            with (await loop.sock_accept(server))[0] as connection:
+                assert await loop.sock_recv(connection, 65_536)
+                asking.cancel()
+                assert await loop.sock_recv(connection, 65_536) == b""
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        asyncio.run(run(server))
+
+
 # --- look-ups of names
 
 
