@@ -86,8 +86,10 @@ class MemberChanges:
 
     @property
     def due_at(self) -> float:
-        """When to ask the leader, in monotonic seconds."""
-        return min(self._vote_at, self._asked_at + ASK_AGAIN_SECONDS if self._open else float("inf"))
+        """When to ask the leader or to give up, in monotonic seconds."""
+        if not self._open:
+            return self._vote_at
+        return min(self._vote_at, self._asked_at + ASK_AGAIN_SECONDS, *(each.deadline for each in self._open.values()))
 
     @property
     def idle(self) -> bool:
@@ -101,7 +103,7 @@ class MemberChanges:
             self._vote_at = float("inf")
         else:
             self._seek_vote(self.timing.promotion_ms)
-        if not self._open or (now := self.clock()) < self._asked_at + ASK_AGAIN_SECONDS:
+        if not self._open or (now := self.clock()) < self.due_at:
             return
         self._asked_at = now
         for number, question in list(self._open.items()):
@@ -156,9 +158,10 @@ class MemberChanges:
         for seat in sorted(core.members.seats, key=lambda seat: seat.node_id):
             node_id = seat.node_id
             own, address = node_id == core.node_id, seat.address or self._address_of(node_id)
-            behind = core.journal.last_index - (core.journal.last_index if own else core.match_index(node_id))
+            stored = core.journal.last_index if own else core.match_index(node_id)
+            behind = core.journal.last_index - stored if leads and stored else None
             text = None if address is None else text_of(address)
-            found.append(MemberStatus(node_id, seat.voter, text, own or node_id in links_up, behind if leads else None))
+            found.append(MemberStatus(node_id, seat.voter, text, own or node_id in links_up, behind))
         return MemberList(tuple(found), core.members.removed)
 
     # -- as leader ---------------------------------------------------------------------------------------------------

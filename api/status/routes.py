@@ -81,9 +81,7 @@ class StatusRoutes:
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
         connected = {peer.node_id: peer.connected for peer in status.peers}
         behind = {
-            peer.node_id: max(0, status.commit_index - peer.match_index)
-            for peer in status.peers
-            if peer.match_index is not None
+            peer.node_id: max(0, status.commit_index - peer.match_index) for peer in status.peers if peer.match_index
         }
         answer: dict[str, object] = {
             "nodeId": status.node_id,

@@ -379,3 +379,22 @@ def test_an_added_member_rejoins() -> None:
     cluster.kill("n4")
     cluster.start("n4")
     converge(cluster, "a")
+
+
+def test_without_a_leader_a_change_is_refused_within_its_time_budget() -> None:
+    cluster = cluster_of("budget")
+    leader, (left, other) = leader_of(cluster), followers_of(cluster)
+    cluster.kill(leader)
+    cluster.kill(other)
+    began = cluster.world.now
+    assert isinstance(changed(cluster, left, "add", "n4", timeout_ms=250), Unavailable)
+    assert cluster.world.now - began < 0.3
+
+
+def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
+    cluster = cluster_of("behind")
+    dead, (left, _) = leader_of(cluster), followers_of(cluster)
+    cluster.kill(dead)
+    assert write(cluster, left, "a")
+    members = engine_of(cluster, leader_of(cluster)).changes.describe().members
+    assert [member.node_id for member in members if member.behind is None] == [dead]
