@@ -10,7 +10,7 @@ import click
 
 from artemis.api.cli.cluster import connect, servers, timeout_s
 from artemis.api.cli.options import Command
-from artemis.api.cli.output import EXIT_NO, counted, duration, show, table
+from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_NO, counted, duration, failure_of, show, table
 from artemis.errors import ArtemisError
 
 PATIENCE_S = 2.0
@@ -24,7 +24,8 @@ Report = Mapping[str, Any]
 def status() -> int:
     """Say whether the cluster is well, and show each member.
 
-    It needs no leader. The exit code is 0 if all members are well, 1 if not, and 3 if none answers.
+    It needs no leader. The exit code is 0 if all members are well, 1 if not, and 3 if none answers. It asks every
+    member, and ends with 4 if some refuse the token and the others are well.
 
     Example: artemis status --server http://10.0.0.1:8080
     """
@@ -38,15 +39,21 @@ def status() -> int:
     reports, errors = reports | more, errors | failed
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
     problems = [problem for member in members for problem in _problems(member, reports, errors)]
+    refusing = [each for each in members if each["node_id"] not in reports and _forbids(errors.get(each["url"]))]
+    health = "degraded" if len(problems) > len(refusing) else "unknown" if refusing else "healthy"
     found = {
-        "health": "down" if leader_id is None else "degraded" if problems else "healthy",
+        "health": "down" if leader_id is None else health,
         "leader_id": leader_id,
         "problems": problems,
         "warnings": [f"{name}: {text}" for name, report in reports.items() for text in report["warnings"]],
         "members": [{**member, **_own(reports.get(member["node_id"]))} for member in members],
     }
     show(found, _lines(found, newest))
-    return EXIT_NO if problems or leader_id is None else 0
+    return EXIT_NO if leader_id is None or health == "degraded" else EXIT_FORBIDDEN if refusing else 0
+
+
+def _forbids(error: ArtemisError | None) -> bool:
+    return error is not None and failure_of(error).exit_code == EXIT_FORBIDDEN
 
 
 def reports_of(urls: Iterable[str]) -> tuple[dict[str, Report], dict[str, ArtemisError]]:
@@ -73,6 +80,8 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
     if report is not None:
         reasons = report["reasons"] or ([] if report["ready"] else ["not ready"])
         yield from (f"{node_id}: {reason}" for reason in reasons)
+    elif _forbids(errors.get(url)):
+        yield f"{node_id} refuses to tell: {errors[url]}"
     elif url in errors:
         attempts = getattr(errors[url], "attempts", ())
         yield f"{node_id} does not answer at {url}: {attempts[0].reason if attempts else errors[url]}"
@@ -92,13 +101,14 @@ def _lines(found: Report, newest: Report) -> Iterator[str]:
     ready = sum(member["ready"] for member in members)
     leads = "there is no leader, so nothing can change" if leader_id is None else f"{leader_id} leads"
     size = f"{counted(newest['services'], 'service')}, {counted(newest['instances'], 'instance')}"
-    yield f"{found['health']}: {ready} of {len(members)} members are ready, {leads}; {size}"
+    least, not_ready = ("at least ", None) if found["health"] == "unknown" else ("", "no")
+    yield f"{found['health']}: {least}{ready} of {len(members)} members are ready, {leads}; {size}"
     yield ""
     rows = [
         (
             member["node_id"],
             member.get("role"),
-            "yes" if member["ready"] else "no",
+            "yes" if member["ready"] else not_ready,
             member.get("version"),
             duration(member.get("state_age_ms")),
             max(0, newest["committed_index"] - member["applied_index"]) if "applied_index" in member else None,
