@@ -143,7 +143,8 @@ class HandlerContext:
         """The answer to a request that its handler refused as a whole."""
         is_write = kind in WRITES
         if isinstance(exc, ArtemisError):
-            exc = self.refusal(exc, "registry" if is_write else "discovery")
+            plane: Plane = "registry" if is_write else "discovery"
+            exc = self.refusal(exc, plane if isinstance(request.dialect, Java) else None)
         headers = exc.headers + (NOT_APPLIED if exc.definite else UNKNOWN) if is_write else exc.headers
         return Answer(
             request.dialect.failed(kind, exc.code, exc.message),
@@ -155,30 +156,30 @@ class HandlerContext:
             request.dialect.http_statuses.get(exc.code, HTTPStatus.OK),
         )
 
-    def refusal(self, exc: ArtemisError, plane: Plane = "registry") -> Refusal:
-        """What clients are told of an error."""
+    def refusal(self, exc: ArtemisError, plane: Plane | None = None) -> Refusal:
+        """The refusal for an error. With ``plane`` it is worded for Java clients."""
         if isinstance(exc, RequestIdReused):
             return Refusal("request-id-reused", exc.message)
         if not isinstance(exc, Unavailable):
             return Refusal("bad-request", exc.message)
-        message = self.unavailable(plane, exc)
+        message = "; ".join((exc.message, *self.node.status().reasons))
+        if plane is not None:
+            message = f"{self._not_up(plane)} {message}"
         if not exc.definite:
             message += "; the outcome is unknown: the write may have happened or may still happen"
         return Refusal("service-unavailable", message, definite=exc.definite)
 
-    def unavailable(self, plane: Plane, exc: Unavailable) -> str:
-        """The error message of the earlier servers, misspelled as theirs, followed by the reason."""
+    def _not_up(self, plane: Plane) -> str:
+        """The error message of the earlier Java servers, misspelled as theirs."""
         status = self.node.status()
         settings = self.settings
         member = self.node.registry.members.get(status.node_id)
         place = "/".join(part or "null" for part in (settings.region_id, settings.zone_id, member and member.url))
         reads = shown(status.ready)
         writes = shown(status.ready and status.known_leader)
-        reasons = "".join(f"; {reason}" for reason in status.reasons)
         return (
             f"Serivce {plane} is not in up state. Current status: {{ node: {place}, status: "
-            f"{'up' if is_current(status) else 'down'}, canServiceRegistry: {writes}, canServiceDiscovery: {reads} }} "
-            f"{exc.message}{reasons}"
+            f"{'up' if is_current(status) else 'down'}, canServiceRegistry: {writes}, canServiceDiscovery: {reads} }}"
         )
 
 

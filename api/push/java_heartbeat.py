@@ -122,7 +122,7 @@ class HeartbeatSocket:
             left_ms = budget_left(received, self._settings.heartbeat_timeout_ms)
             beat = await self._heartbeats.beat(body, JAVA, left_ms, caller)
         except ArtemisError as exc:
-            refusal = self._context.refusal(exc)
+            refusal = self._context.refusal(exc, "registry")
             return self._failed(refusal.code, refusal.message)
         self._sessions.heartbeats["partial_fail" if beat.failures.any() else "success"] += 1
         bytes_max = self._settings.message_bytes_max
