@@ -314,12 +314,12 @@ def _new(context: HandlerContext, status: StatusRoutes, cluster: str) -> Iterato
         ("status/report", "status", "cluster-status", status.report, GET),
         ("status/debug", "status", "debug", status.debug, GET),
         ("status/reload", "reload", "reload", status.reload, POST),
+        ("tokens", "tokens", "tokens", tokens.tokens, GET),
+        ("tokens/create", "create-token", "tokens", tokens.create, POST),
+        ("tokens/delete", "delete-token", "tokens", tokens.delete, POST),
     )
     for path, name, kind, handler, methods in rows:
         yield _Operation(path, name, kind, handler, methods, suffixes=(BARE,), spoken=NEW)
-    yield _Operation("tokens", "tokens", "tokens", tokens.tokens, GET, spoken=NEW)
-    yield _Operation("tokens/create", "create-token", "tokens", tokens.create, spoken=NEW)
-    yield _Operation("tokens/delete", "delete-token", "tokens", tokens.delete, spoken=NEW)
 
 
 def _views(routes: ViewRoutes) -> Iterator[_Operation]:
