@@ -162,7 +162,7 @@ class AccessSettings(Struct, frozen=True, kw_only=True, rename={"mode": "access"
 
     mode: Annotated[
         Literal["off", "warn", "enforce"],
-        "Whether clients need rights: no; no, but log and count what would be refused; yes.",
+        "With enforce, clients need rights. With warn, missing rights are logged and counted.",
     ] = "off"
     anonymous_read: Annotated[IpNetworks, "Clients that may look up and watch services without a token."] = ()
     anonymous_register: Annotated[IpNetworks, "Clients that may also register instances without a token."] = ()

@@ -24,7 +24,7 @@ TIMEOUT_S = 5.0
 _CONSISTENCY = "artemis.consistency"
 
 REQUEST_ID = click.option(
-    "--request-id", metavar="ID", help="That of an earlier attempt whose outcome is unknown. It happens once."
+    "--request-id", metavar="ID", help="Repeat an attempt whose outcome is unknown. It is applied once."
 )
 """An option of commands that call ``write``."""
 

@@ -29,7 +29,7 @@ def config() -> None:
     """
 
 
-@config.command(short_help="Say whether a node would start with them.")
+@config.command(short_help="Check the settings of a node.")
 @_FILE
 def check(file: Path | None) -> None:
     """Read FILE and the environment as artemis-node --config FILE does here, and the secret and key that they name. The

@@ -68,7 +68,7 @@ def add(node_id: str, address: str, read_replica: bool) -> None:
 def _tell_start(found: Mapping[str, Any], node_id: str, address: str, more: str = "") -> None:
     peers = ",".join(f"{each['id']}={each['address']}" for each in found["members"] if each.get("address"))
     start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {more}".rstrip()
-    hint(f"{node_id} is added. Start it with an empty data directory, and the other settings of the members:")
+    hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
     show({**found, "start": start}, [start])
 
 

@@ -70,7 +70,7 @@ def _declared(*, hidden: bool) -> list[click.Option]:
         option("--server", metavar="URL", multiple=True, env="ARTEMIS_SERVERS", help=server),
         option("--token-file", metavar="PATH", type=_FILE, env="ARTEMIS_TOKEN_FILE", help=token),
         option("--cacert", metavar="PATH", type=_FILE, env="ARTEMIS_CACERT", help="CA of the members' certificates."),
-        option("--cert", metavar="PATH", type=_FILE, env="ARTEMIS_CERT", help="Certificate to show to the members."),
+        option("--cert", metavar="PATH", type=_FILE, env="ARTEMIS_CERT", help="Client certificate."),
         option("--key", metavar="PATH", type=_FILE, env="ARTEMIS_KEY", help="Its key, if that is in another file."),
         option("--timeout", metavar="TIME", type=seconds, help=timeout),
         option("--json", is_flag=True, help="Print JSON, with the names of the HTTP API. Errors too."),

@@ -20,7 +20,7 @@ EXIT_NO = 1
 EXIT_USAGE = 2
 """Wrong command line or file."""
 EXIT_UNAVAILABLE = 3
-"""No member answered, or none that could."""
+"""No member answered, or no leader."""
 EXIT_FORBIDDEN = 4
 EXIT_UNKNOWN = 5
 """The change may have happened, or may still happen."""

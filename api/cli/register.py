@@ -130,7 +130,7 @@ def _check(answer: Mapping[str, Any]) -> None:
 
 @click.command(cls=Command, short_help="Wait until instances are up.")
 @click.argument("service", shell_complete=service_names)
-@click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="So many must be up.")
+@click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Instances to wait for.")
 def wait(service: str, count: int) -> None:
     """Wait until --count instances of SERVICE are up, for one minute or --timeout.
 

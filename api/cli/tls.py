@@ -43,7 +43,7 @@ _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 def tls() -> None:
     """Make certificates for those who have no authority of their own. They are valid for a year, the authority for ten.
 
-    Keep DIRECTORY/ca-key.pem on a machine that others cannot reach: who has it can join the cluster.
+    Keep DIRECTORY/ca-key.pem on a machine that others cannot reach: whoever has it can join the cluster.
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """

@@ -27,7 +27,7 @@ from artemis.api.cli.watch import watch
 from artemis.errors import ArtemisError
 
 PROGRAM = "artemis"
-EXIT_CODES = """Exit codes: 0 done, or it is so; 1 it is not so; 2 wrong command line or file; 3 no member answered, or
+EXIT_CODES = """Exit codes: 0 success; 1 not healthy or not found; 2 wrong command line or file; 3 no member answered, or
 none that could; 4 not allowed; 5 unknown, the change may still happen; 130 ended by Ctrl-C."""
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {

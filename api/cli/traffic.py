@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from artemis.client import Reply
 
 _REASON = click.option("--reason", metavar="TEXT", required=True, help="Why. The history shows it.")
-_BY = click.option("--by", metavar="NAME", help="Who wants it. [default: your user name]")
+_BY = click.option("--by", metavar="NAME", help="Name for the history. [default: your user name]")
 _DRY_RUN = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
 
 _order = together(
@@ -51,7 +51,7 @@ def pull_out(for_s: float | None, **order: Any) -> None:
     _send("pull-out", "pulled out", order, until)
 
 
-@click.command("bring-back", cls=Command, short_help="Let them return.")
+@click.command("bring-back", cls=Command, short_help="Return instances to traffic.")
 @_order
 def bring_back(**order: Any) -> None:
     """Let an INSTANCE of SERVICE, a machine, or a zone of SERVICE return to traffic.
@@ -71,7 +71,7 @@ def _send(path: str, did: str, order: Mapping[str, Any], more: Mapping[str, obje
     )
     show(found, [text])
     if not found["services"]:
-        hint("Nothing that is registered now is meant. It holds for what registers later.")
+        hint("No registered instance matches. The order also applies to instances that register later.")
     for each in found["services"]:
         if not each["in_traffic"]:
             hint(f"{each['service_id']}: no instance {'would be' if dry_run else 'is'} in traffic.")
@@ -160,7 +160,7 @@ def traffic(service: str) -> None:
             hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. Name a SERVICE to see the others.")
 
 
-@click.command(cls=Command, short_help="Let the new weights of a route rule count.")
+@click.command(cls=Command, short_help="Apply the new weights of a route rule.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("rule")
 @_REASON
@@ -168,7 +168,7 @@ def traffic(service: str) -> None:
 @_DRY_RUN
 @REQUEST_ID
 def release(service: str, rule: str, **order: Any) -> None:
-    """Let the weights count that the groups of a route RULE of SERVICE were given.
+    """Apply the new weights of the groups in a route RULE of SERVICE.
 
     Example: artemis release orders canary --reason "no errors for an hour"
     """
@@ -185,7 +185,7 @@ def release(service: str, rule: str, **order: Any) -> None:
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
 @click.option("--last", "last_s", metavar="TIME", type=seconds, help="Only what happened in this time, such as 2h.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="The newest so many.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum number of events.")
 def history(service: str, instance: str, last_s: float | None, limit: int) -> None:
     """Show what happened to a SERVICE, to an INSTANCE of it, or to all, the newest first.
 

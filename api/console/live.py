@@ -1,4 +1,4 @@
-"""``GET /ui/live``: tells open pages that something has changed. They then ask for themselves again.
+"""``GET /ui/live``: tells open pages that something has changed. They then reload their content.
 
 The stream has no data, so it needs no rights. All streams share one look at the state, twice a second: pages follow a
 busy registry at that pace, and one in which nothing happens costs next to nothing. If there are many streams, the looks

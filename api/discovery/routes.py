@@ -1,7 +1,7 @@
 """Look-ups: lookup, service, services and services-delta (``java-http.md`` 6, ``rust-http.md`` 1.2).
 
 They are answered from the applied state of this node, once that is as current as the client asked (``consistency``).
-The JSON of each service comes from its dialect and is kept in ``cache``.
+The JSON of each service is written in ``dialects/java.py`` or ``dialects/snake.py``, and kept in ``cache``.
 """
 
 from __future__ import annotations

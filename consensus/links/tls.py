@@ -2,7 +2,7 @@
 
 The certificate of each end must name its node id. So a certificate that the same CA gave to a client opens no link.
 
-A running cluster changes in three steps, each with one member restarted at a time: ``accept`` both kinds of
+A running cluster changes in three steps, each on one member after the other: ``accept`` both kinds of
 connections, ``send`` over TLS, ``require`` it.
 """
 
