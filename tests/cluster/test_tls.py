@@ -86,7 +86,7 @@ async def test_clients_of_each_kind_and_the_members_themselves_use_tls(tls_clust
     async def all_up() -> None:
         async with httpx.AsyncClient(verify=context) as http:
             answer = (await http.post(urls[2] + UP_NODES, json={})).json()
-        assert sorted(node["url"] for node in answer["nodes"]) == sorted(urls)
+        assert sorted(node["url"] for node in answer["nodes"] or ()) == sorted(urls)
 
     await eventually(all_up, "the members tell each other that they serve")
 
