@@ -44,7 +44,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     """``host:port`` for links. None if this node does not know it."""
     connected: bool
     behind: int | None
-    """On the leader: how many entries it lacks. None on other nodes, and until it has acknowledged one of this leader."""
+    """On the leader: how many entries it lacks. None on other nodes, and before its first acknowledgement."""
 
 
 class MemberList(msgspec.Struct, frozen=True):

@@ -27,8 +27,8 @@ from artemis.api.cli.watch import watch
 from artemis.errors import ArtemisError
 
 PROGRAM = "artemis"
-EXIT_CODES = """Exit codes: 0 success; 1 not healthy or not found; 2 wrong command line or file; 3 no member answered, or
-none that could; 4 not allowed; 5 unknown, the change may still happen; 130 ended by Ctrl-C."""
+EXIT_CODES = """Exit codes: 0 success; 1 not healthy or not found; 2 wrong command line or file; 3 no member answered,
+or no leader; 4 not allowed; 5 unknown, the change may still happen; 130 ended by Ctrl-C."""
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Every day": (status, services, instances, find, describe, watch, wait, run, pull_out, bring_back),
