@@ -299,3 +299,13 @@ def test_a_wrong_identity_is_refused_with_its_field(kwargs: dict[str, object], f
     with pytest.raises(InvalidInput) as error:
         Identity(**(given_values | kwargs))  # type: ignore[arg-type]
     assert error.value.field == field
+
+
+def test_a_removed_member_cannot_return_under_another_name_of_its_certificate() -> None:
+    grown = identity("n2", secret=None)
+    grown.follow(MEMBERS, "grown", frozenset({"n1"}))
+    listener = ListenerHandshake(grown, nonce(2))
+    listener.names = frozenset({"n1", "host-1"})
+    dialer = DialerHandshake(identity("host-1", members=("host-1", "n2"), secret=None), "n2", nonce(1))
+    with pytest.raises(HandshakeRefused, match="certificate"):
+        converse(dialer, listener)
