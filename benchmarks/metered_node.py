@@ -17,13 +17,11 @@ import time
 from asyncio import Transport, selector_events
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 from unittest.mock import patch
 
 import msgspec
 import uvloop
-from starlette.applications import Starlette
-from starlette.routing import Route
 
 from artemis.api import app
 from artemis.api.cli import node
@@ -155,13 +153,12 @@ def main() -> None:
         for path, endpoint in endpoints.items():
             found.setdefault((endpoint.kind, "WS"), []).append(path)
 
-    def starlette(routes: list[Route], **options: Any) -> Starlette:
-        """Made last, with the routes that are not among the endpoints."""
-        for route in routes:
-            found[route.path, "GET"] = [route.path]
+    def keep_others(made: app.Application) -> None:
+        """Called last."""
+        for path in made.other_rights:
+            found[path, "GET"] = [path]
         found["unknown path", "GET"] = ["/api/nothing"]
         meter.tell_targets([Target(name, method, paths) for (name, method), paths in found.items()])
-        return Starlette(routes=routes, **options)
 
     selector = _Selector(meter.numbers)
     transport = selector_events._SelectorSocketTransport  # type: ignore[attr-defined]
@@ -171,7 +168,7 @@ def main() -> None:
         patch.object(app, "http_endpoints", _kept(http_endpoints, keep_endpoints)),
         patch.object(app, "open_paths", _kept(open_paths, keep_open)),
         patch.object(app, "socket_endpoints", _kept(socket_endpoints, keep_sockets)),
-        patch.object(app, "Starlette", starlette),
+        patch.object(app, "Application", _kept(app.Application, keep_others)),
     ):
         node.main()
 
