@@ -16,6 +16,7 @@ from artemis.api.answers import NOT_APPLIED, Answer
 from artemis.api.context import HandlerContext, not_acknowledged
 from artemis.api.faults import HttpFault, bad_request
 from artemis.api.requests import Request
+from artemis.api.server.arrivals import budget_left
 from artemis.consensus.members import Change, Verb
 from artemis.errors import InvalidInput, Unavailable
 
@@ -67,7 +68,7 @@ class MemberRoutes:
         request.about = lambda: {"member": change.node_id, "change": change.verb}
         timeout_ms = self._context.options.write(request).timeout_ms
         try:
-            await self._context.node.change_members(change, timeout_ms=timeout_ms)
+            await self._context.node.change_members(change, timeout_ms=budget_left(request.scope, timeout_ms))
         except InvalidInput as exc:
             raise HttpFault(HTTPStatus.BAD_REQUEST, exc.message, headers=NOT_APPLIED) from exc
         except Unavailable as exc:

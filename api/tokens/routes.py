@@ -17,6 +17,7 @@ from artemis.api.answers import Answer
 from artemis.api.context import HandlerContext, not_acknowledged
 from artemis.api.faults import HttpFault, bad_request
 from artemis.api.requests import Request
+from artemis.api.server.arrivals import budget_left
 from artemis.commands import DeleteToken, PutToken
 from artemis.errors import Unavailable
 from artemis.model import canonical
@@ -87,7 +88,8 @@ class TokenRoutes:
     async def _propose(self, request: Request, command: PutToken | DeleteToken) -> None:
         options = self._context.options.write(request)
         try:
-            outcome = await self._context.node.propose(command, timeout_ms=options.timeout_ms, address=request.address)
+            left_ms = budget_left(request.scope, options.timeout_ms)
+            outcome = await self._context.node.propose(command, timeout_ms=left_ms, address=request.address)
         except Unavailable as exc:
             raise not_acknowledged(exc) from exc
         if isinstance(outcome, Refused):

@@ -10,14 +10,16 @@ from typing import Any
 
 import httpx
 import pytest
-from starlette.types import Message
+from starlette.types import Message, Receive, Scope, Send
 
 from artemis.api import sockets
 from artemis.api.access import door
 from artemis.api.access.door import DAY_MS, OWN_FILE, own_token
+from artemis.api.server.arrivals import ELAPSED
 from artemis.commands import DeleteToken
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
-from tests.support.http import NOW_MS, camel_instance
+from tests.support.http import ADMIN, NOW_MS, Api, camel_instance
+from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import play, until
 
 
@@ -209,3 +211,27 @@ def test_a_wrong_token_is_refused_by_name(body: dict[str, object], named: str) -
     assert answer.status_code == 400
     assert named in answer.json()["message"]
     assert len(site.node.registry.tokens) == 1
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("tokens/create", {"id": "a", "right": "admin"}),
+        ("tokens/delete", {"id": "a"}),
+        ("members/change", {"id": "n2", "change": "remove"}),
+    ],
+)
+def test_what_an_administrator_sent_before_a_stall_has_no_effect(
+    path: str, body: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = LoopbackCluster("n1", "n2", "n3")
+    api = Api(cluster["n1"])
+    app, members = api.app, cluster.members
+
+    async def late(scope: Scope, receive: Receive, send: Send) -> None:
+        await app({**scope, ELAPSED: lambda: 20.0}, receive, send)
+
+    monkeypatch.setattr(api, "app", late)
+    answer = api.post(f"/api/{path}", body, **ADMIN)
+    assert (answer.status_code, answer.headers.get("x-artemis-outcome")) == (503, "not-applied")
+    assert (cluster["n1"].proposed, cluster.members) == ([], members)
