@@ -125,3 +125,13 @@ def test_wrong_calls_are_told_what_is_right(api: Api) -> None:
     assert put(api, "check/odd/service:web-1").status_code == 404
     assert put(api, "check/update/service:web-1", {"Status": "odd"}).status_code == 400
     assert put(api, "service/maintenance/web-1").status_code == 400
+
+
+def test_instances_are_found_after_the_node_has_taken_a_snapshot_over(api: Api, cluster: LoopbackCluster) -> None:
+    cluster["n1"].install_snapshot(cluster["n2"])
+    register(api)
+    assert put(api, "check/pass/service:web-1").status_code == 200
+
+
+def test_a_duration_beyond_all_numbers_is_refused(api: Api) -> None:
+    assert register(api, Check={"TTL": "9" * 400 + "s"}).status_code == 400

@@ -36,6 +36,7 @@ REGION = "dc1"
 """Data center of a node without a region."""
 WAIT = "5m"
 
+DURATION_CHARACTERS_MAX = 64
 _DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s)?(?:(\d+)ms)?")
 """As Go writes it: ``1m30s``."""
 
@@ -319,7 +320,7 @@ def _named(service: str) -> tuple[bytes, bytes]:
 
 def seconds_of(name: str, text: str) -> float:
     """A duration as Go writes it, such as ``1m30s``. Raises ``HttpFault`` (400) that calls it ``name``."""
-    found = _DURATION.fullmatch(text)
+    found = _DURATION.fullmatch(text) if len(text) <= DURATION_CHARACTERS_MAX else None
     if found is None or not text:
         raise bad_request(f"{name}: must be a duration such as 90s or 1m30s, not {shown(text)}")
     hours, minutes, seconds, millis = (float(part or 0) for part in found.groups())

@@ -15,7 +15,7 @@ class Ids:
     """Follows the changes of the registry, as far as it is asked."""
 
     def __init__(self, node: ReplicatedRegistry) -> None:
-        self._registry = node.registry
+        self._node = node
         self._keys: dict[str, InstanceKey] = {}
         self._revision = -1
         """Of what was read; -1: nothing."""
@@ -26,10 +26,10 @@ class Ids:
         async with self._reading:
             await self._follow()
         key = self._keys.get(canonical(instance_id))
-        return None if key is None else self._registry.find(key)
+        return None if key is None else self._node.registry.find(key)
 
     async def _follow(self) -> None:
-        changes = self._registry.changes_since(self._revision, hidden=True) if self._revision >= 0 else None
+        changes = self._node.registry.changes_since(self._revision, hidden=True) if self._revision >= 0 else None
         if changes is None or isinstance(changes, Compacted):
             await self._read_all()
             return
@@ -41,7 +41,7 @@ class Ids:
                 await asyncio.sleep(0)
 
     async def _read_all(self) -> None:
-        revision, services = self._registry.revision, self._registry.frozen_services()
+        revision, services = self._node.registry.revision, self._node.registry.frozen_services()
         self._keys.clear()
         looked_at = 0
         for service in services:
