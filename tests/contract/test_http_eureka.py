@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from artemis.api import cache
+from artemis.api.integrations.eureka import xml
 from artemis.api.settings import HttpSettings
 from artemis.commands import Announce, Renew
 from artemis.model import Member
@@ -401,3 +402,16 @@ def test_no_instance_spoils_the_answers(hostile: list[dict[str, Any]]) -> None:
         assert all(each["hostName"] for one in found["application"] for each in one["instance"])
         root = ElementTree.fromstring(api.get(path).text)
         assert len(root.findall("application/instance")) == len(ids)
+
+
+def test_a_node_that_is_behind_removes_an_instance_that_another_one_took() -> None:
+    cluster = LoopbackCluster("n1", "n2")
+    cluster["n2"].follows = False
+    register(Api(cluster["n1"]))
+    assert Api(cluster["n2"]).send("DELETE", f"{ORDERS}/{ID}").status_code == 200
+    assert cluster["n1"].registry.instance_count == 0
+
+
+def test_a_namespace_is_not_copied_for_each_element() -> None:
+    content = b'<a xmlns="%b">%b</a>' % (b"n" * 10_000, b"".join(b"<b%d/>" % number for number in range(100)))
+    assert len(orjson.dumps(xml.read(content))) < 2 * len(content)

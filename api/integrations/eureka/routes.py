@@ -20,7 +20,7 @@ from artemis.api.integrations.lists import Batch, Piece
 from artemis.api.integrations.reading import encoded, reach
 from artemis.api.integrations.views import Views
 from artemis.api.integrations.writing import Writer, no_instance
-from artemis.api.options import option_named
+from artemis.api.options import ReadOptions, option_named
 from artemis.api.requests import Request
 from artemis.management.edits import Begin, End
 from artemis.model import Instance, InstanceKey, Record, canonical, identity
@@ -71,7 +71,7 @@ class EurekaRoutes:
 
     async def unregister(self, request: Request) -> Answer:
         """Remove one instance."""
-        return await self._writer.unregister(request, self._found(request).instance.key)
+        return await self._writer.unregister(request, (await self._found(request)).key)
 
     async def override_status(self, request: Request) -> Answer:
         """Take one instance out of traffic, whatever status it reports, or bring it back with ``UP``."""
@@ -85,11 +85,11 @@ class EurekaRoutes:
         return await self._operate(request, End)
 
     async def _operate(self, request: Request, edit: type[Begin | End]) -> Answer:
-        return await self._writer.operate(request, self._found(request).instance.key, edit, OUT_OF_SERVICE)
+        return await self._writer.operate(request, (await self._found(request)).key, edit, OUT_OF_SERVICE)
 
     async def put_metadata(self, request: Request) -> Answer:
         """Add the parameters of the request to the metadata of one instance."""
-        record = self._found(request)
+        record = await self._found(request)
         added = {name: value for name, value in request.query if option_named(name) is None}
         instance = record.instance.replace(metadata={**(record.instance.metadata or {}), **added})
         return await self._writer.replace(request, record, instance)
@@ -179,8 +179,12 @@ class EurekaRoutes:
             found.body, "success", status, found.revision, level, found.headers, media_type=media_type, rest=found.rest
         )
 
-    def _found(self, request: Request) -> Record:
-        """The instance that the path names. Raises ``HttpFault`` (404)."""
+    async def _found(self, request: Request) -> Record:
+        """The instance that the path names. Raises ``HttpFault`` (404, 503)."""
+        if self._node.registry.find(self._key_of(*request.names)) is None:
+            # Its registration may not have arrived here yet, and after 404 a client asks no other node.
+            timeout_ms = self._context.settings.request_timeout_ms
+            await reach(self._context, request, ReadOptions("linearizable", 0, None, timeout_ms))
         key = self._key_of(*request.names)
         record = self._node.registry.find(key)
         if record is None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from xml.etree import ElementTree
+from xml.parsers import expat
 from xml.sax.saxutils import escape
 
 from artemis.api.faults import bad_request, too_large
@@ -23,7 +24,7 @@ _NO_TEXT = re.compile("[^\\t\\n\\r\\x20-\\ud7ff\\ue000-\\ufffd\\U00010000-\\U001
 """Characters that XML cannot express at all."""
 _PLAIN = re.compile("[ !#-%'-;=?-~]*")
 """Most texts have nothing to escape."""
-_NO_NAME = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
+_NO_NAME = re.compile(r"[^A-Za-z0-9.-]")
 _ESCAPED = re.compile(r"__|_-|_\.([0-9a-fA-F]{4})")
 _BREAKS = {"\n": "&#10;", "\r": "&#13;"}
 _QUOTES = {**_BREAKS, '"': "&quot;"}
@@ -54,13 +55,15 @@ def _text(value: object, escapes: dict[str, str]) -> str:
 
 
 def _name(key: str) -> str:
-    return _NO_NAME.sub(_escaped, key)
+    first, rest = key[0], key[1:]
+    if _NO_NAME.search(rest):
+        rest = rest.translate({ord(each): _escaped(each) for each in _NO_NAME.findall("".join(set(rest)))})
+    return (first if first.isascii() and first.isalpha() else _escaped(first)) + rest
 
 
-def _escaped(match: re.Match[str]) -> str:
-    character = match[0]
+def _escaped(character: str) -> str:
     known = {"_": "__", "$": "_-"}.get(character)
-    return known or re.sub("(....)", r"_.\1", character.encode("utf-16-be").hex())
+    return known or "_." + character.encode("utf-16-be").hex(".", 2).replace(".", "_.")
 
 
 def read(content: bytes) -> dict[str, object]:
@@ -71,11 +74,16 @@ def read(content: bytes) -> dict[str, object]:
         text = content.decode()
         if "<!DOCTYPE" in text:
             raise bad_request("body: must not declare a document type")
-        root = ElementTree.fromstring(text)
+        # Without namespaces: a long one would be copied into the name of each element.
+        parser, tree = expat.ParserCreate(), ElementTree.TreeBuilder()
+        parser.StartElementHandler, parser.EndElementHandler = tree.start, tree.end
+        parser.CharacterDataHandler = tree.data
+        parser.Parse(text, True)
+        root = tree.close()
         return {root.tag: _value(root)}
     except RecursionError as exc:
         raise bad_request("body: not valid XML: nested too deeply") from exc
-    except (UnicodeError, ElementTree.ParseError) as exc:
+    except (UnicodeError, expat.ExpatError) as exc:
         raise bad_request(f"body: not valid XML: {exc}") from exc
 
 
