@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl
 from zlib import crc32
 
 import orjson
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -38,6 +38,21 @@ SHARED_SECONDS: Final = 0.5
 SHARED_MAX: Final = 32
 HERE: Final = Path(__file__).parent
 KINDS: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+AS_JSON: Final = frozenset(
+    f"api/{path}"
+    for path in (
+        "services",
+        "instances",
+        "why",
+        "history",
+        "traffic",
+        "members",
+        "tokens",
+        "status/report",
+        "status/listeners",
+    )
+)
+"""What pages link to. Other answers can be too long to write again in one turn, or a proxy forbids their path."""
 
 HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -78,6 +93,8 @@ class Site:
             response = await self._serve(request)
         except Refused as refused:
             response = await self._refuse(request, refused)
+        except ClientDisconnect:
+            return  # within a form: nothing was done, and nobody is left to tell
         await response(scope, receive, send)
 
     def _compiled(self) -> dict[str, Template]:
@@ -106,7 +123,7 @@ class Site:
             raise Refused(HTTPStatus.METHOD_NOT_ALLOWED, f"{request.method}: must be GET or POST")
         if name == "log-in":  # where a browser is after a wrong token
             return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
-        if name.startswith("api/"):
+        if name in AS_JSON:
             found = await api.read(name.removeprefix("api/"), **dict(query))
             return Response(orjson.dumps(found, option=orjson.OPT_INDENT_2), 200, HEADERS, "application/json")
         report = await api.read("status/report")

@@ -8,6 +8,7 @@ from hashlib import sha256
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from urllib.parse import urlencode
 
 import httpx
@@ -420,3 +421,15 @@ def test_the_library_in_the_package_is_the_published_one() -> None:
     answer = Console().api.get("/ui/static/htmx-2.0.11.min.js?x")
     assert answer.headers["cache-control"] == "max-age=31536000, immutable"
     assert answer.headers["content-type"].startswith("text/javascript")
+
+
+@pytest.mark.parametrize("path", ["replication/registry/services.json", "discovery/services", "snapshot"])
+def test_the_console_is_no_second_way_to_the_whole_api(path: str) -> None:
+    assert Console().api.get(f"/ui/api/{path}").status_code == 404
+
+
+def test_a_client_that_leaves_within_a_form_is_no_error() -> None:
+    scope = {"type": "http", "method": "POST", "path": "/ui/log-in", "query_string": b"", "headers": []}
+    send = AsyncMock()
+    asyncio.run(Console().api.app(scope, AsyncMock(return_value={"type": "http.disconnect"}), send))
+    send.assert_not_called()
