@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence, Set
 from functools import lru_cache
 from typing import TypeVar
 
@@ -18,7 +18,7 @@ from artemis.model import Change, Instance, Record
 from artemis.services import ServiceView, Version
 
 _Key = tuple["Form", str] | tuple["Form", str, int]
-"""A form and a service id; for a part of a large service, also the number of instances before it."""
+"""A form and a service id; for a part of a large service, also its number."""
 K = TypeVar("K")
 V = TypeVar("V")
 
@@ -29,6 +29,8 @@ ENCODED_AT_ONCE = 2_000
 
 LINES_AT_ONCE = 100
 """The same for forms of plain lines (``integrations/``), which cost up to ten times as much."""
+INSTANCE_BYTES = 256
+"""An instance counts once more for each so many bytes: one with 5,000 entries of metadata costs as much as hundreds."""
 
 HEADERS_KEPT = 256
 HEADER_BYTES_MAX = 256
@@ -80,12 +82,42 @@ class BoundedCache(OrderedDict[K, V]):
             self.size_bytes -= self._size_of(*self.popitem(last=False))
 
 
+def weight(row: object) -> int:
+    """The work that a row makes, in usual instances."""
+    return 1 + len(row.encoded) // INSTANCE_BYTES if isinstance(row, (Record, Change)) else 1
+
+
+def cut(rows: Sequence[V], at_once: int) -> Iterator[Sequence[V]]:
+    """``rows`` in parts, each of which ends as soon as its ``weight`` is ``at_once``."""
+    start = work = 0
+    for position, row in enumerate(rows):
+        if work >= at_once:
+            yield rows[start:position]
+            start, work = position, 0
+        work += weight(row)
+    if rows:
+        yield rows[start:]
+
+
 async def parts_of(rows: Sequence[V], at_once: int = ENCODED_AT_ONCE) -> AsyncIterator[Sequence[V]]:
     """``rows`` in parts, each in a turn of the event loop of its own. They must not change meanwhile."""
-    for start in range(0, len(rows), at_once):
-        if start:
+    for number, part in enumerate(cut(rows, at_once)):
+        if number:
             await asyncio.sleep(0)
-        yield rows[start : start + at_once]
+        yield part
+
+
+def weight_of(records: Sequence[Record]) -> int:
+    """Their ``weight`` together. Counted only as far as it can decide whether they fit into a turn."""
+    return sum(map(weight, records[: ENCODED_AT_ONCE + 1]))
+
+
+async def with_members(routes: Routes | None, listed: Sequence[Record]) -> Routes | None:
+    """``Routes.with_members``. A large service takes several turns of the event loop."""
+    if routes is None or (is_member := routes.member_test()) is None:
+        return routes
+    parts = parts_of(listed)
+    return routes.with_members([found async for some in parts for each in some if is_member(found := each.instance)])
 
 
 class Form:
@@ -156,12 +188,12 @@ class EncodedServices:
             if wanted is not None:
                 records = await self.chosen(service, wanted)
                 fragment = await form.in_turns(service.service_id, records, service.held) if records else b""
-                work += len(records) + len(service) * form.at_once // ENCODED_AT_ONCE
+                work += weight_of(records) + weight_of(service.all_records) * form.at_once // ENCODED_AT_ONCE
             elif (found := self._found((form, service.service_id), service)) is not None:
                 fragment = found
             else:
                 fragment = await self._make(form, service)
-                work += len(service)
+                work += weight_of(service.all_records)
             fragments.append(fragment)
             if work >= form.at_once:
                 yield fragments
@@ -175,11 +207,10 @@ class EncodedServices:
         For forms of plain lines. The view must be frozen.
         """
         records = await self.chosen(service, wanted)
-        for start in range(0, len(records), ENCODED_AT_ONCE):
-            key = (form, service.service_id, start)
+        for number, some in enumerate(cut(records, ENCODED_AT_ONCE)):
+            key = (form, service.service_id, number)
             fragment = self._found(key, service) if wanted is None else None
             if fragment is None:
-                some = records[start : start + ENCODED_AT_ONCE]
                 fragment = await form.in_turns(service.service_id, some, service.held)
                 if wanted is None:
                     self._kept.keep(key, (service.version, fragment))
@@ -201,16 +232,17 @@ class EncodedServices:
 
     async def _make(self, form: Form, service: ServiceView) -> bytes:
         service_id, version, routes = service.service_id, service.version, service.routes
+        listed = () if routes is None else service.records
         records = await self.chosen(service, None)
         key = (form, service_id)
-        if len(records) <= form.at_once:
-            fragment = form(service_id, records, version[1], routes)
+        if weight_of(records) <= form.at_once:
+            fragment = form(service_id, records, version[1], await with_members(routes, listed))
             self._kept.keep(key, (version, fragment))
             return fragment
 
         async def make_large() -> bytes:
             try:
-                fragment = await form.in_turns(service_id, records, version[1], routes)
+                fragment = await form.in_turns(service_id, records, version[1], await with_members(routes, listed))
                 self._kept.keep(key, (version, fragment))
                 return fragment
             finally:

@@ -97,9 +97,8 @@ class ServiceView:
 
     @property
     def routes(self) -> Routes | None:
-        """Routes and logical instances. None if the service never had any."""
-        routes = self._routes
-        return routes if routes is None else routes.with_members(record.instance for record in self.records)
+        """Routes and logical instances, without members of canary groups. None if the service never had any."""
+        return self._routes
 
     def frozen(self) -> ServiceView:
         """This view, valid for ever: the next write to the service copies it."""

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import orjson
 
 from artemis.api.answers import Answer, Refusal
-from artemis.api.cache import ENCODED_AT_ONCE, joined_by_turn
+from artemis.api.cache import ENCODED_AT_ONCE, joined_by_turn, parts_of
 from artemis.api.context import HandlerContext
 from artemis.api.dialects import Data, Dialect
 from artemis.api.dialects.bodies import read_lookup, read_pick, read_query, read_service
@@ -162,11 +162,10 @@ class DiscoveryRoutes:
         offset_ms = self._context.epoch_offset_ms()
         of_service: dict[str, list[orjson.Fragment]] = {}
         delta = Data()
-        for number, change in enumerate(changes, 1):
-            found = of_service.get(change.key.service_id)
-            if found is None:
-                found = of_service[change.key.service_id] = delta[change.instance.service_id] = []
-            found.append(orjson.Fragment(dialect.changed_instance(change, offset_ms)))
-            if number % ENCODED_AT_ONCE == 0:
-                await asyncio.sleep(0)
+        async for some in parts_of(changes):
+            for change in some:
+                found = of_service.get(change.key.service_id)
+                if found is None:
+                    found = of_service[change.key.service_id] = delta[change.instance.service_id] = []
+                found.append(orjson.Fragment(dialect.changed_instance(change, offset_ms)))
         return delta

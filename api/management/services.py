@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterable, Set
 
 import msgspec
 
-from artemis.api.cache import ENCODED_AT_ONCE, Form
+from artemis.api.cache import ENCODED_AT_ONCE, Form, weight_of, with_members
 from artemis.api.context import JAVA
 from artemis.model import InstanceKey, Record, encode_instance
 from artemis.registry import Registry
@@ -24,7 +24,7 @@ async def encoded_services(
     work = 0
     for view in views:
         found.append(await encoded_service(registry, view, epoch_offset_ms))
-        work += len(view) + 1
+        work += weight_of(view.all_records) + 1
         if work >= ENCODED_AT_ONCE:
             yield found
             found, work = [], 0
@@ -41,7 +41,9 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
         return JAVA.service.rows(shown, held)
 
     form = Form(rows, JAVA.service.frame)
-    return await form.in_turns(view.service_id, view.all_records, view.held, view.routes)
+    return await form.in_turns(
+        view.service_id, view.all_records, view.held, await with_members(view.routes, view.records)
+    )
 
 
 def _with_lease(record: Record, registry: Registry, hidden: Set[InstanceKey], epoch_offset_ms: int) -> Record:

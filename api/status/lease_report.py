@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import orjson
 
+from artemis.api.cache import weight
 from artemis.api.dialects import Dialect
 from artemis.api.dialects.java import instance_text
 from artemis.api.registry.lease_ttl import is_legacy
@@ -55,7 +56,7 @@ async def report(
                 encoded += (before, row)
                 before = b","
                 total += 1
-            waiting += 1
+            waiting += weight(record)
             if waiting >= LEASES_AT_ONCE:
                 pieces.append(b"".join(encoded))
                 encoded.clear()

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from artemis.api.answers import Answer
-from artemis.api.cache import BoundedCache, parts_of
+from artemis.api.cache import BoundedCache, cut, parts_of, weight, weight_of
 from artemis.api.context import HandlerContext
 from artemis.api.dialects import Data
 from artemis.api.dialects.snake import camel
@@ -121,7 +121,7 @@ class ListingRoutes:
             if kept is None or kept[:2] != (view.revision, held):
                 kept = view.revision, held, await _count(view, held)
                 self._counts.keep(view.service_id, kept)
-                work += len(view)
+                work += weight_of(view.all_records)
             found.append(kept[2])
             work += 1
             if work >= ROWS_AT_ONCE:
@@ -203,18 +203,17 @@ async def _page(
 ) -> tuple[list[T], str | None]:
     """The first ``limit`` rows after ``after``, and where the next page begins. ``place``: None for unwanted rows.
 
-    All rows of a group come before those of the next one.
+    All rows of a group come before those of the next one. A page of large instances has fewer.
     """
     kept: list[tuple[Place, T]] = []
     looked_at = 0
     for rows in groups:
         found: list[tuple[Place, T]] = []
-        for start in range(0, len(rows), ROWS_AT_ONCE):
-            some = rows[start : start + ROWS_AT_ONCE]
+        for some in cut(rows, ROWS_AT_ONCE):
             wanted = [(at, row) for row in some if (at := place(row)) is not None and at > asked.after]
             if wanted:
                 found = sorted(found + wanted, key=itemgetter(0))[: asked.limit + 1 - len(kept)]
-            looked_at += len(some)
+            looked_at += sum(map(weight, some))
             if looked_at >= ROWS_AT_ONCE:
                 looked_at = 0
                 await asyncio.sleep(0)
@@ -222,8 +221,8 @@ async def _page(
         if len(kept) > asked.limit:
             break
     await asyncio.sleep(0)  # describing them takes a while as well
-    page = kept[: asked.limit]
-    return [row for _, row in page], msgspec.json.encode(page[-1][0]).decode() if len(kept) > len(page) else None
+    page = list(next(cut([row for _, row in kept[: asked.limit]], ROWS_MAX), ()))
+    return page, msgspec.json.encode(kept[len(page) - 1][0]).decode() if len(kept) > len(page) else None
 
 
 def _read(request: Request, *names: str) -> Asked:

@@ -5,7 +5,7 @@ The registry does not choose an instance. It tells callers the rules, and their 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
 import msgspec
@@ -51,20 +51,29 @@ class Routes(msgspec.Struct, frozen=True, gc=False):
     rules: tuple[Route, ...] = ()
     logical: tuple[Instance, ...] = ()
 
+    def member_test(self) -> Callable[[Instance], bool] | None:
+        """Tells of one listed instance after the other whether ``with_members`` needs it. None: it needs none."""
+        groups = [group for rule in self.rules if canonical(rule.name) == CANARY_RULE for group in rule.groups]
+        named = {instance_id for group in groups for instance_id in group.instance_ids}
+        room = {group.key: MEMBERS_MAX for group in groups}
+
+        def is_member(instance: Instance) -> bool:
+            if room.get(key := _group_of(instance)):
+                room[key] -= 1
+                return True
+            return instance.instance_id in named
+
+        return is_member if groups else None
+
     def with_members(self, listed: Iterable[Instance]) -> Routes:
         """These routes, with the members of canary groups out of the ``listed`` instances."""
         if not any(canonical(rule.name) == CANARY_RULE for rule in self.rules):
             return self
         listed = tuple(listed)
         by_id = {instance.instance_id: instance for instance in (*self.logical, *listed)}
-        of_place: dict[tuple[str | None, ...], list[Instance]] = {}
-        for instance in listed:
-            of_place.setdefault((instance.region_id, instance.zone_id, instance.group_id), []).append(instance)
         of_group: dict[GroupKey, list[Instance]] = {}
-        for (region_id, zone_id, group_id), some in of_place.items():
-            group = canonical(group_id) or DEFAULT_GROUP
-            key = GroupKey(some[0].service_id, region_id or "", zone_id or "", group)
-            of_group.setdefault(key.canonical, []).extend(some)
+        for instance in listed:
+            of_group.setdefault(_group_of(instance), []).append(instance)
         rules = tuple(
             msgspec.structs.replace(
                 rule, groups=tuple(_with_members(group, by_id, of_group.get(group.key, ())) for group in rule.groups)
@@ -74,6 +83,11 @@ class Routes(msgspec.Struct, frozen=True, gc=False):
             for rule in self.rules
         )
         return Routes(rules, self.logical)
+
+
+def _group_of(instance: Instance) -> GroupKey:
+    group = canonical(instance.group_id) or DEFAULT_GROUP
+    return GroupKey(canonical(instance.service_id), canonical(instance.region_id), canonical(instance.zone_id), group)
 
 
 def _with_members(group: RoutedGroup, by_id: Mapping[str, Instance], dynamic: Iterable[Instance]) -> RoutedGroup:

@@ -18,9 +18,11 @@ SMALL, LARGE = 2_500, 7_500
 """Instances. Both are more than a turn looks at."""
 
 
-def filled(count: int, service_of: Callable[[int], str]) -> Api:
+def filled(count: int, service_of: Callable[[int], str], metadata: dict[str, str] | None = None) -> Api:
     cluster = LoopbackCluster()
-    instances = [instance(service_of(number), f"i{number}", ip="10.0.0.1") for number in range(count)]
+    instances = [
+        instance(service_of(number), f"i{number}", ip="10.0.0.1", metadata=metadata) for number in range(count)
+    ]
     asyncio.run(cluster["n1"].propose(register(*instances), timeout_ms=1_000))
     return Api(cluster["n1"])
 
@@ -56,8 +58,14 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
 ) -> None:
     small, large = filled(SMALL, service_of), filled(LARGE, service_of)
     name = service_of(7)
+    for api in (small, large):
+        canary = {"serviceId": name, "appId": "a", "canaryIps": ["i7"], "operatorId": "a", "token": "t"}
+        assert (
+            "fail" not in api.post("/api/management/canary/update-canary-ips.json", {**canary, "operation": "o"}).text
+        )
     grown = {}
     for path in (
+        "/api/management/services.json?limit=8",
         "/api/services",
         "/api/services?text=zzz",
         "/api/services?trouble=true",
@@ -77,3 +85,20 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
         if after > 2 * before + 2 * SMALL:
             grown[path] = before, after
     assert not grown
+
+
+@pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
+@pytest.mark.parametrize("path", ["/eureka/apps", "/eureka/apps/delta", "/api/discovery/prometheus"])
+def test_large_instances_do_not_share_a_turn(
+    path: str, service_of: Callable[[int], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    metadata = {f"k{number}": "v" * 50 for number in range(500)}
+    one, many = (longest_turn(filled(count, service_of, metadata), path, monkeypatch) for count in (1, 8))
+    assert many < 2 * one
+
+
+def test_pages_of_large_instances_are_short_and_miss_none() -> None:
+    api = filled(8, "big".format, {"a": "v" * 60_000})
+    first = api.get("/api/instances").json()
+    second = api.get(f"/api/instances?after={first['next']}").json()
+    assert [row["instance_id"] for row in first["instances"] + second["instances"]] == [f"i{n}" for n in range(8)]

@@ -142,7 +142,7 @@ def routes(replica: Replica) -> Routes:
     view = replica.registry.service("svc.b")
     assert view is not None
     assert view.routes is not None
-    return view.routes
+    return view.routes.with_members(record.instance for record in view.records)
 
 
 def weights(replica: Replica) -> dict[str, int]:

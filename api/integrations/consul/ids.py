@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 
-from artemis.api.cache import ENCODED_AT_ONCE
+from artemis.api.cache import ENCODED_AT_ONCE, parts_of, weight
 from artemis.api.integrations.targets import CONSUL_FIELDS
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.model import Compacted, Instance, InstanceKey, Record, canonical, key_of
@@ -33,12 +33,11 @@ class Ids:
         if changes is None or isinstance(changes, Compacted):
             await self._read_all()
             return
-        for number, change in enumerate(changes, 1):
-            is_gone = change.type == "delete" and change.because != "pulled-out"
-            self._note(change.instance, is_gone=is_gone)
-            self._revision = change.revision
-            if number % ENCODED_AT_ONCE == 0:
-                await asyncio.sleep(0)
+        async for some in parts_of(changes):
+            for change in some:
+                is_gone = change.type == "delete" and change.because != "pulled-out"
+                self._note(change.instance, is_gone=is_gone)
+                self._revision = change.revision
 
     async def _read_all(self) -> None:
         revision, services = self._node.registry.revision, self._node.registry.frozen_services()
@@ -47,8 +46,9 @@ class Ids:
         for service in services:
             for record in service.all_records:
                 self._note(record.instance)
-                looked_at += 1
-                if looked_at % ENCODED_AT_ONCE == 0:
+                looked_at += weight(record)
+                if looked_at >= ENCODED_AT_ONCE:
+                    looked_at = 0
                     await asyncio.sleep(0)
         self._revision = revision
 

@@ -13,14 +13,13 @@ Names of addresses say everything by themselves (``zone``).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 
 import msgspec
 
 from artemis.api.addresses import Url
-from artemis.api.cache import ShownRecords
+from artemis.api.cache import ShownRecords, parts_of
 from artemis.api.integrations.dns.messages import Found, Host, Lookup
 from artemis.api.integrations.targets import LeftOut, Target, is_up
 from artemis.api.replicated_registry import ReplicatedRegistry
@@ -98,10 +97,8 @@ class Directory:
         """The healthy instances, as many as fit into an answer."""
         hosts: list[Host] = []
         size = 0
-        for start in range(0, len(records), RECORDS_AT_ONCE):
-            if start:
-                await asyncio.sleep(0)
-            healthy = (each for each in records[start : start + RECORDS_AT_ONCE] if is_up(each.instance))
+        async for some in parts_of(records, RECORDS_AT_ONCE):
+            healthy = (each for each in some if is_up(each.instance))
             for target in self._left_out.targets(VIEW, healthy):
                 if tag is None or tag in map(canonical, target.tags):
                     host = Host(*_place(target.host), target.port, target.weight, _text(target) if with_text else b"")

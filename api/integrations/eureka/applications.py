@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import orjson
 
-from artemis.api.cache import LINES_AT_ONCE, Form
+from artemis.api.cache import LINES_AT_ONCE, Form, weight
 from artemis.api.context import HandlerContext
 from artemis.api.integrations.eureka import xml
 from artemis.api.integrations.eureka.instances import STATUSES, Action, Json, describe, status_of
@@ -130,14 +130,17 @@ class Applications:
         """The last change of each instance after ``since_ms``, by service."""
         seen: set[InstanceKey] = set()
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
-        for number, change in enumerate(reversed(changes), 1):
+        work = 0
+        for change in reversed(changes):
             key = change.key
             if change.clock_ms < since_ms:
                 break
             if key not in seen and change.type in _ACTIONS:
                 seen.add(key)
                 lines[key.service_id].append(self._context.changes.one(self._change, change))
-            if number % LINES_AT_ONCE == 0:
+            work += weight(change)
+            if work >= LINES_AT_ONCE:
+                work = 0
                 await asyncio.sleep(0)
         yield [(name, b"".join(parts)) for name, parts in lines.items() if any(parts)]
 
