@@ -306,8 +306,11 @@ class LeaseTable:
 
     def at_machine(self, ip: str) -> Iterator[Record]:
         """The instances at an address (canonical), in any order. To search 100,000 records would take 100 ms."""
-        near = filter(None, map(self._records.get, self._machines.get(list_of_machine(ip))))
-        return (record for record in near if canonical(record.instance.ip) == ip)
+        return (record for record in self.near_machine(ip) if canonical(record.instance.ip) == ip)
+
+    def near_machine(self, ip: str) -> Iterator[Record]:
+        """The same and some others, without decoding any."""
+        return filter(None, map(self._records.get, self._machines.get(list_of_machine(ip))))
 
     def times(self, ttl_ms: int, clock_ms: int) -> tuple[int, int, int]:
         """Both, and the deadline of a lease that begins or is renewed now.

@@ -236,6 +236,16 @@ class RegistryState:
                 if canonical(instance.zone_id) in wanted and record.lease_id not in seen:
                     yield record, instance
 
+    def near(self, target: Target) -> Sequence[Record]:
+        """The records of ``target`` (canonical) among others, for readers that search them in several turns."""
+        if target.kind == "server":
+            return list(self._leases.near_machine(target.name))
+        if target.kind == "instance":
+            named = self.find(InstanceKey(target.region_id, target.service_id, target.name))
+            return () if named is None else (named,)
+        service = self._index.service(target.service_id)
+        return () if service is None else service.all_records
+
     def at_machine(self, ip: str, most: int) -> list[InstanceKey]:
         """Keys of at most this many instances at an address (canonical)."""
         return [record.key for record in islice(self._leases.at_machine(ip), most)]

@@ -10,14 +10,16 @@ the new weights of a rule count. Tools of the earlier Java servers make the rule
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
-from itertools import groupby, islice
+from itertools import islice
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from artemis.api.answers import Answer, Refusal
+from artemis.api.cache import parts_of
 from artemis.api.context import HandlerContext
 from artemis.api.faults import bad_request
 from artemis.api.options import READ_PARAMETERS, read_parameters
@@ -33,6 +35,7 @@ from artemis.management.routing import Name as RuleName
 from artemis.model import canonical
 from artemis.outcomes import Managed
 from artemis.registry import Registry
+from artemis.services import ServiceView
 
 PULL_OUT = "pull-out"
 """Name of the operation in the log, and for the paths of the earlier servers."""
@@ -150,7 +153,7 @@ class TrafficRoutes:
     ) -> Answer:
         await self._carry_out(request, kind, order, lambda: edits)
         registry = self._node.registry
-        services = covered(registry, self._target(order).canonical, out=kind == "pull-out")
+        services = await covered(registry, self._target(order).canonical, out=kind == "pull-out")
         return self._context.told(request, {"summary": summary(services), "services": services}, "linearizable")
 
     async def _carry_out(
@@ -270,34 +273,36 @@ class TrafficRoutes:
         }
 
 
-def covered(registry: Registry, target: Target, *, out: bool) -> list[Fields]:
+async def covered(registry: Registry, target: Target, *, out: bool) -> list[Fields]:
     """A row for each service with instances of ``target`` (canonical): how many of them are registered, and how many
     instances look-ups list after the order. ``out``: it takes them out, else they return.
 
     The result is the same before and after the order is carried out.
     """
-    found: list[Fields] = []
-    rows = (
-        (record, instance)
-        for record, instance in registry.matching(target)
-        if record.place.region_id == target.region_id
-        and (target.kind != "group" or target in targets_of(instance, record.key))
-    )
-    for service_id, of_service in groupby(rows, lambda row: row[0].place.service_id):
-        view = registry.whole_service(service_id)
-        assert view is not None
-        instances, in_traffic = 0, len(view) - len(view.hidden)
-        for record, instance in of_service:
-            instances += 1
-            hidden = record.key in view.hidden
+    views: dict[str, ServiceView] = {}
+    instances, gained = Counter[str](), Counter[str]()
+    async for some in parts_of(registry.near(target), ROWS_MAX):
+        for record in some:
+            instance, key = record.instance, record.key
+            view = views.get(key.service_id) or registry.whole_service(key.service_id)
+            if view is None or view.find(key) is None or target not in targets_of(instance, key):
+                continue
+            views[key.service_id] = view.frozen()
+            instances[key.service_id] += 1
             if out:
-                in_traffic -= not hidden
-            elif hidden:
-                holding = registry.management.hiding(instance, record.key)
-                in_traffic += all(held.target.canonical == target for held in holding)
-        counts = {"instances": instances, "registered": len(view), "inTraffic": in_traffic}
-        found.append({"serviceId": view.service_id, **counts})
-    return found
+                gained[key.service_id] -= key not in view.hidden
+            elif key in view.hidden:
+                holding = registry.management.hiding(instance, key)
+                gained[key.service_id] += all(held.target.canonical == target for held in holding)
+    return [
+        {
+            "serviceId": view.service_id,
+            "instances": instances[name],
+            "registered": len(view),
+            "inTraffic": len(view) - len(view.hidden) + gained[name],
+        }
+        for name, view in sorted(views.items())
+    ]
 
 
 def summary(services: list[Fields]) -> str:

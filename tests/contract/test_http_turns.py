@@ -77,6 +77,7 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
         "/api/why?ip=10.0.0.2",
         f"/api/history?service={name}",
         "/ui/?",
+        f"/ui/pull-out?service={name}&zone=other",
         f"/ui/service?id={name}",
     ):
         longest_turn(small, path, monkeypatch)  # what is made once
