@@ -28,6 +28,7 @@ from artemis.api.management.changes import CHANGES, Change, Place
 from artemis.api.management.queries import LIST_QUERIES, QUERIES, ListQuery, Query
 from artemis.api.management.services import encoded_service, encoded_services
 from artemis.api.management.views import Row, routed_group
+from artemis.api.management.work import check_work
 from artemis.api.registry.instances import name_request
 from artemis.api.registry.writes import propose
 from artemis.api.requests import Request
@@ -114,6 +115,7 @@ class ManagementRoutes:
         try:
             by = author(body, request.address, self._context.now_ms(), audited=change.audited)
             command = Manage(bounded_edits(change.edits(body, place)), by)
+            check_work(command, self._node.registry.management)
         except Refused as exc:
             raise Refused(f"{change.failure}{exc}") from exc
         name = name_request(options.request_id, (change.path, body.values))

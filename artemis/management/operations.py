@@ -30,13 +30,13 @@ class OperationTable(Table[Target, Operations]):
         if timed:
             self._find_next_end()
 
-    def end(self, target: Target, name: str) -> None:
-        """Remove an operation, if it exists."""
+    def end(self, target: Target, name: str | None) -> None:
+        """Remove an operation, if it exists. None: all of the target."""
         key = target.canonical
         held = self.get(key)
         if held is None:
             return
-        left = tuple(operation for operation in held.operations if operation.name != name)
+        left = tuple(operation for operation in held.operations if name not in (None, operation.name))
         if left:
             self.put(key, Operations(held.target, left))
         else:

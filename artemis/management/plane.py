@@ -161,8 +161,8 @@ class Management:
         if subject is not None:
             held = self.operations.get(target.canonical)
             for each in [name] if name is not None else [] if held is None else [one.name for one in held.operations]:
-                self.operations.end(target, each)
                 self.log.write(subject, each, by, complete=True)
+            self.operations.end(target, name)
             self._touch(target.canonical, effects)
 
     def _touch(self, target: Target, effects: Effects) -> None:

@@ -103,3 +103,21 @@ def test_pages_of_large_instances_are_short_and_miss_none() -> None:
     first = api.get("/api/instances").json()
     second = api.get(f"/api/instances?after={first['next']}").json()
     assert [row["instance_id"] for row in first["instances"] + second["instances"]] == [f"i{n}" for n in range(8)]
+
+
+@pytest.mark.parametrize(
+    ("zones", "operations", "reason", "code"),
+    [
+        (1_000, 1, 200, "success"),
+        (1, 20, 200, "success"),
+        (1_000, 1, 9_000, "bad-request"),
+        (1, 1_000, 1, "bad-request"),
+    ],
+)
+def test_a_small_request_cannot_make_nodes_write_much(zones: int, operations: int, reason: int, code: str) -> None:
+    node = LoopbackCluster()["n1"]
+    names = [f"o{number}" for number in range(operations)]
+    keys = [{"regionId": "lab", "serviceId": "a", "zoneId": f"z{number}"} for number in range(zones)]
+    body = {"reason": "r" * reason, "zoneOperationsList": [{"zoneKey": key, "operations": names} for key in keys]}
+    answer = Api(node).post("/api/management/zone/operate-zone-operations.json", body).json()
+    assert (answer["responseStatus"]["errorCode"], bool(node.proposed)) == (code, code == "success")
