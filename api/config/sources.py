@@ -93,7 +93,9 @@ def _from_file(path: Path) -> Iterator[tuple[str, Given]]:
         document = tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as exc:
         raise ConfigError(f"{path}: cannot be read: {exc.strerror}") from exc
-    except ValueError as exc:  # TOMLDecodeError and UnicodeDecodeError
+    except UnicodeDecodeError as exc:
+        raise ConfigError(f"{path}: is not TOML: save it as UTF-8; byte {exc.start} is of another encoding") from exc
+    except ValueError as exc:
         raise ConfigError(f"{path}: is not TOML: {quote(str(exc))}") from exc
     for key, value in _flat(document):
         source = f"{path}: {quote(key)}"

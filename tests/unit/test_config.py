@@ -252,6 +252,13 @@ def test_a_byte_order_mark_is_no_part_of_the_first_key(tmp_path: Path) -> None:
     assert load({}, {}, toml(tmp_path, '\ufeffregion = "r"\n')).http.region_id == "r"
 
 
+def test_a_file_in_another_encoding_is_told_which_to_use(tmp_path: Path) -> None:
+    path = tmp_path / "node.toml"
+    path.write_text('region = "r"', encoding="utf-16")
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
+        load({}, {}, str(path))
+
+
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"missing\.toml: cannot be read: No such file"):
         load({}, {}, str(tmp_path / "missing.toml"))
