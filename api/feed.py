@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from artemis.api.budget import BYTES_MAX, Budget, Client
+from artemis.api.cache import cut
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.model import Change, Compacted
 from artemis.registry import Registry
@@ -76,7 +77,7 @@ SERVICE_BYTES = 400
 """Cost of a service in a subscription, in addition to its id and another spelling of it."""
 BATCH_CHANGES_MAX = 250
 """Soft limit of a batch. An entry is never cut, so a batch ends with the last change of one. Each of thousands of
-sockets may have one such message in its buffer."""
+sockets may have one such message in its buffer. Large instances count several times (``cache.weight``)."""
 
 
 class Batch(NamedTuple):
@@ -379,7 +380,7 @@ class Subscription:
 
         The ring does not mark entries, but changes with different clocks belong to different entries.
         """
-        end = BATCH_CHANGES_MAX
+        end = len(next(cut(changes, BATCH_CHANGES_MAX))) if len(changes) > 1 else 1
         while end < len(changes) and changes[end].clock_ms == changes[end - 1].clock_ms:
             end += 1
         if end < len(changes):

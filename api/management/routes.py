@@ -16,7 +16,7 @@ import msgspec
 import orjson
 
 from artemis.api.answers import Answer
-from artemis.api.cache import joined_by_turn
+from artemis.api.cache import joined_by_turn, parts_of
 from artemis.api.context import JAVA, Handler, HandlerContext
 from artemis.api.dialects import Code, Kind, in_pieces
 from artemis.api.dialects.java import Java, response_status
@@ -136,7 +136,7 @@ class ManagementRoutes:
 
     async def _services(self, body: Fields, registry: Registry) -> Row:
         first, last = _range(body)
-        views = [view for view in registry.frozen_services() if len(view)][first:last]
+        views = [view async for some in parts_of(registry.frozen_services()) for view in some if len(view)][first:last]
         found = await joined_by_turn(encoded_services(registry, views, self._context.epoch_offset_ms()))
         return {"services": Pieces(found), "version": self._context.now_ms()}
 

@@ -17,7 +17,7 @@ from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
 from artemis.api.answers import Answer
-from artemis.api.cache import parts_of
+from artemis.api.cache import parts_of, weight
 from artemis.api.context import HandlerContext
 from artemis.api.dialects.shapes import INT64_MAX
 from artemis.api.faults import bad_request
@@ -128,7 +128,8 @@ async def _events(asked: Asked, registry: Registry, changes: Sequence[Change], o
 
 async def _newest(rows: Sequence[R], event_of: Callable[[R], Event | None], asked: Asked) -> list[Event]:
     found: list[Event] = []
-    for number, row in enumerate(reversed(rows), 1):
+    work = 0
+    for row in reversed(rows):
         event = event_of(row)
         if event is not None:
             at = event["at"]
@@ -136,7 +137,9 @@ async def _newest(rows: Sequence[R], event_of: Callable[[R], Event | None], aske
             if at < asked.since_ms or len(found) > asked.limit:
                 break
             found.append(event)
-        if number % ROWS_AT_ONCE == 0:
+        work += weight(row)
+        if work >= ROWS_AT_ONCE:
+            work = 0
             await asyncio.sleep(0)
     return found
 

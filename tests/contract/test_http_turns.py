@@ -59,6 +59,7 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
     small, large = filled(SMALL, service_of), filled(LARGE, service_of)
     name = service_of(7)
     for api in (small, large):
+        api.get("/ui/members")  # what is made once
         canary = {"serviceId": name, "appId": "a", "canaryIps": ["i7"], "operatorId": "a", "token": "t"}
         assert (
             "fail" not in api.post("/api/management/canary/update-canary-ips.json", {**canary, "operation": "o"}).text
@@ -80,9 +81,7 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
         f"/ui/pull-out?service={name}&zone=other",
         f"/ui/service?id={name}",
     ):
-        longest_turn(small, path, monkeypatch)  # what is made once
-        fresh = f"{path}&fresh" if path.startswith("/ui/") else path  # a page is shared for half a second
-        before, after = longest_turn(small, fresh, monkeypatch), longest_turn(large, fresh, monkeypatch)
+        before, after = longest_turn(small, path, monkeypatch), longest_turn(large, path, monkeypatch)
         if after > 2 * before + 2 * SMALL:
             grown[path] = before, after
     assert not grown
@@ -121,3 +120,17 @@ def test_a_small_request_cannot_make_nodes_write_much(zones: int, operations: in
     body = {"reason": "r" * reason, "zoneOperationsList": [{"zoneKey": key, "operations": names} for key in keys]}
     answer = Api(node).post("/api/management/zone/operate-zone-operations.json", body).json()
     assert (answer["responseStatus"]["errorCode"], bool(node.proposed)) == (code, code == "success")
+
+
+def test_a_watch_gets_large_instances_in_small_batches() -> None:
+    cluster = LoopbackCluster()
+    for number in range(8):
+        cluster.advance(1)
+        large = instance("big", f"i{number}", metadata={"a": "v" * 60_000})
+        asyncio.run(cluster["n1"].propose(register(large), timeout_ms=1_000))
+    assert Api(cluster["n1"]).get("/api/watch?since=0").json()["revision"] == 2
+
+
+def test_a_page_shows_the_beginning_of_long_metadata() -> None:
+    page = filled(1, "big".format, {f"k{number}": "" for number in range(101)}).get("/ui/service?id=big").text
+    assert ("<dt>k99<" in page, "<dt>k100<" in page, "the JSON has all" in page) == (True, False, True)
