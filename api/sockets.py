@@ -103,13 +103,23 @@ class Outlet:
                 await self._websocket.send_text(message.text.decode())
                 return
             if not raw.is_writable:
-                async with asyncio.timeout(SEND_SECONDS):
-                    await raw.wait_writable()
+                await self.room()
             raw.write_frame(message.frame)
+        except (OSError, WebSocketDisconnect) as exc:
+            raise SocketClosed("the client is gone") from exc
+
+    async def room(self) -> None:
+        """Wait until ``send`` would not, and raise as it does. Make a long message only after this: one that waits is
+        in no budget."""
+        if self._raw is None or self._raw.is_writable:
+            return
+        try:
+            async with asyncio.timeout(SEND_SECONDS):
+                await self._raw.wait_writable()
         except TimeoutError as exc:
             self.fail(CloseCode.TRY_AGAIN_LATER, "the client reads too slowly; resume from the last revision")
             raise SocketStalled("the client does not read") from exc
-        except (OSError, WebSocketDisconnect) as exc:
+        except OSError as exc:
             raise SocketClosed("the client is gone") from exc
 
     async def round_trip(self) -> None:

@@ -139,6 +139,7 @@ class _Watch:
                     await outlet.send(text_message(b'{"type":"subscribed","revision":%d}' % since))
                 self._watches.check_ready()
                 if got.changes:
+                    await outlet.room()
                     await outlet.send(self._encoder.message(got))
                     counters.sent("socket", got)
                 elif begun:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from websockets.asyncio.client import connect
@@ -14,6 +15,7 @@ from websockets.frames import CloseCode
 from artemis.api import sockets
 from artemis.api.feed import BATCH_CHANGES_MAX
 from artemis.api.settings import HttpSettings
+from artemis.api.watch.shared import Encoder
 from artemis.registry import StateLimits
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster, LoopbackNode
@@ -360,3 +362,18 @@ def test_a_client_that_pings_and_does_not_read_is_not_read_either() -> None:
             await until(lambda: site.metric("artemis_sockets", kind="watch") == 0)
 
     play(story)
+
+
+def test_no_message_is_made_for_a_client_that_has_no_room_for_it() -> None:
+    async def story() -> None:
+        node = LoopbackCluster()["n1"]
+        async with serving(node) as site, Stalled(site):
+            await until(lambda: site.metric("artemis_watch_subscriptions") == 1)
+            while site.metric("artemis_watch_lag_revisions") < 10:
+                await change(node, "a", metadata={"pad": BIG})
+                await asyncio.sleep(0)
+            made = sum(len(call.args[1].changes) for call in message.call_args_list)
+            assert made == site.metric("artemis_watch_changes_total", kind="socket") > 0
+
+    with patch.object(Encoder, "message", autospec=True, side_effect=Encoder.message) as message:
+        play(story)
