@@ -222,7 +222,7 @@ class Snake(Dialect):
     def _fitted(self, value: object) -> object:
         """``value`` without nulls, and with names respelled from camelCase."""
         if isinstance(value, Data):
-            return {key: self._fitted(item) for key, item in value.items()}
+            return {key: item if isinstance(item, str) else self._fitted(item) for key, item in value.items()}
         if isinstance(value, Mapping):
             spelled = snake if self._names is SNAKE_NAMES else str
             return {spelled(key): self._fitted(item) for key, item in value.items() if item is not None}
