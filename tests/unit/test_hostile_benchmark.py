@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gzip
 import random
+import sys
+from pathlib import Path
 
 import orjson
 import pytest
@@ -21,6 +23,8 @@ from benchmarks.hostile_grammar import (
     rendered,
     target_of,
 )
+from benchmarks.metered_node import VARIABLE, Meter
+from jepsen_lite.cluster import Cluster
 
 pytestmark = pytest.mark.tools
 
@@ -63,3 +67,9 @@ def test_honest_clients_are_served_beside_hostile_ones(monkeypatch: pytest.Monke
     assert figures.memory_mb[-1] < 600, "held_bytes_max is 256 MB"
     assert figures.hostile["silent connections"] > 0
     assert "leases lost 0" in hostile_load.shown(figures)
+
+
+def test_the_metered_node_starts_and_names_what_it_serves(tmp_path: Path) -> None:
+    meter, command = Meter(tmp_path / "meter"), [sys.executable, "-m", "benchmarks.metered_node"]
+    with Cluster(tmp_path, size=1, command=command, environment={VARIABLE: str(tmp_path / "meter")}):
+        assert {"register", "eureka-apps", "/metrics"} <= {target.name for target in meter.targets()}
