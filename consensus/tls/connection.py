@@ -10,13 +10,15 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
 """Largest content of a TLS record. OpenSSL's buffers keep the size of the largest piece that they held."""
+TURN_BYTES: Final = 512 * 1024
+"""Bytes of a long answer that are encrypted in one turn of the event loop."""
 
 _NOBODY: Final = asyncio.Protocol()
 
@@ -87,6 +89,12 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._failed = failed
         self._handshakes = handshakes
         self._early: list[bytes] = []
+        self._unsent: deque[memoryview] = deque()
+        """The rest of a long answer, and what was written after it. The protocol is paused while there is some."""
+        self._is_full = False
+        """The TCP transport wants no more bytes for now."""
+        self._closes = False
+        """The connection ends after ``_unsent``."""
         self._is_open = False
         """The handshake is done."""
         self._at_end = False
@@ -169,20 +177,61 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         # The two refer to each other. Both would stay in memory until a full garbage collection.
         protocol = self._protocol
         self.set_protocol(_NOBODY)
+        self._unsent.clear()
         protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        self._protocol.pause_writing()
+        self._is_full = True
+        if not self._unsent:
+            self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._protocol.resume_writing()
+        self._is_full = False
+        if self._unsent:
+            asyncio.get_running_loop().call_soon(self._send_more)
+        else:
+            self._protocol.resume_writing()
 
     # The transport of the protocol
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._is_open:
             self._early.append(bytes(data))
+        elif self._unsent:
+            self._unsent.append(memoryview(bytes(data)))
+        else:
+            self._send(data)
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
+        """A long answer is encrypted as the client reads it: 40 MB at once take 0.2 s, and three copies."""
+        pieces = list(list_of_data)
+        if not (self._server_side and self._is_open) or self.is_closing() or sum(map(len, pieces)) <= TURN_BYTES:
+            self.write(b"".join(pieces))
             return
+        is_paused = self._is_full or bool(self._unsent)
+        self._unsent.extend(memoryview(bytes(piece)) for piece in pieces)
+        if not is_paused:
+            asyncio.get_running_loop().call_soon(self._send_more)
+            self._protocol.pause_writing()
+
+    def _send_more(self) -> None:
+        if self._is_full or not self._unsent or self._tcp.is_closing():
+            return
+        part = bytearray()
+        while len(self._unsent) > 1 and len(part) + len(self._unsent[0]) <= TURN_BYTES:
+            part += self._unsent.popleft()
+        room, last = TURN_BYTES - len(part), self._unsent[0]
+        self._send(part + last[:room])  # while ``last`` is still there, so that the protocol is not paused twice
+        self._unsent.popleft()
+        if len(last) > room:
+            self._unsent.appendleft(last[room:])
+            asyncio.get_running_loop().call_soon(self._send_more)
+        elif self._closes:
+            self.close()
+        elif not self._is_full:
+            self._protocol.resume_writing()
+
+    def _send(self, data: bytes | bytearray | memoryview) -> None:
         if self._tcp.is_closing():
             return
         written = self._tls.write(data)
@@ -201,7 +250,9 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             self._tcp.write(self._outgoing.read())
 
     def close(self) -> None:
-        if not self._tcp.is_closing():
+        if self._unsent:
+            self._closes = self._at_end = True
+        elif not self._tcp.is_closing():
             with suppress(ssl.SSLError):  # it would wait for the other end to say the same
                 self._tls.unwrap()
             self._flush()
@@ -211,7 +262,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._tcp.abort()
 
     def is_closing(self) -> bool:
-        return self._tcp.is_closing()
+        return self._closes or self._tcp.is_closing()
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast(asyncio.Protocol, protocol)
@@ -236,7 +287,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._tcp.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        return self._tcp.get_write_buffer_size()
+        return self._tcp.get_write_buffer_size() + sum(map(len, self._unsent))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "sslcontext":

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,7 +16,7 @@ from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, Authority
 from artemis.client.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles
-from artemis.consensus.tls.connection import RECORD_BYTES, Handshakes, TlsConnection
+from artemis.consensus.tls.connection import RECORD_BYTES, TURN_BYTES, Handshakes, TlsConnection
 from artemis.errors import InvalidInput
 from tests.support.transports import ToldTransport
 
@@ -330,3 +331,28 @@ def test_a_client_names_the_file_that_it_cannot_use(verify: str | bool, cert: st
     with pytest.raises(InvalidInput, match=r"missing\.crt") as raised:
         tls_context(verify, cert)
     assert raised.value.field == field
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_long_answer_is_encrypted_as_the_client_reads_it(files: Files, closes: bool) -> None:
+    talk = Talk(Certificates(files.node), files.client_context())
+    talk.shake_hands()
+    protocol, pieces = Mock(asyncio.Protocol), [b"a", b"b" * 3 * TURN_BYTES, b"", b"c"]
+    talk.server.set_protocol(protocol)
+    talk.server.writelines(pieces)
+    talk.server.write(b"next")
+    if closes:
+        talk.server.close()
+    await asyncio.sleep(0)
+    talk.server.pause_writing()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert TURN_BYTES < len(talk.tcp.written) < 2 * TURN_BYTES < talk.server.get_write_buffer_size()
+    talk.server.resume_writing()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    talk.exchange()
+    assert talk.hear() == b"".join(pieces) + b"next"
+    assert talk.tcp.is_closing() == closes
+    assert (protocol.pause_writing.call_count, protocol.resume_writing.call_count) == (1, not closes)
