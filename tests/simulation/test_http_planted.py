@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -69,7 +68,7 @@ def read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
 
 def claim_a_fresh_state(patch: pytest.MonkeyPatch) -> None:
     guarded = RegistryNode.status
-    patch.setattr(RegistryNode, "status", lambda self: replace(guarded(self), apply_lag_ms=0))
+    patch.setattr(RegistryNode, "status", lambda self: msgspec.structs.replace(guarded(self), apply_lag_ms=0))
 
 
 def let_late_writes_wait(patch: pytest.MonkeyPatch) -> None:
