@@ -114,7 +114,11 @@ def forget_what_a_scope_has_lost(patch: pytest.MonkeyPatch) -> None:
 @mutant("P6", "registry.Registry.thaw", Named(TESTS + "test_a_restored_replica_goes_on_like_the_one_it_was_made_of"))
 def forget_what_is_held_at_a_snapshot(patch: pytest.MonkeyPatch) -> None:
     guarded = LeaseTable.__init__
-    patch.setattr(LeaseTable, "__init__", lambda self, records=(), held=None: guarded(self, records))
+    patch.setattr(
+        LeaseTable,
+        "__init__",
+        lambda self, records=(), held=None, machines=None: guarded(self, records, None, machines),
+    )
 
 
 @mutant(

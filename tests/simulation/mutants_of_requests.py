@@ -24,7 +24,7 @@ STALE = "is older than|lacks|is gone before|after #"
 # reads
 
 
-@mutant("G4", "reads.Confirmations", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=14))
+@mutant("G4", "reads.Confirmations", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=17))
 def read_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
     def confirm_at_once(self: Confirmations, commit_index: int, now: float) -> None:
         callbacks, self._waiting = self._waiting, []

@@ -46,7 +46,7 @@ def test_what_is_said_of_failed_writes_is_true_with_three_of_ten_answers_lost() 
 
 
 def run_until_violated() -> None:
-    for seed in range(14, 40):
+    for seed in range(17, 43):
         run_of(seed).run(SECONDS)
 
 
