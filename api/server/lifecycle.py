@@ -138,6 +138,8 @@ class _Server(uvicorn.Server):
         if isinstance(app, NodeApplication):
             app.drain()
         await super().shutdown(sockets)
+        await asyncio.sleep(0)  # cancelled tasks answer now
+        self.abort()  # requests without a task end with their connections
 
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
