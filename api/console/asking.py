@@ -5,6 +5,7 @@ So a page shows and does only what its reader could ask for with ``artemis`` or 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, NamedTuple
@@ -95,6 +96,7 @@ class Api:
             "extensions": {},
         }
         await self._app(scope, receive, send)
+        await asyncio.sleep(0)  # making the answer may have filled this turn
         answer = orjson.loads(b"".join(parts))
         content: Row = answer if isinstance(answer, dict) else {"found": answer}
         if status != HTTPStatus.OK:

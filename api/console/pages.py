@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from http import HTTPStatus
@@ -122,9 +121,8 @@ def steps(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> Step
 
 async def overview(api: Api, _: Query) -> Shown:
     """Is the cluster well? Services of which clients find the smallest part come first."""
-    found, events = await asyncio.gather(
-        api.read("services", trouble="true", limit=ROWS_MAX), api.read("history", limit=EVENTS_FOLDED)
-    )
+    found = await api.read("services", trouble="true", limit=ROWS_MAX)
+    events = await api.read("history", limit=EVENTS_FOLDED)
     troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] or 1))
     fields = {"troubled": troubled, "more": "next" in found, "events": folded(events["events"])[:EVENTS]}
     return Shown(fields, ("status",), "status/report")
@@ -145,12 +143,11 @@ async def service(api: Api, query: Query) -> Shown:
     before = orjson.dumps([canonical(name)[:-1]]).decode()  # else others that contain its name may fill the list
     hour_ago_ms = api.now_ms - HOUR_MS
     trouble = query.get("trouble")
-    found, alike, history, lately = await asyncio.gather(
-        api.read("instances", service=name, text=text, trouble=trouble, after=query.get("after")),
-        api.read("services", text=name, after=before, limit=ROWS_MAX),
-        api.read("history", service=name, limit=EVENTS),
-        api.read("history", service=name, since=hour_ago_ms, limit=ROWS_MAX),
-    )
+    # One after the other: each may fill a turn of the event loop.
+    found = await api.read("instances", service=name, text=text, trouble=trouble, after=query.get("after"))
+    alike = await api.read("services", text=name, after=before, limit=ROWS_MAX)
+    history = await api.read("history", service=name, limit=EVENTS)
+    lately = await api.read("history", service=name, since=hour_ago_ms, limit=ROWS_MAX)
     row = next((row for row in alike["services"] if canonical(row["service_id"]) == canonical(name)), None)
     events = lately["events"]
     since_ms = max(hour_ago_ms, lately["complete_since"], events[-1]["at"] if len(events) == ROWS_MAX else 0)
