@@ -256,6 +256,8 @@ class Engine:
             if core.behind and core.applied_index > applied:
                 self.timer.wake()  # apply the next slice after the messages that arrived meanwhile
         if core.role == "leader" and (not self._may_campaign() or self.leadership.interrupted):
+            reason = self.durability.reason() or self.digests.quarantined or "it stood still"
+            log.warning("this node stops leading: %s", reason)
             core.elections.step_down()
         if (core.term, core.leader_id) != self._seen:
             self._notice_leadership()
