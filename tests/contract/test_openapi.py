@@ -7,7 +7,8 @@ from typing import Any
 import orjson
 import pytest
 import schemathesis
-from hypothesis import HealthCheck, Phase, settings
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
 from schemathesis.specs.openapi.checks import (
     content_type_conformance,
     response_headers_conformance,
@@ -83,9 +84,7 @@ def test_each_path_is_described_or_left_out_for_a_reason() -> None:
     assert {name for names in left_out.values() for name in names} == UNDESCRIBED.keys()
 
 
-# Each worker collects the tests, and the coverage phase makes thousands of requests then.
-CONFIG = schemathesis.Config.from_dict({"phases": {"coverage": {"enabled": False}}})
-SCHEMA = schemathesis.openapi.from_dict(closed(DOCUMENT), config=CONFIG)
+SCHEMA = schemathesis.openapi.from_dict(closed(DOCUMENT))
 CHECKS: list[Any] = [
     status_code_conformance,
     content_type_conformance,
@@ -94,7 +93,9 @@ CHECKS: list[Any] = [
 ]
 
 
-@SCHEMA.parametrize()
+# Not SCHEMA.parametrize: it gives all operations the same test id.
+@pytest.mark.parametrize(("method", "path"), [row[:2] for row in OPERATIONS.values()])
+@given(data=st.data())
 @settings(
     max_examples=8,
     deadline=None,
@@ -102,10 +103,13 @@ CHECKS: list[Any] = [
     phases=(Phase.explicit, Phase.generate),
     suppress_health_check=list(HealthCheck),
 )
-def test_every_answer_is_as_the_document_says(case: schemathesis.Case[Any]) -> None:
-    response = case.call(app=API.app, base_url="http://node.test")
-    assert response.status_code < 500
-    case.validate_response(response, checks=CHECKS)
+def test_every_answer_is_as_the_document_says(method: str, path: str, data: st.DataObject) -> None:
+    operation = SCHEMA[path][method]
+    for cases in (*operation.get_strategies_from_examples(), operation.as_strategy()):
+        case = data.draw(cases)
+        response = case.call(app=API.app, base_url="http://node.test")
+        assert response.status_code < 500
+        case.validate_response(response, checks=CHECKS)
 
 
 def test_the_examples_are_what_a_node_answers() -> None:
