@@ -165,8 +165,7 @@ class Admission:
             return
         if not self._is_restored(peer):
             log.info("joined the cluster")
-            self.core.journal.admit(message.founders)
-            self.core.journal.configurations.on_changed()
+            self._admit(message.founders)
 
     def _is_restored(self, peer: str) -> bool:
         """Stop this node if its data is that of a backup, which has founded no cluster. ``peer`` belongs to one."""
@@ -219,7 +218,7 @@ class Admission:
                 del founders[seat.node_id]  # it was added later
             else:
                 founders[self.core.node_id] = self.core.journal.journal_id
-            self.core.journal.admit(founders)
+            self._admit(founders)
 
     def _found_if_complete(self) -> None:
         if all(peer in self._fresh and self._began_with(peer) for peer in self.core.peers()):
@@ -233,10 +232,11 @@ class Admission:
         """Whether ``peer``, which was not admitted yet, has the same backup, or none like this member."""
         return self._terms[peer] % GENERATION == self.core.term % GENERATION
 
-    def _admit(self, founders: dict[str, bytes], term: int) -> None:
+    def _admit(self, founders: dict[str, bytes], term: int = 0) -> None:
         if term >= GENERATION:
             self.core.elections.adopt_term(term, self.core.node_id)
         self.core.journal.admit(founders)
+        self.core.journal.configurations.on_changed()  # links compare the founders from now on, not the settings
 
     def _is_foreign(self, peer: str, term: int) -> bool:
         """Whether ``peer`` belongs to another restored cluster. This node stops if most members do."""

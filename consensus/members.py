@@ -104,6 +104,9 @@ def text_of(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+Stage = Literal["empty", "rejoining", "founded", "grown"]
+
+
 class Roster(NamedTuple):
     """What the links of a node need to know about the members."""
 
@@ -111,8 +114,9 @@ class Roster(NamedTuple):
     """Those to be connected with."""
     founders: frozenset[str]
     """The same on all members of a cluster for ever. Without data: those in the settings."""
-    state: Literal["empty", "founded", "grown"]
-    """``empty``: no data yet. ``grown``: the members are named by the log, and no longer by the settings."""
+    state: Stage
+    """``empty``: no data yet. ``grown``: the members are named by the log, and no longer by the settings.
+    ``rejoining``: it has taken such a state, and is not admitted yet."""
     removed: frozenset[str] = frozenset()
     """They are told so, and get no link."""
     named: frozenset[str] = frozenset()

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final
 
 from msgspec.structs import replace
 
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
-from artemis.consensus.members import MEMBERS, Address, Members, Roster, encode
+from artemis.consensus.members import MEMBERS, Address, Members, Roster, Stage, encode
 from artemis.consensus.messages import Contact
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Confirmations
@@ -76,7 +76,7 @@ class Membership:
             wanted = {node_id: at for node_id, at in self.addresses.items() if node_id not in removed} | wanted
         wanted.pop(self.core.node_id, None)
         founding = self.core.founding
-        state: Literal["empty", "founded", "grown"] = "empty"
+        state: Stage = "empty" if known == [founding] else "rejoining"
         if self.core.journal.founders:  # a rejoining member has the state before it knows the founders
             state = "grown" if self.core.joined or known != [founding] else "founded"
         self._named_by = {peer: names for peer, names in self._named_by.items() if peer in wanted}

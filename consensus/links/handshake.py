@@ -31,8 +31,9 @@ import hmac
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from artemis.consensus.members import Stage
 from artemis.errors import InvalidInput
 
 FORMAT_VERSION = 1
@@ -136,9 +137,7 @@ class Identity:
         self.certified = frozenset(self.members)
         """The names that count in a dialer's certificate. Those of removed members too: they must hear of it."""
 
-    def follow(
-        self, founders: Iterable[str], state: Literal["empty", "founded", "grown"], removed: frozenset[str]
-    ) -> None:
+    def follow(self, founders: Iterable[str], state: Stage, removed: frozenset[str]) -> None:
         """The members have changed. See ``members.Roster``."""
         self.members = tuple(sorted(founders))
         # Only ids, because nodes may use different addresses for the same member.
@@ -154,13 +153,15 @@ class Identity:
 
     def accepts(self, digest: bytes) -> bool:
         """True if a dialer with this digest belongs to this cluster."""
+        if self._state == "rejoining":  # it must hear of all members, also of one that rejoins with other settings
+            return True
         if digest.endswith(GROWN):
             return self._state == "empty" or digest[: -len(GROWN)] == self._founders_digest[: -len(GROWN)]
         return self._state == "grown" or digest == self._founders_digest
 
     def knows(self, dialer: str, digest: bytes) -> bool:
         """True if ``dialer`` may be a member. Only the settings can tell that none will ever have its id."""
-        return dialer in self.members or self._state == "grown" or digest.endswith(GROWN)
+        return dialer in self.members or self._state in ("grown", "rejoining") or digest.endswith(GROWN)
 
     def use(self, secrets: Sequence[bytes]) -> None:
         """Dial with the first secret, and accept all of them. So members can change theirs one by one."""

@@ -398,3 +398,21 @@ def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
     assert write(cluster, left, "a")
     members = engine_of(cluster, leader_of(cluster)).changes.describe().members
     assert [member.node_id for member in members if member.behind is None] == [dead]
+
+
+@pytest.mark.parametrize("lost", [("n5", "n1"), ("n1", "n5"), ("n4", "n5")], ids="-".join)
+@pytest.mark.parametrize("together", [False, True], ids=["one after the other", "together"])
+def test_members_with_different_settings_rejoin(lost: tuple[str, ...], together: bool) -> None:
+    """Each must hear of the other, so their link must not depend on the members in their settings."""
+    cluster = cluster_of("two rejoin", bounds=SMALL_LOG)
+    join(cluster, "n4")
+    join(cluster, "n5")
+    assert write(cluster, "n1", "a")
+    for node in lost:
+        cluster.kill(node)
+        cluster.replace_disk(node)
+        cluster.machines[node].rejoin = True
+        cluster.start(node)
+        if not together:
+            settle(cluster)
+    converge(cluster, "a")
