@@ -12,6 +12,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from artemis.access import Right
+from artemis.model import Cause
 
 TEXT = {"type": "string"}
 LONG = {"format": "int64"}
@@ -147,9 +148,26 @@ class InstanceKeys(TypedDict):
     instance_keys: list[InstanceKey]
 
 
+class ServiceRouteGroup(TypedDict):
+    group_key: str
+    weight: int
+    instance_ids: list[str]
+    metadata: dict[str, str]
+
+
+class ServiceRoute(TypedDict):
+    """How callers should divide their requests between groups of instances."""
+
+    route_id: str
+    strategy: str
+    groups: list[ServiceRouteGroup]
+
+
 class Service(TypedDict):
     service_id: str
     instances: list[Instance]
+    route_rules: NotRequired[list[ServiceRoute]]
+    logic_instances: NotRequired[list[Instance]]
 
 
 class ServiceName(TypedDict):
@@ -165,6 +183,7 @@ class Change(TypedDict):
     change_type: ChangeType
     change_time: Millis
     instance: Instance
+    because: NotRequired[Annotated[Cause, Meta(extra_json_schema=TEXT)]]
 
 
 class Zone(TypedDict):

@@ -159,6 +159,14 @@ def test_the_examples_are_what_a_node_answers() -> None:
         changing = {key: example[key] for key in ("token", "version", "log_format") if key in answer}
         assert answer | changing == example, name
     assert not OPERATIONS, "each operation has an example"
+    for path, query, rare in (
+        ("/api/watch", {"since": "0"}, "because"),
+        ("/api/discovery/service", {"service_id": "orders"}, "route_rules"),
+    ):
+        case = SCHEMA[path]["GET"].Case(query=query)
+        response = case.call(app=api.app, base_url="http://node.test")
+        assert rare in response.text
+        case.validate_response(response, checks=CHECKS)
 
 
 @pytest.mark.parametrize("wanted", ["/api/registry/register", 'href="#NewInstance"', "x-artemis-min-revision"])
