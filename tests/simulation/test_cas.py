@@ -16,7 +16,6 @@ from tests.simulation.world import Violation, World
 
 SECONDS = 8.0
 SEEDS = range(1, 7)
-seen: Counter[str] = Counter()
 
 
 def settings_of(seed: int) -> Settings:
@@ -25,18 +24,14 @@ def settings_of(seed: int) -> Settings:
     return replace(drawn, clients=2, think=0.1)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_conditional_writes_are_linearizable_under_faults(seed: int) -> None:
-    run = CasRun(seed, settings_of(seed))
-    run.run(SECONDS)
-    found = run.seen()
-    assert found["done"] > 0
-    seen.update(found)
-
-
-def test_the_runs_meet_every_outcome() -> None:
-    if not seen:
-        pytest.skip("runs with the seeds only")
+def test_conditional_writes_are_linearizable_under_faults() -> None:
+    seen: Counter[str] = Counter()
+    for seed in SEEDS:
+        run = CasRun(seed, settings_of(seed))
+        run.run(SECONDS)
+        found = run.seen()
+        assert found["done"] > 0, seed
+        seen.update(found)
     assert min(seen[outcome] for outcome in ("read", "done", "refused", "unknown")) > 5, seen
 
 
