@@ -202,7 +202,7 @@ def term_of(record: Record) -> LeaseTerm:
 class LeaseLists:
     """Lease ids in numbered lists, 8 bytes for each.
 
-    Ids of dropped leases are cleared later, one list at a time: one pass over 100,000 leases is a long pause.
+    Ids of dropped leases are cleared later, a few at a time: one pass over 100,000 leases is a long pause.
     """
 
     __slots__ = ("_length", "_lists", "_to_clear")
@@ -210,7 +210,8 @@ class LeaseLists:
     def __init__(self) -> None:
         self._lists: dict[int, array[int]] = {}
         self._length = 0
-        self._to_clear: list[int] = []
+        self._to_clear: list[tuple[int, int]] = []
+        """Lists, and how many of their first ids are still to be checked."""
 
     def __len__(self) -> int:
         """Number of ids, those of dropped leases included."""
@@ -238,15 +239,31 @@ class LeaseLists:
         return ids
 
     def tidy(self, leases: Collection[int]) -> None:
-        """Clear a list if there are many more ids than ``leases``. To be called whenever a lease was dropped."""
+        """Clear some ids if there are many more than ``leases``. To be called whenever a lease was dropped."""
         if self._to_clear:
-            number = self._to_clear.pop()
+            number, end = self._to_clear.pop()
             if number in self._lists:
-                for lease_id in filter(leases.__contains__, self.pop(number)):
-                    self.add(number, lease_id)
+                self._clear(number, end, leases)
         elif self._length > 2 * len(leases) + _SLACK:
-            self._to_clear = list(self._lists)
+            self._to_clear = [(number, len(ids)) for number, ids in self._lists.items()]
 
+    def _clear(self, number: int, end: int, leases: Collection[int]) -> None:
+        ids = self._lists[number]
+        end = min(end, len(ids))
+        start = max(0, end - _CLEARED_AT_ONCE)
+        for position in reversed(range(start, end)):
+            if ids[position] not in leases:
+                ids[position] = ids[-1]
+                ids.pop()
+                self._length -= 1
+        if start:
+            self._to_clear.append((number, start))
+        elif not ids:
+            del self._lists[number]
+
+
+_CLEARED_AT_ONCE = 16
+"""Ids checked for each dropped lease. One list may have all leases, and one entry may drop thousands."""
 
 _STEP_BITS = 10
 """A lease is queued exactly from about a second before its time: 2**10 ms. Until then it costs one place in a list."""

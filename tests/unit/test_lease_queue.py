@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from artemis.leases import LeaseQueue
+from artemis.leases import LeaseLists, LeaseQueue
 
 
 def queue_of(*times: tuple[int, int]) -> LeaseQueue:
@@ -69,3 +69,14 @@ def test_a_lease_that_goes_pays_for_a_few_others_and_not_for_all() -> None:
     assert max(looked) == 4
     assert sum(looked) == 10_000
     assert len(queue) == 0
+
+
+def test_a_long_list_is_cleared_a_little_at_a_time() -> None:
+    lists, living = LeaseLists(), set(range(0, 20_000, 7))
+    for lease_id in range(20_000):
+        lists.add(1, lease_id)
+    for _ in range(2_000):
+        before = len(lists)
+        lists.tidy(living)
+        assert before - len(lists) <= 16
+    assert sorted(lists.get(1)) == sorted(living)
