@@ -131,7 +131,7 @@ def beginning(backup: Backup) -> Beginning:
     revision, clock_ms = frozen.revision + JUMP, frozen.clock_ms
     services = []
     for service in frozen.services:
-        view = ServiceView(service.service_id, service.revision)
+        view = ServiceView(service.service_id, service.revision, hidden=service.hidden)
         for record in service.all_records:
             deadline_ms = deadline_after(clock_ms, record.ttl_ms)
             view.add(replace(record, granted_ms=clock_ms, deadline_ms=deadline_ms))

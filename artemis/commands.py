@@ -18,7 +18,7 @@ from artemis.management.model import Author, LogBounds
 from artemis.model import Instance, InstanceKey, Member
 from artemis.protection import ProtectionSettings
 
-LOG_FORMAT = 4
+LOG_FORMAT = 5
 """Newest format of log entries, and their first byte.
 
 - 1, 2: conditions were added.
@@ -26,6 +26,7 @@ LOG_FORMAT = 4
   are bounded in size.
 - 4: there are tokens and a management plane. Entries say the time of day, and changes when and why they happened and
   from which address.
+- 5: operations on very many instances take several entries (``management.sweep``), as do many that end together.
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``RegistryState.log_format``), so members of different versions can run side by side.

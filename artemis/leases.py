@@ -271,7 +271,8 @@ _STEP_BITS = 10
 _NEVER = 2**64
 
 _MACHINES = 4096
-"""Number of lists for leases by address. Addresses share them, because a string for each would take megabytes."""
+"""Number of lists for leases by address. Addresses share them, because a string for each would take megabytes.
+Part of the log format."""
 
 
 def list_of_machine(ip: str | None) -> int:
@@ -328,6 +329,10 @@ class LeaseTable:
     def near_machine(self, ip: str) -> Iterator[Record]:
         """The same and some others, without decoding any."""
         return filter(None, map(self._records.get, self._machines.get(list_of_machine(ip))))
+
+    def of_list(self, number: int) -> list[int]:
+        """The ids of the leases with this ``list_of_machine``, in ascending order."""
+        return sorted(filter(self._records.__contains__, self._machines.get(number)))
 
     def times(self, ttl_ms: int, clock_ms: int) -> tuple[int, int, int]:
         """Both, and the deadline of a lease that begins or is renewed now.

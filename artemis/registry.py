@@ -14,6 +14,7 @@ One thread calls ``apply``, in log order, once for each index. The same thread r
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -38,8 +39,11 @@ from artemis.commands import (
     UseTokens,
 )
 from artemis.ended import Ended, EndedInstances
-from artemis.leases import LeaseLists, LeaseTable, term_of, was_renewed
+from artemis.leases import LeaseLists, LeaseTable, list_of_machine, term_of, was_renewed
+from artemis.management import sweep
 from artemis.management.edits import REMOVING
+from artemis.management.model import Target
+from artemis.management.operations import ENDS_MAX
 from artemis.management.plane import SIZE_BYTES_MAX, Effects, Management
 from artemis.model import (
     Cause,
@@ -95,6 +99,7 @@ class Registry(RegistryState):
             self.clock_ms = entry.clock_ms
             self._requests.forget_before(self.clock_ms)
         self._at_ms = entry.at_ms
+        self.work = 0
         if entry.format > self.log_format:
             if self.log_format < 4 <= entry.format and self.revision:
                 self.ended.complete_since_ms = entry.at_ms
@@ -102,7 +107,11 @@ class Registry(RegistryState):
         outcomes = [self._apply_proposal(proposal) for proposal in entry.proposals]
         self._address = None
         if (end_ms := self.management.operations.next_end_ms) is not None and end_ms <= self.clock_ms:
-            self._show(self.management.end_due(self.clock_ms, entry.at_ms))
+            self._show(self.management.end_due(self.clock_ms, entry.at_ms, ENDS_MAX if self.log_format >= 5 else None))
+        if self.sweep:
+            for record in self.sweep.take(self._leases_of, self._leases.find):
+                self.work += sweep.weight(record)
+                self._show_instance(record, record.instance)
         if self._protection.active or self._leases.may_be_due(self.clock_ms):
             self._end_leases()
         return outcomes
@@ -116,6 +125,7 @@ class Registry(RegistryState):
         overdue = leases.held.due(clock_ms, most)
         self.lease_stats.held_ended += len(overdue)
         due = leases.take_due(clock_ms, most - len(overdue))
+        self.work += len(overdue) + len(due)
         if due:
             # Since format 3 a lease must have been renewed once to be protected. Otherwise somebody could start
             # protection by registering many instances and never renewing them.
@@ -220,14 +230,37 @@ class Registry(RegistryState):
                 reload = reload_of(service_id)
                 revision = self._change("reload", reload.key, encode_instance(reload))
                 self._index.route(service_id, routes, revision)
-        for record, instance in self.matching(*effects.targets):
-            key = record.key
-            hidden = self.management.hides(instance, key)
-            if hidden != self._index.hides(key):
-                type_: ChangeType = "delete" if hidden else "new"
-                because: Cause = "pulled-out" if hidden else "brought-back"
-                revision = self._change(type_, key, record.encoded, because)
-                self._index.hide(key, revision, hidden=hidden)
+        if self.log_format < 5 or self._fit(effects.targets):
+            for record, instance in self.matching(*effects.targets):
+                self._show_instance(record, instance)
+            return
+        for target in effects.targets:
+            if target.kind == "server":
+                self.sweep.add(list_of_machine(target.name))
+            elif self._index.service(target.service_id) is not None:
+                self.sweep.add(target.service_id)
+
+    def _fit(self, targets: Iterable[Target]) -> bool:
+        """Whether this entry has room to search ``targets``. Counts that work."""
+        searched = {each.service_id if each.kind in ("zone", "group") else each: each for each in targets}
+        records = (record for target in searched.values() for record in self.near(target))
+        while self.work <= sweep.SEARCHED_MAX and (record := next(records, None)) is not None:
+            self.work += sweep.weight(record)
+        return self.work <= sweep.SEARCHED_MAX
+
+    def _leases_of(self, scope: sweep.Scope) -> list[int]:
+        if isinstance(scope, int):
+            return self._leases.of_list(scope)
+        service = self._index.service(scope)
+        return [] if service is None else [record.lease_id for record in service.all_records]
+
+    def _show_instance(self, record: Record, instance: Instance) -> None:
+        key = record.key
+        hidden = self.management.hides(instance, key)
+        if hidden != self._index.hides(key):
+            type_: ChangeType = "delete" if hidden else "new"
+            revision = self._change(type_, key, record.encoded, "pulled-out" if hidden else "brought-back")
+            self._index.hide(key, revision, hidden=hidden)
 
     def _over_quota(self, command: Register, encoded: list[bytes]) -> RefusalReason | None:
         """Why the registry has no room for these instances. Registrations that need no more room always pass."""
@@ -399,6 +432,7 @@ class Registry(RegistryState):
             ended=list(self.ended.values()),
             ended_since_ms=self.ended.complete_since_ms,
             tokens=self.tokens,
+            sweep=self.sweep.copy(),
         )
 
     @classmethod
@@ -416,10 +450,11 @@ class Registry(RegistryState):
         registry.log_format = state.log_format
         registry.quota = state.quota
         registry.tokens = state.tokens
+        registry.sweep = state.sweep
         registry._next_lease_id = state.next_lease_id
         registry.management = Management(state.management)
         registry.ended = EndedInstances(state.ended_since_ms, state.ended)
-        registry._index = ServiceIndex.thaw(state.services, registry.management)
+        registry._index = ServiceIndex.thaw(state.services, registry.management, marked=state.log_format >= 5)
         records = (record for service in state.services for record in service.all_records)
         registry._leases = LeaseTable(records, state.held_until_ms, machines)
         registry._counts = LeaseCounts(registry._index, registry._leases)

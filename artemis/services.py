@@ -295,8 +295,8 @@ class ServiceIndex:
         return list(map(attrgetter("deadline_ms"), records))
 
     @classmethod
-    def thaw(cls, frozen: Iterable[ServiceView], management: Management) -> ServiceIndex:
-        """An index with these services, their routes, and what ``management`` takes out of traffic.
+    def thaw(cls, frozen: Iterable[ServiceView], management: Management, *, marked: bool) -> ServiceIndex:
+        """An index with these services and their routes. Unless ``marked``, ``management`` decides what is hidden.
 
         Computes the digest from the records. Does not change ``frozen``.
         """
@@ -305,11 +305,11 @@ class ServiceIndex:
         records = 0
         for service in frozen:
             records += len(service)
-            hidden: set[InstanceKey] = set()
+            hidden = set(service._hidden)
             for record in service._by_name.values():
                 index._digest += _checksum(record)
                 index.size_bytes += len(record.encoded)
-                if management.operations and management.hides(record.instance, record.key):
+                if not marked and management.operations and management.hides(record.instance, record.key):
                     hidden.add(record.key)
             index.hidden_count += len(hidden)
             service_id = canonical(service._service_id)

@@ -3,7 +3,7 @@
 A snapshot is a magic with the format number, rows, and 16 bytes of BLAKE2b over everything before. A row is a 4-byte
 big-endian length and that many bytes of msgpack. The first row is the head, which has the number of the other rows::
 
-    head | rules | management, its rows ... | ended, its rows ... | tokens | (service, its records ...) ...
+    head | rules | management, its rows ... | ended, its rows ... | tokens | sweep | (service, its records ...) ...
         | changes ... | requests ...
 
 Rows are in the order of the state, so equal states give equal bytes.
@@ -26,6 +26,7 @@ from artemis.leases import LeaseLists, list_of_machine
 from artemis.management.model import Group, LogicalInstance, LogRow, Operations, RouteRule
 from artemis.management.operation_log import LogState
 from artemis.management.plane import FrozenManagement
+from artemis.management.sweep import Sweep
 from artemis.model import (
     Cause,
     Change,
@@ -45,8 +46,8 @@ from artemis.sessions import Remembered, Session
 MAGIC = b"artemis"
 """Followed by one byte with the format."""
 
-SNAPSHOT_FORMAT = 4
-"""Newest format of a snapshot. Format 3 added the row of rules, format 4 the management plane and tokens.
+SNAPSHOT_FORMAT = 5
+"""Newest format of a snapshot. Format 3 added the row of rules, 4 the management plane and tokens, 5 the sweep.
 
 While the state has an older log format, a member of the version before may need the snapshot, so it is in the format of
 that version.
@@ -119,6 +120,8 @@ class RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     granted_ms: int
     deadline_ms: int
     held_until_ms: int | None
+    hidden: bool = False
+    """Since format 5: during a sweep the operations do not tell."""
 
 
 class ChangeRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -142,21 +145,6 @@ class RequestRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 _encoder = msgspec.msgpack.Encoder()
-_head_decoder = msgspec.msgpack.Decoder(Head)
-_rules_decoder = msgspec.msgpack.Decoder(Rules)
-_management_decoder = msgspec.msgpack.Decoder(ManagementRow)
-_operations_decoder = msgspec.msgpack.Decoder(Operations)
-_group_decoder = msgspec.msgpack.Decoder(Group)
-_rule_decoder = msgspec.msgpack.Decoder(RouteRule)
-_logical_decoder = msgspec.msgpack.Decoder(LogicalInstance)
-_log_decoder = msgspec.msgpack.Decoder(LogRow)
-_ended_row_decoder = msgspec.msgpack.Decoder(EndedRow)
-_ended_decoder = msgspec.msgpack.Decoder(Ended)
-_service_decoder = msgspec.msgpack.Decoder(ServiceRow)
-_record_decoder = msgspec.msgpack.Decoder(RecordRow)
-_tokens_decoder = msgspec.msgpack.Decoder(list[Token])
-_change_decoder = msgspec.msgpack.Decoder(ChangeRow)
-_request_decoder = msgspec.msgpack.Decoder(RequestRow)
 
 
 def freeze(registry: Registry) -> FrozenState:
@@ -237,18 +225,20 @@ def _rows(frozen: FrozenState) -> Iterator[object]:
         yield EndedRow(frozen.ended_since_ms, len(frozen.ended))
         yield from frozen.ended
         yield list(frozen.tokens)
+    if frozen.log_format >= 5:
+        yield frozen.sweep
     services, deadlines_ms, held_until_ms = frozen.services, frozen.deadlines_ms, frozen.held_until_ms
     services.reverse()
     deadlines_ms.reverse()
     while services:
         service = services.pop()
         yield ServiceRow(service.service_id, service.revision, len(service))
-        records = list(service.all_records)
+        records, hidden = list(service.all_records), service.hidden if frozen.log_format >= 5 else ()
         del service
         records.reverse()
         while records:
             record = records.pop()
-            yield (
+            fields = (
                 msgspec.Raw(record.encoded),
                 record.lease_id,
                 record.revision,
@@ -257,6 +247,7 @@ def _rows(frozen: FrozenState) -> Iterator[object]:
                 deadlines_ms.pop(),
                 held_until_ms.get(record.lease_id),
             )
+            yield (*fields, True) if hidden and record.key in hidden else fields
     frozen.changes.reverse()
     while frozen.changes:
         change = frozen.changes.pop()
@@ -284,7 +275,7 @@ class _RowReader:
         self._body = body
         self._offset = offset
 
-    def next(self, decoder: msgspec.msgpack.Decoder[T]) -> T:
+    def next(self, kind: type[T]) -> T:
         start = self._offset + _LENGTH.size
         if start > len(self._body):
             raise DataDamaged("snapshot: ends before its last row")
@@ -292,7 +283,7 @@ class _RowReader:
         if end > len(self._body):
             raise DataDamaged("snapshot: ends inside a row")
         self._offset = end
-        return decoder.decode(self._body[start:end])
+        return msgspec.msgpack.decode(self._body[start:end], type=kind)
 
     def finish(self) -> None:
         if self._offset != len(self._body):
@@ -300,12 +291,13 @@ class _RowReader:
 
 
 def _read(rows: _RowReader, snapshot_format: int) -> Registry:
-    head = rows.next(_head_decoder)
-    rules = rows.next(_rules_decoder) if snapshot_format >= 3 else Rules()
+    head = rows.next(Head)
+    rules = rows.next(Rules) if snapshot_format >= 3 else Rules()
     management = _read_management(rows) if snapshot_format >= 4 else None
-    ended = rows.next(_ended_row_decoder) if snapshot_format >= 4 else EndedRow(0, 0)
-    ended_rows = [rows.next(_ended_decoder) for _ in range(ended.count)]
-    tokens = rows.next(_tokens_decoder) if snapshot_format >= 4 else []
+    ended = rows.next(EndedRow) if snapshot_format >= 4 else EndedRow(0, 0)
+    ended_rows = [rows.next(Ended) for _ in range(ended.count)]
+    tokens = rows.next(list[Token]) if snapshot_format >= 4 else []
+    sweep = rows.next(Sweep) if snapshot_format >= 5 else Sweep()
     held_until_ms: dict[int, int] = {}
     machines = LeaseLists()
     known = _Known({}, {})
@@ -313,7 +305,7 @@ def _read(rows: _RowReader, snapshot_format: int) -> Registry:
     changes = [_read_change(rows) for _ in range(head.change_count)]
     requests: dict[str, Remembered] = {}
     for _ in range(head.request_count):
-        row = rows.next(_request_decoder)
+        row = rows.next(RequestRow)
         requests[row.id] = Remembered(row.fingerprint, row.clock_ms, row.outcome)
     rows.finish()
     lease_ids = (record.lease_id for service in services for record in service.all_records)
@@ -343,6 +335,7 @@ def _read(rows: _RowReader, snapshot_format: int) -> Registry:
         ended=ended_rows,
         ended_since_ms=ended.complete_since_ms,
         tokens=Tokens(tokens),
+        sweep=sweep,
     )
     registry = Registry.thaw(state, machines)
     _check_consistency(head, registry)
@@ -350,20 +343,20 @@ def _read(rows: _RowReader, snapshot_format: int) -> Registry:
 
 
 def _read_management(rows: _RowReader) -> FrozenManagement:
-    head = rows.next(_management_decoder)
+    head = rows.next(ManagementRow)
     return FrozenManagement(
         head.next_ids,
         head.log,
-        [rows.next(_operations_decoder) for _ in range(head.operation_count)],
-        [rows.next(_group_decoder) for _ in range(head.group_count)],
-        [rows.next(_rule_decoder) for _ in range(head.rule_count)],
-        [rows.next(_logical_decoder) for _ in range(head.logical_count)],
-        [rows.next(_log_decoder) for _ in range(head.log_count)],
+        [rows.next(Operations) for _ in range(head.operation_count)],
+        [rows.next(Group) for _ in range(head.group_count)],
+        [rows.next(RouteRule) for _ in range(head.rule_count)],
+        [rows.next(LogicalInstance) for _ in range(head.logical_count)],
+        [rows.next(LogRow) for _ in range(head.log_count)],
     )
 
 
 def _read_change(rows: _RowReader) -> Change:
-    row = rows.next(_change_decoder)
+    row = rows.next(ChangeRow)
     encoded = bytes(row.instance)
     key = decode_instance(encoded).key
     return Change(row.revision, row.type, key, encoded, row.clock_ms, row.because, row.address, row.hidden, row.at_ms)
@@ -377,11 +370,12 @@ class _Known(NamedTuple):
 
 
 def _read_service(rows: _RowReader, held_until_ms: dict[int, int], machines: LeaseLists, known: _Known) -> ServiceView:
-    service = rows.next(_service_decoder)
+    service = rows.next(ServiceRow)
     service_key = canonical(service.service_id)
-    view, time_ms = ServiceView(service.service_id, service.revision), known.times_ms.setdefault
+    hidden = set[InstanceKey]()
+    view, time_ms = ServiceView(service.service_id, service.revision, hidden=hidden), known.times_ms.setdefault
     for _ in range(service.record_count):
-        row = rows.next(_record_decoder)
+        row = rows.next(RecordRow)
         encoded = bytes(row.instance)
         instance = decode_instance(encoded)
         key = instance.key
@@ -401,6 +395,8 @@ def _read_service(rows: _RowReader, held_until_ms: dict[int, int], machines: Lea
             )
         )
         machines.add(list_of_machine(instance.ip), row.lease_id)
+        if row.hidden:
+            hidden.add(key)
         if row.held_until_ms is not None:
             held_until_ms[row.lease_id] = row.held_until_ms
     if len(view) != service.record_count:

@@ -19,6 +19,7 @@ from artemis.ended import Ended, EndedInstances
 from artemis.leases import LeaseStats, LeaseTable, LeaseTerm, term_of
 from artemis.management.model import Target
 from artemis.management.plane import FrozenManagement, Management
+from artemis.management.sweep import Sweep
 from artemis.model import Change, Compacted, Instance, InstanceKey, Member, Record, canonical
 from artemis.outcomes import Outcome
 from artemis.protection import (
@@ -79,6 +80,7 @@ class FrozenState(NamedTuple):
     ended_since_ms: int
     """``EndedInstances.complete_since_ms``."""
     tokens: Tokens
+    sweep: Sweep
 
 
 class RegistryState:
@@ -105,7 +107,9 @@ class RegistryState:
         "management",
         "quota",
         "revision",
+        "sweep",
         "tokens",
+        "work",
     )
 
     def __init__(self, limits: StateLimits | None = None) -> None:
@@ -121,6 +125,9 @@ class RegistryState:
         """Limits of the registry. In force since log format 3."""
         self.management = Management()
         """What operators took out of traffic, and how they route it. Since log format 4."""
+        self.sweep = Sweep()
+        self.work = 0
+        """About how many instances the last entry searched or ended. Its size does not tell."""
         self.tokens = Tokens()
         """Who may do what. Since log format 4."""
         self._address: str | None = None
@@ -179,6 +186,8 @@ class RegistryState:
         state: tuple[object, ...] = (numbers, self.digest, sessions, list(self._members.values()), held)
         if self.log_format >= 4:
             state += (self.management.digest & (2**64 - 1), self._index.hidden_count, self.tokens.digest)
+        if self.log_format >= 5:
+            state += (self.sweep.queued, len(self.sweep), len(self.sweep.lease_ids))
         parts = msgspec.msgpack.encode(state)
         return int.from_bytes(blake2b(parts, digest_size=8).digest())
 
@@ -305,9 +314,11 @@ class RegistryState:
         return self._protection.active or self._leases.may_be_due(clock_ms)
 
     @property
-    def leases_may_be_due(self) -> bool:
-        """Whether another entry with the same lease time may end leases: the last one stopped at
-        ``StateLimits.evictions_max``."""
+    def unfinished(self) -> bool:
+        """Whether the last entry may have left work for the next: leases or operations to end, or a sweep."""
+        end_ms = self.management.operations.next_end_ms
+        if self.sweep or (end_ms is not None and end_ms <= self.clock_ms):
+            return True
         return self._leases.may_be_due(self.clock_ms)
 
     def leases(self, service_id: str | None) -> int:

@@ -24,6 +24,7 @@ from artemis.commands import (
     Announce,
     Command,
     Configure,
+    Entry,
     Proposal,
     RequestId,
     decode_entry,
@@ -152,10 +153,7 @@ class _Node:
 
     def advance(self, ms: int) -> None:
         self._clock_ms += ms
-        revision = -1
-        while revision < self.registry.revision:  # one entry ends a limited number of leases
-            revision = self.registry.revision
-            self._append(())
+        self._append(())
 
     def _order(
         self,
@@ -173,10 +171,11 @@ class _Node:
     def _append(self, proposals: Iterable[Proposal]) -> list[Outcome | None]:
         at_ms = int(time.time() * 1000)
         entry = decode_entry(encode_entry(self._clock_ms, list(map(encode_proposal, proposals)), at_ms=at_ms))
-        index = self.registry.applied_index + 1
-        outcomes = self.registry.apply(index, entry)
+        outcomes = self.registry.apply(self.registry.applied_index + 1, entry)
+        while self.registry.unfinished:
+            self.registry.apply(self.registry.applied_index + 1, Entry(self._clock_ms, at_ms=at_ms))
         for listener in self._listeners:
-            listener(index)
+            listener(self.registry.applied_index)
         return outcomes
 
     async def propose(

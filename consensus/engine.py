@@ -94,6 +94,7 @@ class Engine:
             on_role=self._on_role,
             send_snapshot=lambda peer: self.snapshots.send(peer),
             on_members_committed=lambda: self.membership.connect(),
+            work=lambda: self.state.registry.work,
         )
         self._make_parts(timing, bounds, store, read_base, rejoin=rejoin)
         self.snapshots.recover()

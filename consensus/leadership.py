@@ -170,13 +170,13 @@ class Leadership:
 
     def _next_entry(self) -> bytes | None:
         """Encode the entry to append now, or return None. Reasons for one: waiting proposals, a due step of the lease
-        clock, leases that were too many for the last entry, or a new log format that all members read by now."""
+        clock, work that was too much for the last entry, or a new log format that all members read by now."""
         clock, orderer, registry, now = self._lease_clock, self.orderer, self.state.registry, self.clock()
         if clock is None or self._resignation is not None or orderer.in_flight >= self._in_flight_max:
             return None
         if not len(orderer):
             step_due = now >= self._step_at and clock.due_ms(now) > 0
-            rest_due = orderer.in_flight == 0 and (registry.leases_may_be_due or self._new_format)
+            rest_due = orderer.in_flight == 0 and (registry.unfinished or self._new_format)
             if not step_due and not rest_due:
                 return None
         index = self.core.journal.last_index + 1

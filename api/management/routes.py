@@ -28,7 +28,7 @@ from artemis.api.management.changes import CHANGES, Change, Place
 from artemis.api.management.queries import LIST_QUERIES, QUERIES, ListQuery, Query
 from artemis.api.management.services import encoded_service, encoded_services
 from artemis.api.management.views import Row, routed_group
-from artemis.api.management.work import check_work
+from artemis.api.management.work import check_work, in_turn
 from artemis.api.registry.instances import name_request
 from artemis.api.registry.writes import propose
 from artemis.api.requests import Request
@@ -86,6 +86,7 @@ class ManagementRoutes:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._node = context.node
+        self._changing = asyncio.Lock()
 
     def served(self) -> Iterator[Served]:
         """All paths of the contract."""
@@ -115,12 +116,13 @@ class ManagementRoutes:
         try:
             by = author(body, request.address, self._context.now_ms(), audited=change.audited)
             command = Manage(bounded_edits(change.edits(body, place)), by)
-            check_work(command, self._node.registry.management)
+            name = name_request(options.request_id, (change.path, body.values))
+            async with in_turn(self._changing, budget_left(request.scope, options.timeout_ms)):
+                check_work(command, self._node.registry.management)
+                left_ms = budget_left(request.scope, options.timeout_ms)
+                outcome = await propose(self._node, command, Managed, name, left_ms, request.address)
         except Refused as exc:
             raise Refused(f"{change.failure}{exc}") from exc
-        name = name_request(options.request_id, (change.path, body.values))
-        left_ms = budget_left(request.scope, options.timeout_ms)
-        outcome = await propose(self._node, command, Managed, name, left_ms, request.address)
         return Answer(_encoded({}), "success", self._node.status(), outcome.revision, "linearizable")
 
     async def _query(self, find: Find, request: Request) -> Answer:

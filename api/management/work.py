@@ -1,17 +1,22 @@
 """The bound on the work that one change of the management plane makes.
 
 Each edit writes its whole row again, and a copy of who asked for it and why. So a small request could make every node
-write gigabytes in one turn: a thousand operations on one zone, with a long reason.
+write gigabytes in one turn: a thousand operations on one zone, with a long reason. The routes of each service in it
+are made again too, with a copy of a group for each rule that uses it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import asyncio
+from collections.abc import AsyncIterator, Hashable, Iterator
+from contextlib import asynccontextmanager
+from itertools import accumulate
 
 from msgspec.msgpack import encode
 
 from artemis.api.management.bodies import Refused
 from artemis.commands import Manage
+from artemis.errors import Unavailable
 from artemis.management.edits import (
     REMOVING,
     Begin,
@@ -29,33 +34,67 @@ from artemis.management.edits import (
     PutRule,
     ReleaseLink,
 )
-from artemis.management.model import Group
+from artemis.management.model import Group, GroupKey
 from artemis.management.plane import Management
 from artemis.management.routing import Name
 from artemis.model import canonical
 
 WRITTEN_BYTES_MAX = 2 * 1024 * 1024
+ROUTED_BYTES = 400
+"""Counted for each rule, link and logical instance in routes, beside its size."""
+
+
+@asynccontextmanager
+async def in_turn(lock: asyncio.Lock, timeout_ms: int) -> AsyncIterator[None]:
+    """One change at a time: several would be checked against the same state, and applied in the same entry."""
+    try:
+        async with asyncio.timeout(timeout_ms / 1000):
+            await lock.acquire()
+    except TimeoutError:
+        raise Unavailable("other changes of the management plane took the whole time budget", definite=True) from None
+    try:
+        yield
+    finally:
+        lock.release()
 
 
 def check_work(command: Manage, management: Management) -> None:
-    """Raise ``Refused`` if ``command`` would write too much in this state. No row is too large to shrink."""
-    author, written = len(encode(command.by)), 0
+    """Raise ``Refused`` if ``command`` would write too much in this state. Nothing is too large to shrink."""
+    if any(written > WRITTEN_BYTES_MAX for written in accumulate(_written(command, management))):
+        raise Refused(
+            f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason, its "
+            "whole group, rule or list of operations, and the routes of its service; send fewer at once"
+        )
+
+
+def _written(command: Manage, management: Management) -> Iterator[int]:
+    """Bytes, piece by piece."""
+    author, routing = len(encode(command.by)), management.routing
     sizes: dict[Hashable, int] = {}
+    services = set[str]()
     for edit in command.edits:
         key, row = _row_of(edit, management)
         if len(command.edits) == 1 and isinstance(edit, REMOVING):
             row = None
-        before = sizes[key] if key in sizes else len(encode(row))
+        elif isinstance(key, Name | GroupKey):
+            services.add(key.service_id)
+        before = sizes.get(key) or len(encode(row))
         sizes[key] = before + len(encode(edit)) + (author if isinstance(edit, Begin) else 0)
         logged = len(edit.instance_ids) if isinstance(edit, PutMembers | DeleteMembers) else 1
         if isinstance(edit, PutMembers) and edit.exact and isinstance(row, Group):
             logged += len(row.members)
-        written += sizes[key] + author * logged
-        if written > WRITTEN_BYTES_MAX:
-            raise Refused(
-                f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason "
-                "and its whole group, rule or list of operations; send fewer at once"
-            )
+        yield sizes[key] + author * logged
+
+    def linked(group: GroupKey) -> int:
+        return ROUTED_BYTES + (sizes.get(group) or len(encode(routing.groups.get(group))))
+
+    yield from (linked(edit.group.canonical) for edit in command.edits if isinstance(edit, PutLink))
+    for service_id in services:
+        yield from (ROUTED_BYTES + len(encode(row)) for row in routing.logical.of_service(service_id))
+        for rule in routing.rules.of_service(service_id):
+            if not rule.deleted or Name(service_id, canonical(rule.name)) in sizes:
+                yield ROUTED_BYTES
+                yield from (linked(link.group) for link in rule.links)
 
 
 def _row_of(edit: Edit, management: Management) -> tuple[Hashable, object]:
@@ -65,7 +104,8 @@ def _row_of(edit: Edit, management: Management) -> tuple[Hashable, object]:
             target = edit.target.canonical
             return target, management.operations.get(target)
         case PutLogical() | DeleteLogical():
-            return object(), None
+            named = edit.instance if isinstance(edit, PutLogical) else edit
+            return Name(canonical(named.service_id), canonical(named.instance_id)), None
         case PutRule() | DeleteRule():
             rule = Name(canonical(edit.service_id), canonical(edit.name))
         case PutLink() | ReleaseLink() | DeleteLink():

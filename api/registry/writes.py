@@ -12,7 +12,9 @@ of the last one. Both go up by one with each instance.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Sequence
+from time import monotonic
 from typing import TypeVar
 
 import msgspec
@@ -179,7 +181,10 @@ async def propose(
 
     Raises ``ArtemisError`` for every other outcome. ``timeout_ms`` is the time budget, ``address`` that of the client.
     """
+    began = monotonic()
     outcome = await node.propose(command, request=name, timeout_ms=timeout_ms, address=address)
+    if type(outcome) is Managed:
+        outcome = await _swept(node, began + timeout_ms / 1000)
     if isinstance(outcome, expected):
         return outcome
     if isinstance(outcome, Refused):
@@ -197,6 +202,16 @@ async def propose(
             raise Unavailable("this node restarted after it accepted the write", definite=True)
     # Else the request id found the outcome of another kind of write, although the fingerprints should differ.
     raise RequestIdReused("x-artemis-request-id: belongs to a different request")
+
+
+async def _swept(node: ReplicatedRegistry, deadline: float) -> Managed:
+    """Wait until look-ups show all orders so far (``artemis.management.sweep``). ``deadline``: in monotonic seconds."""
+    queued = node.registry.sweep.queued
+    while node.registry.sweep.finished < queued:
+        if monotonic() >= deadline:
+            raise Unavailable("the order is stored, but has not reached all of its instances yet", definite=False)
+        await asyncio.sleep(0.005)
+    return Managed(node.registry.revision)
 
 
 def require_leader(node: ReplicatedRegistry) -> None:

@@ -11,9 +11,9 @@ the new weights of a rule count. Tools of the earlier Java servers make the rule
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -42,7 +42,9 @@ PULL_OUT = "pull-out"
 UNTIL_MS_MAX = 366 * 86_400_000
 SUMMARY_SERVICES_MAX = 10
 ROWS_MAX = 1_000
+ROWS_BYTES_MAX = 256 * 1024
 
+T = TypeVar("T")
 Fields = dict[str, object]
 Name = Annotated[str, Meta(pattern=r"\S", description="Compared without case.")]
 Reason = Annotated[str, Meta(pattern=r"\S", max_length=1_000)]
@@ -194,8 +196,7 @@ class TrafficRoutes:
                 return Target("group", region_id, target.service_id, target.zone_id, target.group_id)
 
     async def traffic(self, request: Request) -> Answer:
-        """The newest 1,000 targets and the first 1,000 rules, and how many there are. ``service``: only what concerns
-        it, and all machines."""
+        """The newest targets and the first rules, and how many there are. ``service``: its own, and all machines."""
         service_id = canonical(read_parameters(request.query, ("service", *READ_PARAMETERS)).get("service"))
 
         async def found() -> Fields:
@@ -204,12 +205,13 @@ class TrafficRoutes:
             out = [each for each in held if not service_id or canonical(each.target.service_id) in ("", service_id)]
             named = management.routing.rules.of_service(service_id) if service_id else management.routing.rules.values()
             rules = [rule for rule in named if not rule.deleted]
+            newest, first = list(_some(reversed(out))), list(_some(rules))
             return {
-                "out": [self._order(each) for each in islice(reversed(out), ROWS_MAX)],
+                "out": list(map(self._order, newest)),
                 "outTotal": len(out),
-                "rules": [self._rule(rule) for rule in islice(rules, ROWS_MAX)],
+                "rules": list(map(self._rule, first)),
                 "rulesTotal": len(rules),
-                "truncated": max(len(out), len(rules)) > ROWS_MAX,
+                "truncated": len(newest) < len(out) or len(first) < len(rules),
             }
 
         return await self._context.reported(request, found)
@@ -324,6 +326,15 @@ def target_fields(target: Target) -> Fields:
         "serviceId": target.service_id or None,
         **({} if own is None else {own: target.name}),
     }
+
+
+def _some(rows: Iterable[T]) -> Iterator[T]:
+    """As many as fit into one answer."""
+    size = 0
+    for row in islice(rows, ROWS_MAX):
+        yield row
+        if (size := size + len(msgspec.msgpack.encode(row))) > ROWS_BYTES_MAX:
+            return
 
 
 def _is_new(link: Link) -> bool:

@@ -2,33 +2,37 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable
+
+from msgspec.structs import astuple
 
 from artemis.management.model import Operation, Operations, Target
 from artemis.management.table import Table
+
+ENDS_MAX = 20
+"""Number of targets whose operations end by themselves in one entry. The next one continues. Since log format 5."""
 
 
 class OperationTable(Table[Target, Operations]):
     """Operations by target in canonical form. A target without operations has no row."""
 
     def __init__(self, rows: Iterable[tuple[Target, Operations]] = ()) -> None:
+        self._ends: list[tuple[int, tuple[str, ...], Target]] = []
+        """The earliest end of each target that has one, sorted."""
         super().__init__(rows)
-        self.next_end_ms: int | None = None
-        """The earliest time on the lease clock at which an operation ends by itself. Read only."""
-        self._find_next_end()
+
+    @property
+    def next_end_ms(self) -> int | None:
+        """The earliest time on the lease clock at which an operation ends by itself."""
+        return self._ends[0][0] if self._ends else None
 
     def begin(self, target: Target, operation: Operation) -> None:
         """Add an operation. One with the same name is replaced. ``target``: as the client spelled it."""
         key = target.canonical
         held = self.get(key) or Operations(target, ())
-        timed = operation.until_ms is not None or _timed(held)
-        if any(each.name == operation.name for each in held.operations):
-            operations = tuple(operation if each.name == operation.name else each for each in held.operations)
-        else:
-            operations = (*held.operations, operation)
-        self.put(key, Operations(held.target, operations))
-        if timed:
-            self._find_next_end()
+        by_name = {each.name: each for each in (*held.operations, operation)}
+        self.put(key, Operations(held.target, tuple(by_name.values())))
 
     def end(self, target: Target, name: str | None) -> None:
         """Remove an operation, if it exists. None: all of the target."""
@@ -41,25 +45,21 @@ class OperationTable(Table[Target, Operations]):
             self.put(key, Operations(held.target, left))
         else:
             self.drop(key)
-        if _timed(held):
-            self._find_next_end()
 
-    def due(self, clock_ms: int) -> list[tuple[Target, Operation]]:
-        """The operations whose time is up at lease time ``clock_ms``."""
-        if self.next_end_ms is None or clock_ms < self.next_end_ms:
-            return []
+    def due(self, clock_ms: int, most: int | None) -> list[tuple[Target, Operation]]:
+        """The operations whose time is up at lease time ``clock_ms``, of the first ``most`` targets or of all."""
         return [
             (held.target, operation)
-            for held in self.values()
+            for held in (self.values() if most is None else [self[key] for _, _, key in self._ends[:most]])
             for operation in held.operations
             if operation.until_ms is not None and operation.until_ms <= clock_ms
         ]
 
-    def _find_next_end(self) -> None:
-        ends = [each.until_ms for held in self.values() for each in held.operations if each.until_ms is not None]
-        self.next_end_ms = min(ends, default=None)
-
-
-def _timed(held: Operations) -> bool:
-    """Whether an operation ends by itself."""
-    return any(operation.until_ms is not None for operation in held.operations)
+    def _count(self, row: Operations | None, sign: int) -> None:
+        super()._count(row, sign)
+        if row is not None and (ends := [each.until_ms for each in row.operations if each.until_ms is not None]):
+            key = row.target.canonical
+            if sign > 0:
+                insort(self._ends, (min(ends), astuple(key), key))
+            else:
+                del self._ends[bisect_left(self._ends, (min(ends), astuple(key)))]

@@ -141,10 +141,10 @@ class Management:
                         self._touch(edit.key.canonical.target, effects)
         return effects
 
-    def end_due(self, clock_ms: int, at_ms: int) -> Effects:
-        """End the operations whose time is up at lease time ``clock_ms``. ``at_ms``: the same on the wall clock."""
+    def end_due(self, clock_ms: int, at_ms: int, most: int | None) -> Effects:
+        """End what ``OperationTable.due`` finds. ``at_ms``: ``clock_ms`` on the wall clock."""
         effects = Effects()
-        for target, operation in self.operations.due(clock_ms):
+        for target, operation in self.operations.due(clock_ms, most):
             by = Author(operator_id=operation.by.operator_id, reason="its time was up", at_ms=at_ms)
             self._end(target, operation.name, by, effects)
         return effects

@@ -38,6 +38,8 @@ REGULAR = b"\x00"
 NO_OP = b"\x01"
 APPLY_ENTRY_BYTES = 256
 """Added to the size of each entry when ``Bounds.apply_bytes`` is counted: an entry without proposals is work too."""
+APPLY_INSTANCE_BYTES = 128
+"""Added for each instance that an entry ended or searched: about what a registration counts."""
 
 
 class RaftCore(TypedSyncObj):
@@ -59,15 +61,16 @@ class RaftCore(TypedSyncObj):
         on_role: Callable[[Role], None],
         send_snapshot: Callable[[str], None],
         on_members_committed: Callable[[], None] = lambda: None,
+        work: Callable[[], int],
     ) -> None:
         """``members``: the founders, for a log that names no members.
 
-        Five callbacks connect the core to the engine.
+        Callbacks connect the core to the engine.
 
         ``apply`` gets each committed entry as (index, payload). The payload is empty for a leader's no-op. If it
         raises, the node stops. ``may_campaign`` is False while this node must not lead. ``on_role`` gets each new role.
         ``send_snapshot`` gets a follower that needs entries which the log no longer holds. ``on_members_committed`` is
-        called when a configuration may have been committed.
+        called when a configuration may have been committed. ``work`` gives ``Registry.work``.
         """
         self.journal = journal
         self._founders = members
@@ -76,6 +79,7 @@ class RaftCore(TypedSyncObj):
         self._timing = timing
         self._freshness = freshness
         self._apply = apply
+        self._work = work
         self._may_campaign = may_campaign
         self._on_role = on_role
         self._send_snapshot = send_snapshot
@@ -268,7 +272,7 @@ class RaftCore(TypedSyncObj):
             command = journal[self.applied_index + 1 - journal.first_index][0]
             self._SyncObj__doApplyCommand(command)
             self._SyncObj__raftLastApplied += 1
-            room -= len(command) + APPLY_ENTRY_BYTES
+            room -= len(command) + APPLY_ENTRY_BYTES + self._work() * APPLY_INSTANCE_BYTES
         return False
 
     def _checkCommandsToApply(self) -> None:

@@ -12,6 +12,7 @@ from artemis.api.cli import services, tools, traffic
 from artemis.api.settings import HttpSettings
 from artemis.api.traffic import operations, why
 from artemis.api.watch import listeners
+from artemis.management import sweep
 from artemis.registry import StateLimits
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -428,3 +429,24 @@ def test_an_instance_without_a_region_is_not_that_of_the_region_of_the_node() ->
     for place, left in (({"region_id": ""}, 1), ({}, 0)):
         told = done(api.post("/api/pull-out", {"instance": {**instance, **place}, **ANN}).json())
         assert told["services"][0]["in_traffic"] == left
+
+
+def test_a_large_order_succeeds_only_when_look_ups_show_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweep, "SEARCHED_MAX", 2)
+    cluster, api = cluster_of(*(order(name=name) for name in "abcd"))
+    machine = {"machine": {"ip": "10.0.0.1"}, **ANN}
+    done(api.post("/api/pull-out", machine).json())
+    assert listed(api) == []
+    cluster.sweeps = False
+    late = api.post("/api/bring-back?timeout-ms=20", machine)
+    assert (late.headers["x-artemis-outcome"], listed(api)) == ("unknown", ["a"])
+    assert "the order is stored" in late.text
+
+
+def test_long_reasons_shorten_the_list_of_what_is_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operations, "ROWS_BYTES_MAX", 1_500)
+    _, api = cluster_of()
+    for ip in "123":
+        done(api.post("/api/pull-out", {"machine": {"ip": ip}, **ANN, "reason": "x" * 1_000}).json())
+    found = api.get("/api/traffic").json()
+    assert ([each["ip"] for each in found["out"]], found["truncated"]) == (["3", "2"], True)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis import snapshot
 from artemis.commands import Command, Manage
+from artemis.management import sweep
 from artemis.management.edits import Begin, DeleteGroup, End, PutGroup
 from artemis.management.model import Author, GroupKey, Target
 from artemis.model import Instance, key_of
@@ -37,6 +40,13 @@ def enter(*instances: Instance) -> Command:
 
 def manage(*edits: Begin | End | PutGroup | DeleteGroup) -> Manage:
     return Manage(edits, BY)
+
+
+def take(replica: Replica, step: Step) -> None:
+    if isinstance(step, int):
+        replica.step(replica.clock_ms + step)
+    else:
+        replica.propose(step)
 
 
 def put(key: GroupKey) -> PutGroup:
@@ -128,10 +138,7 @@ def test_look_ups_and_changes_show_what_is_in_traffic(log: list[Step], restarts_
         if number == restarts_at:
             again.registry = snapshot.decode(frozen_bytes(again.registry))
         for each in (replica, again):
-            if isinstance(step, int):
-                each.step(each.clock_ms + step)
-            else:
-                each.propose(step)
+            take(each, step)
         if isinstance(step, int):
             model.clock_ms += step
         elif isinstance(step, Manage):
@@ -145,3 +152,21 @@ def test_look_ups_and_changes_show_what_is_in_traffic(log: list[Step], restarts_
         assert looked_up(replica.registry, "orders") == model.in_traffic()
         assert mirror.follow(replica.registry) is None
     assert frozen_bytes(again.registry) == frozen_bytes(replica.registry), "a restart changes nothing"
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(steps, max_size=25))
+@example(STORY[:6])
+@example(STORY[1:])
+def test_a_sweep_ends_where_one_entry_would_whatever_happens_meanwhile(log: list[Step]) -> None:
+    at_once, swept, restarted, mirror = Replica(log_format=4), Replica(), Replica(), Mirror("orders")
+    with patch.object(sweep, "SEARCHED_MAX", 2):
+        for step in [STORY[0], *log, *[0] * 20]:
+            restarted.registry = snapshot.decode(frozen_bytes(restarted.registry))
+            for each in (at_once, swept, restarted):
+                take(each, step)
+            assert mirror.follow(swept.registry) is None
+            assert restarted.registry == swept.registry
+            if not swept.registry.unfinished:
+                assert looked_up(swept.registry, "orders") == looked_up(at_once.registry, "orders")
+    assert not swept.registry.unfinished

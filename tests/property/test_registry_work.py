@@ -9,6 +9,7 @@ import gc
 import sys
 import tracemalloc
 from collections.abc import Callable
+from itertools import pairwise
 from types import FrameType
 
 import pytest
@@ -26,6 +27,8 @@ from artemis.management.edits import (
     ReleaseLink,
 )
 from artemis.management.model import Author, GroupKey, Target
+from artemis.management.operations import ENDS_MAX
+from artemis.management.sweep import SEARCHED_MAX
 from artemis.model import key_of
 from tests.support.replica import Replica, instance, register, renew_keys, unregister
 
@@ -87,7 +90,7 @@ def many_routed_services(count: int) -> Replica:
             PutLogical(instance(group.service_id, "logical"), None),
             Begin(Target("zone", "lab", group.service_id, "z2"), "pull-out"),
         ]
-    replica.propose(Manage(tuple(edits), Author()))
+    changes_by_entry(replica, lambda: replica.propose(Manage(tuple(edits), Author())))
     return replica
 
 
@@ -179,3 +182,38 @@ def test_the_counters_see_a_loop_and_a_copy() -> None:
     copy = memory_bytes(lambda: list(replica.registry.services()))
     assert loop > LARGE
     assert copy > 20_000
+
+
+def changes_by_entry(replica: Replica, begin: Callable[[], object]) -> list[int]:
+    revisions = [replica.registry.revision]
+    begin()
+    while replica.registry.unfinished:
+        revisions.append(replica.registry.revision)
+        replica.entry()
+    return [after - before for before, after in pairwise([*revisions, replica.registry.revision])]
+
+
+@pytest.mark.parametrize("kind", ["server", "zone", "group"])
+@pytest.mark.parametrize(("services", "each", "weight"), [(1, 4_000, 1), (40, 100, 1), (1, 40, 100)])
+def test_no_entry_takes_out_or_returns_more_than_its_share(kind: str, services: int, each: int, weight: int) -> None:
+    replica, groups = Replica(), [GroupKey(f"s{number}", "lab", "z", "default") for number in range(services)]
+    orders = []
+    for group in groups:
+        one = instance(group.service_id, ip="a", zone_id="z", metadata={"a": "x" * 512 * (weight - 1)})
+        replica.register(*(one.replace(instance_id=str(number)) for number in range(each)))
+        targets = Target("server", "lab", name="a"), Target("zone", "lab", group.service_id, "z"), group.target
+        (target,) = [target for target in targets if target.kind == kind]
+        orders.append(Manage((PutGroup(group, "1", None, "active"), Begin(target, "out", 100)), Author()))
+    for begin in (lambda: replica.together(*orders), lambda: replica.step(100)):
+        changes = changes_by_entry(replica, begin)
+        assert sum(changes) >= services * each
+        assert (max(changes) - services) * weight <= 1.5 * SEARCHED_MAX
+    assert sum(len(view.records) for view in replica.registry.services()) == services * each
+
+
+def test_operations_that_end_together_take_several_entries() -> None:
+    replica = many_services(3 * ENDS_MAX)
+    keys = [view.records[0].key for view in replica.registry.services()]
+    edits = [Begin(Target("instance", "lab", key.service_id, name=key.instance_id), "out", 100) for key in keys]
+    replica.propose(Manage(tuple(edits), Author()))
+    assert changes_by_entry(replica, lambda: replica.step(100)) == [ENDS_MAX] * 3

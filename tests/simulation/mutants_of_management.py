@@ -44,7 +44,7 @@ def return_with_the_first_operation_that_ends(patch: pytest.MonkeyPatch) -> None
 
 @mutant("P6", "operations.OperationTable.due", MODEL)
 def never_end_an_operation_by_itself(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OperationTable, "due", lambda self, clock_ms: [])
+    patch.setattr(OperationTable, "due", lambda self, clock_ms, most: [])
 
 
 @mutant("P6", "plane.Management._counts", MODEL)

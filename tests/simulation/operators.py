@@ -102,6 +102,8 @@ class Visibility:
         wrong = mirror.follow(registry)
         if wrong is not None:
             self._world.violate(f"{node}: {wrong}")
+        if registry.sweep:
+            return
         view = registry.whole_service(SERVICE)
         table = registry.management
         out = [held.target for held in table.operations.values()]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from unittest.mock import patch
 
+from artemis.management import sweep
 from artemis.model import Compacted
 from tests.simulation import history as histories
 from tests.simulation.actions import Actions
@@ -94,9 +96,10 @@ class Run:
 
     def run(self, seconds: float) -> Report:
         """Raises ``Violation``."""
-        self.start()
-        self.world.run_for(seconds)
-        self.finish()
+        with patch.object(sweep, "SEARCHED_MAX", 4):  # so that the few instances of operators need sweeps
+            self.start()
+            self.world.run_for(seconds)
+            self.finish()
         return self.report()
 
     def start(self) -> None:

@@ -36,6 +36,8 @@ class LoopbackCluster:
         self.leader_id: str | None = (node_ids or ("n1",))[0]
         self.order_delay_ms = 0
         """Lease time that passes between taking a proposal and ordering it."""
+        self.sweeps = True
+        """False: a sweep goes on only with ``advance``."""
         self.members = founding(node_ids or ("n1",))
         self.nodes = {node_id: LoopbackNode(self, node_id, limits) for node_id in node_ids or ("n1",)}
         for node_id in self.nodes:
@@ -121,6 +123,9 @@ class LoopbackNode:
         proposal = Proposal(self.node_id, 1, self._seq, request, expires_at_ms, command, address)
         index = self.cluster.order(proposal)
         outcomes = self.catch_up()
+        while self.cluster.sweeps and self._registry.sweep:
+            self.cluster.advance(0)
+            self.catch_up()
         self.cluster.spread()
         if self.loses_answers:
             self.loses_answers -= 1

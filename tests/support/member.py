@@ -57,6 +57,7 @@ class Member:
         syncobj.activate(self.now, rng)
         self.journal = Journal.open(SimDisk(), node_id="n1", cluster="c", rng=rng, wall_ms=0)
         self.outbox = Outbox(self.journal, lambda peer, message: self.sent.append((peer, message)))
+        self.work = 0
         self.core = RaftCore(
             "n1",
             members,
@@ -67,6 +68,7 @@ class Member:
             bounds or Bounds(),
             Freshness(len(members) // 2, 1, 0.0),
             apply=lambda index, payload: self.applied.append((index, payload)),
+            work=lambda: self.work,
             may_campaign=lambda: True,
             on_role=self.roles.append,
             send_snapshot=self.snapshots_for.append,

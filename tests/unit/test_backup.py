@@ -76,7 +76,7 @@ def test_a_backup_of_a_newer_version_is_refused_with_both_numbers() -> None:
         backup.decode(changed(len(backup.MAGIC)))
     newer = data.index(snapshot.MAGIC + bytes((snapshot.SNAPSHOT_FORMAT,))) + len(snapshot.MAGIC)
     with pytest.raises(
-        DataDamaged, match=r"was saved by version 0\.2\.0: .* its format is 5, this version reads 2 to 4"
+        DataDamaged, match=r"was saved by version 0\.2\.0: .* its format is 6, this version reads 2 to 5"
     ):
         backup.decode(changed(newer))
 
@@ -277,3 +277,13 @@ def test_a_damaged_file_is_refused_by_inspect_and_restore(tmp_path: Path, capsys
     assert tools.main(restored) == 2
     assert "must be empty" in capsys.readouterr().err
     assert tools.main(["snapshot", "inspect", str(tmp_path / "nowhere")]) == 2
+
+
+def test_a_restored_cluster_finishes_a_sweep() -> None:
+    replica = busy(2_500)
+    replica.propose(Manage((Begin(Target("server", "lab", name=instance().ip or ""), "pull-out"),), Author()))
+    replica.registry = begun(backup.decode(saved(replica.registry)))
+    assert replica.registry.service("orders") is not None
+    while replica.registry.unfinished:
+        replica.entry()
+    assert (replica.registry.service("orders"), replica.registry.instance_count) == (None, 2_500)

@@ -22,17 +22,18 @@ def test_a_shorter_resend_does_not_remove_what_was_acknowledged() -> None:
     assert member.last_reply() == (1, 7, True, False), "only what this message verified"
 
 
-def test_what_is_committed_is_applied_in_slices_and_in_order() -> None:
+@pytest.mark.parametrize(("work", "expected"), [(0, [3, 3, 3, 1]), (1_000, [1] * 10)])
+def test_what_is_committed_is_applied_in_slices_and_in_order(work: int, expected: list[int]) -> None:
     """A node that applied a long log in one turn would hear nobody meanwhile."""
     member = Member(bounds=Bounds(apply_bytes=3 * APPLY_ENTRY_BYTES))
     member.follow(1, (1, 0), [(i, 1) for i in range(2, 12)], commit=11)
-    slices = []
+    member.work, slices = work, []
     while member.core.behind:
         before = len(member.applied)
         member.core.tick()
         slices.append(len(member.applied) - before)
     assert [index for index, _ in member.applied] == list(range(2, 12))
-    assert slices == [3, 3, 3, 1]
+    assert slices == expected
     assert member.core.applied_index == member.core.commit_index == 11
 
 

@@ -132,7 +132,7 @@ def test_no_bytes_change_without_a_new_number(pytestconfig: pytest.Config) -> No
     assert {name for name in golden if name[:2] in current} == new.keys()
 
 
-@pytest.mark.parametrize(("number", "later"), [(2, {Limit, *SINCE_4}), (3, SINCE_4)])
+@pytest.mark.parametrize(("number", "later"), [(2, {Limit, *SINCE_4}), (3, SINCE_4), (4, set())])
 def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     older = {name: data for name, data in stored().items() if name[:2] in {("log", number), ("snapshot", number)}}
     commands = {each.__name__ for each in get_args(Command)}

@@ -237,13 +237,13 @@ def test_an_entry_ends_a_bounded_number_and_the_next_goes_on_in_order() -> None:
     replica.propose(Configure(ProtectionSettings(enabled=False)))
     replica.register(*fleet("s", 50), ttl_ms=TTL_MS)
     for left in (30, 10, 0):
-        assert replica.registry.leases_may_be_due == (left < 30)
+        assert replica.registry.unfinished == (left < 30)
         replica.step(DUE_MS)
         assert replica.registry.instance_count == left
     found = replica.registry.changes_since(50)
     order = [change.instance.instance_id for change in found]  # type: ignore[union-attr]
     assert order == [f"s-{number}" for number in range(50)]
-    assert not replica.registry.leases_may_be_due
+    assert not replica.registry.unfinished
 
 
 def test_holding_is_bounded_per_entry_too() -> None:
