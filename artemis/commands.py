@@ -209,20 +209,11 @@ class _Body(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 _encoder = msgspec.msgpack.Encoder()
 _body_decoder = msgspec.msgpack.Decoder(_Body)
-_proposal_decoder = msgspec.msgpack.Decoder(Proposal)
 
 
 def encode_proposal(proposal: Proposal) -> bytes:
     """The proposal as msgpack. Without an address it is readable for members that do not know format 4."""
     return _encoder.encode(proposal if proposal.address is not None else msgspec.structs.astuple(proposal)[:-1])
-
-
-def decode_proposal(data: bytes) -> Proposal:
-    """The proposal in ``data``. Raises ``DataDamaged``."""
-    try:
-        return _proposal_decoder.decode(data)
-    except (msgspec.DecodeError, ValueError) as exc:
-        raise DataDamaged(f"proposal: {exc}") from exc
 
 
 def encode_entry(

@@ -257,10 +257,10 @@ class Registry(RegistryState):
     def _show_instance(self, record: Record, instance: Instance) -> None:
         key = record.key
         hidden = self.management.hides(instance, key)
-        if hidden != self._index.hides(key):
+        if hidden != self._index.hides(record):
             type_: ChangeType = "delete" if hidden else "new"
             revision = self._change(type_, key, record.encoded, "pulled-out" if hidden else "brought-back")
-            self._index.hide(key, revision, hidden=hidden)
+            self._index.hide(record, revision, hidden=hidden)
 
     def _over_quota(self, command: Register, encoded: list[bytes]) -> RefusalReason | None:
         """Why the registry has no room for these instances. Registrations that need no more room always pass."""
@@ -330,7 +330,7 @@ class Registry(RegistryState):
         ``hidden``: the instance is out of traffic. It may go there by moving, for example to another zone, and return
         in the same way.
         """
-        was_hidden = replaced is not None and self._index.hides(key)
+        was_hidden = replaced is not None and self._index.hides(replaced)
         if hidden and replaced is not None and not was_hidden:
             return self._change("delete", key, replaced.encoded, "pulled-out")
         if was_hidden and not hidden:
@@ -381,7 +381,7 @@ class Registry(RegistryState):
         if self.log_format >= 4:
             silent_ms = self.clock_ms - max(term_of(record).renewed_ms, record.granted_ms)
             self.ended.add(Ended(key, record.instance.ip, because, self._at_ms, silent_ms, self._address))
-        revision = self._change("delete", key, record.encoded, because, hidden=self._index.hides(key))
+        revision = self._change("delete", key, record.encoded, because, hidden=self._index.hides(record))
         self._index.remove(key, record, revision)
         return record
 

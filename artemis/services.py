@@ -17,7 +17,7 @@ from artemis.management.routes import Routes
 from artemis.model import InstanceKey, Record, canonical
 
 _DIGEST_MASK = 2**64 - 1
-_NOTHING: frozenset[InstanceKey] = frozenset()
+_NOTHING: frozenset[int] = frozenset()
 
 Version = tuple[int, frozenset[int]]
 """The revision of a service, and the ids of its held leases. To hold a lease changes no revision."""
@@ -36,7 +36,7 @@ class ServiceView:
         by_name: dict[str | InstanceKey, Record] | None = None,
         owner: object = None,
         held: frozenset[int] = frozenset(),
-        hidden: Set[InstanceKey] = _NOTHING,
+        hidden: Set[int] = _NOTHING,
         routes: Routes | None = None,
     ) -> None:
         """Takes over ``by_name``. Only an index with the same ``owner`` may change this view; others copy it first."""
@@ -73,7 +73,7 @@ class ServiceView:
         """A copy of all records that look-ups list, in order of first registration."""
         if not self._hidden:
             return tuple(self._by_name.values())
-        return tuple([record for record in self._by_name.values() if record.key not in self._hidden])
+        return tuple([record for record in self._by_name.values() if record.lease_id not in self._hidden])
 
     @property
     def all_records(self) -> tuple[Record, ...]:
@@ -81,8 +81,8 @@ class ServiceView:
         return tuple(self._by_name.values())
 
     @property
-    def hidden(self) -> Set[InstanceKey]:
-        """Keys of the instances that an operator took out of traffic."""
+    def hidden(self) -> Set[int]:
+        """Lease ids of the instances that an operator took out of traffic."""
         return self._hidden
 
     @property
@@ -125,8 +125,7 @@ class ServiceView:
         self.frozen()
         if not (self._hidden or self.held):
             return self
-        out = frozenset([record.lease_id for record in map(self.find, self._hidden) if record is not None])
-        return ServiceView(self._service_id, self._revision, self._place, self._by_name, held=out)
+        return ServiceView(self._service_id, self._revision, self._place, self._by_name, held=frozenset(self._hidden))
 
     def find(self, key: InstanceKey) -> Record | None:
         """The record with this key, which names this service."""
@@ -212,28 +211,27 @@ class ServiceIndex:
         """The services with the most instances, each with their number."""
         return [(view.service_id, len(view)) for view in nlargest(count, self._services.values(), key=len)]
 
-    def hides(self, key: InstanceKey) -> bool:
-        """Whether the instance with ``key`` is out of traffic."""
-        service = self._services.get(key.service_id)
-        return service is not None and key in service._hidden
+    def hides(self, record: Record) -> bool:
+        """Whether a stored record is out of traffic."""
+        return record.lease_id in self._services[record.place.service_id]._hidden
 
     def routes_of(self, service_id: str) -> Routes | None:
         """The routes of a service (canonical id)."""
         service = self._services.get(service_id)
         return None if service is None else service._routes
 
-    def hide(self, key: InstanceKey, revision: int, *, hidden: bool) -> None:
+    def hide(self, record: Record, revision: int, *, hidden: bool) -> None:
         """Take a record out of traffic, or bring it back."""
-        service = self._owned(key.service_id)
+        service = self._owned(record.place.service_id)
         service._revision = revision
         # Most services never have one, and an empty set for each would take megabytes.
-        keys = service._hidden if isinstance(service._hidden, set) else set[InstanceKey]()
-        self.hidden_count += hidden - (key in keys)
+        ids = service._hidden if isinstance(service._hidden, set) else set[int]()
+        self.hidden_count += hidden - (record.lease_id in ids)
         if hidden:
-            keys.add(key)
+            ids.add(record.lease_id)
         else:
-            keys.discard(key)
-        service._hidden = keys or _NOTHING
+            ids.discard(record.lease_id)
+        service._hidden = ids or _NOTHING
 
     def route(self, service_id: str, routes: Routes | None, revision: int) -> None:
         """Replace the routes of a service (canonical id)."""
@@ -260,8 +258,10 @@ class ServiceIndex:
                 service._service_id = service_id
             service._revision = record.revision
             service.add(record)
-        if hidden or (service is not None and service._hidden):
-            self.hide(key, record.revision, hidden=hidden)
+        if replaced is not None and service is not None and service._hidden:
+            self.hide(replaced, record.revision, hidden=False)
+        if hidden:
+            self.hide(record, record.revision, hidden=True)
         self._digest += _checksum(record)
         self.size_bytes += len(record.encoded)
         if replaced is None:
@@ -276,8 +276,8 @@ class ServiceIndex:
         service = self._owned(key.service_id)
         service._revision = revision
         del service._by_name[service._name(key)]
-        if key in service._hidden:
-            self.hide(key, revision, hidden=False)
+        if service._hidden:
+            self.hide(record, revision, hidden=False)
         if not service._by_name and service._routes is None:
             del self._services[key.service_id]
         self._instance_count -= 1
@@ -310,7 +310,7 @@ class ServiceIndex:
                 index._digest += _checksum(record)
                 index.size_bytes += len(record.encoded)
                 if not marked and management.operations and management.hides(record.instance, record.key):
-                    hidden.add(record.key)
+                    hidden.add(record.lease_id)
             index.hidden_count += len(hidden)
             service_id = canonical(service._service_id)
             index._services[service_id] = ServiceView(

@@ -247,7 +247,7 @@ def _rows(frozen: FrozenState) -> Iterator[object]:
                 deadlines_ms.pop(),
                 held_until_ms.get(record.lease_id),
             )
-            yield (*fields, True) if hidden and record.key in hidden else fields
+            yield (*fields, True) if record.lease_id in hidden else fields
     frozen.changes.reverse()
     while frozen.changes:
         change = frozen.changes.pop()
@@ -372,7 +372,7 @@ class _Known(NamedTuple):
 def _read_service(rows: _RowReader, held_until_ms: dict[int, int], machines: LeaseLists, known: _Known) -> ServiceView:
     service = rows.next(ServiceRow)
     service_key = canonical(service.service_id)
-    hidden = set[InstanceKey]()
+    hidden = set[int]()
     view, time_ms = ServiceView(service.service_id, service.revision, hidden=hidden), known.times_ms.setdefault
     for _ in range(service.record_count):
         row = rows.next(RecordRow)
@@ -396,7 +396,7 @@ def _read_service(rows: _RowReader, held_until_ms: dict[int, int], machines: Lea
         )
         machines.add(list_of_machine(instance.ip), row.lease_id)
         if row.hidden:
-            hidden.add(key)
+            hidden.add(row.lease_id)
         if row.held_until_ms is not None:
             held_until_ms[row.lease_id] = row.held_until_ms
     if len(view) != service.record_count:

@@ -229,11 +229,7 @@ class RegistryState:
             if target.kind in ("zone", "group"):
                 zones.setdefault(target.service_id, set()).add(target.zone_id)
                 continue
-            if target.kind == "server":
-                found = in_order(self._leases.at_machine(target.name))
-            else:
-                named = self.find(InstanceKey(target.region_id, target.service_id, target.name))
-                found = [] if named is None else [named]
+            found = in_order(self._leases.at_machine(target.name)) if target.kind == "server" else self.near(target)
             for record in found:
                 if record.lease_id not in seen:
                     seen.add(record.lease_id)
@@ -276,11 +272,6 @@ class RegistryState:
     def frozen_services(self) -> list[ServiceView]:
         """The same in one list, also those without listed instances, and without marks of held leases."""
         return self._index.freeze()
-
-    def lease_deadline_ms(self, lease_id: int) -> int | None:
-        """Lease time at which the lease ends unless renewed, or None if the lease does not exist."""
-        record = self._leases.find(lease_id)
-        return None if record is None else record.deadline_ms
 
     @property
     def protecting(self) -> bool:

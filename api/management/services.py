@@ -10,7 +10,7 @@ import msgspec
 
 from artemis.api.cache import ENCODED_AT_ONCE, Form, weight_of, with_members
 from artemis.api.context import JAVA
-from artemis.model import InstanceKey, Record, encode_instance
+from artemis.model import Record, encode_instance
 from artemis.registry import Registry
 from artemis.services import ServiceView
 
@@ -46,7 +46,7 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
     )
 
 
-def _with_lease(record: Record, registry: Registry, hidden: Set[InstanceKey], epoch_offset_ms: int) -> Record:
+def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offset_ms: int) -> Record:
     """The record with ``down`` or ``up`` as its status, and the times of its lease in the metadata."""
     lease = registry.lease(record.lease_id)
     renewed_ms = record.granted_ms if lease is None else lease.renewed_ms
@@ -57,6 +57,6 @@ def _with_lease(record: Record, registry: Registry, hidden: Set[InstanceKey], ep
     }
     instance = record.instance
     shown = instance.replace(
-        status="down" if record.key in hidden else "up", metadata={**(instance.metadata or {}), **times}
+        status="down" if record.lease_id in hidden else "up", metadata={**(instance.metadata or {}), **times}
     )
     return msgspec.structs.replace(record, encoded=encode_instance(shown))

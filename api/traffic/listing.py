@@ -139,7 +139,7 @@ class ListingRoutes:
         return {
             **{camel_name: getattr(instance, name) for name, camel_name in _FIELDS.items()},
             "metadata": None if instance.metadata is None else Data(instance.metadata),
-            "inTraffic": key not in view.hidden,
+            "inTraffic": record.lease_id not in view.hidden,
             "held": record.lease_id in view.held,
             "revision": record.revision,
             "leaseEpoch": record.lease_id,
@@ -155,7 +155,7 @@ class ListingRoutes:
         if canonical(record.instance.status) in ("", "up") and record.lease_id not in self._held(service_id):
             return False
         view = self._node.registry.whole_service(service_id)
-        return view is not None and record.key not in view.hidden
+        return view is not None and record.lease_id not in view.hidden
 
     def _held(self, service_id: str) -> Set[int]:
         """Leases that protection keeps: their instances are silent."""
@@ -171,7 +171,7 @@ async def _count(view: ServiceView, held: Set[int]) -> Fields:
         for record in some:
             instance = record.instance
             zones.add(instance.zone_id or "")
-            if not hidden or record.key not in hidden:
+            if record.lease_id not in hidden:
                 in_traffic += 1
                 up += canonical(instance.status) in ("", "up") and record.lease_id not in held
     counts = {"registered": len(view), "inTraffic": in_traffic, "up": up}

@@ -287,13 +287,13 @@ async def covered(registry: Registry, target: Target, *, out: bool) -> list[Fiel
         for record in some:
             instance, key = record.instance, record.key
             view = views.get(key.service_id) or registry.whole_service(key.service_id)
-            if view is None or view.find(key) is None or target not in targets_of(instance, key):
+            if view is None or (present := view.find(key)) is None or target not in targets_of(instance, key):
                 continue
             views[key.service_id] = view.frozen()
             instances[key.service_id] += 1
             if out:
-                gained[key.service_id] -= key not in view.hidden
-            elif key in view.hidden:
+                gained[key.service_id] -= present.lease_id not in view.hidden
+            elif present.lease_id in view.hidden:
                 holding = registry.management.hiding(instance, key)
                 gained[key.service_id] += all(held.target.canonical == target for held in holding)
     return [

@@ -8,11 +8,17 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+import httpx
 import pytest
 
+from artemis.api.management.bodies import Refused
+from artemis.api.management.work import check_work
+from artemis.commands import Manage
+from artemis.management.edits import PutGroup, PutLink, PutRule, PutTags
+from artemis.management.model import Author, GroupKey
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
-from tests.support.replica import instance, register
+from tests.support.replica import Replica, instance, register
 
 SMALL, LARGE = 2_500, 7_500
 """Instances. Both are more than a turn looks at."""
@@ -134,3 +140,31 @@ def test_a_watch_gets_large_instances_in_small_batches() -> None:
 def test_a_page_shows_the_beginning_of_long_metadata() -> None:
     page = filled(1, "big".format, {f"k{number}": "" for number in range(101)}).get("/ui/service?id=big").text
     assert ("<dt>k99<" in page, "<dt>k100<" in page, "the JSON has all" in page) == (True, False, True)
+
+
+def test_a_group_counts_once_for_each_rule_that_uses_it() -> None:
+    replica, group = Replica(), GroupKey("a", "lab", "z", "g")
+    links = [PutLink(str(number), group, 1) for number in range(100)]
+    rules = [PutRule("a", link.rule, None, "active", "s") for link in links]
+    replica.propose(Manage((PutGroup(group, "1", None, "active"), *rules), Author()))
+    tags = PutTags(group, {"a": "x" * 30_000})
+    check_work(Manage((tags,), Author()), replica.registry.management)
+    with pytest.raises(Refused):
+        check_work(Manage((tags, *links), Author()), replica.registry.management)
+    replica.propose(Manage(tuple(links), Author()))
+    with pytest.raises(Refused):
+        check_work(Manage((tags,), Author()), replica.registry.management)
+
+
+def test_concurrent_changes_do_not_pass_the_bound_together() -> None:
+    node = LoopbackCluster()["n1"]
+    zone = {"regionId": "lab", "serviceId": "a", "zoneId": "z"}
+    bodies = [{"reason": "r" * 800_000, "zoneOperationsList": [{"zoneKey": zone, "operations": [n]}]} for n in "abc"]
+
+    async def send() -> None:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(Api(node).app)) as client:
+            url = "http://localhost/api/management/zone/operate-zone-operations.json"
+            await asyncio.gather(*(client.post(url, json=body) for body in bodies))
+
+    asyncio.run(send())
+    assert len(node.proposed) == 1

@@ -126,8 +126,7 @@ def test_the_registry_does_what_the_specification_says(
             record = real.find(row.key)
             assert record is not None
             assert (record.instance, record.lease_id, record.revision) == (row.instance, row.lease_id, row.revision)
-            deadline_ms = real.lease_deadline_ms(row.lease_id)
-            assert deadline_ms == min(row.ends_at_ms, 2**63 - 1)
+            assert record.deadline_ms == min(row.ends_at_ms, 2**63 - 1)
         for view in real.services():
             service_id = view.service_id.lower()
             of_service = [row for row in rows if row.key.service_id == service_id]

@@ -117,7 +117,7 @@ class LeaseTails:
             if lease.ended_at is not None:
                 continue
             record = engine.state.registry.find(key(SERVICE, lease.name))
-            deadline_ms = None if record is None else engine.state.registry.lease_deadline_ms(record.lease_id)
+            deadline_ms = None if record is None else record.deadline_ms
             if deadline_ms is None:
                 if lease.deadline_ms:
                     lease.ended_at = self._world.now

@@ -13,6 +13,7 @@ from artemis.leases import LeaseTable
 from artemis.management.model import Target, targets_of
 from artemis.management.operations import OperationTable
 from artemis.management.plane import Management
+from artemis.management.sweep import Sweep
 from artemis.model import Instance, InstanceKey
 from artemis.registry import Registry
 from artemis.services import ServiceView
@@ -100,3 +101,8 @@ def bring_back_without_looking_at_other_operations(patch: pytest.MonkeyPatch) ->
         return found if len(found) != 2 else []
 
     patch.setattr(Management, "hiding", careless)
+
+
+@mutant("P8", "sweep.Sweep.copy", Seeds(OPERATED, "is in state|snapshot bytes|differs|calls its state wrong|listed"))
+def leave_the_rest_of_a_sweep_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Sweep, "copy", lambda self: Sweep(queued=self.queued))

@@ -15,7 +15,6 @@ from artemis.commands import (
     RequestId,
     Unregister,
     decode_entry,
-    decode_proposal,
     encode_entry,
     encode_proposal,
 )
@@ -50,8 +49,8 @@ def test_every_prefix_of_an_entry_is_refused() -> None:
 
 
 def test_bytes_of_something_else_are_refused_as_a_proposal() -> None:
-    with pytest.raises(DataDamaged, match="proposal"):
-        decode_proposal(b"\xc1 nothing")
+    with pytest.raises(DataDamaged, match="entry"):
+        decode_entry(encode_entry(9, [b"\xc1 nothing"]))
 
 
 LONG = [None, None, None, None, None, 0, None, None, None, None, None]
@@ -86,7 +85,7 @@ def test_the_fields_it_knows_are_accepted_in_the_same_frame() -> None:
 def test_the_bytes_of_an_entry_are_pinned() -> None:
     # A change here is a change of the format: give it a new number.
     given = Proposal("n1", 2, 3, RequestId("x", b"12345678"), 4, Renew(lease_ids=(5,)))
-    assert encode_entry(9, [encode_proposal(given)]).hex() == (
+    assert encode_entry(9, [encode_proposal(given)], 4).hex() == (
         "04" "9309" "91" "96" "a26e31" "02" "03" "92a178" "c4083132333435363738" "04" "94" "02" "9105" "90" "90" "00"
     )  # fmt: skip
 
@@ -96,7 +95,7 @@ def test_only_an_address_needs_the_newest_format() -> None:
     assert encode_proposal(Proposal("n1", 2, 3, None, 4, command)).hex()[:2] == "96"
     with_address = Proposal("n1", 2, 3, None, 4, command, "10.0.0.1")
     assert encode_proposal(with_address).hex()[:2] == "97"
-    assert decode_proposal(encode_proposal(with_address)) == with_address
+    assert decode_entry(encode_entry(9, [encode_proposal(with_address)])).proposals == (with_address,)
 
 
 def test_an_entry_of_the_format_before_conditions_is_read() -> None:

@@ -31,7 +31,7 @@ def test_an_unmet_condition_changes_nothing_and_names_what_is_there() -> None:
     (epoch,) = replica.register(instance())
     assert epoch == 2
     replica.step(5_000)
-    deadline_ms = replica.registry.lease_deadline_ms(epoch)
+    term = replica.registry.lease(epoch)
     before = replica.registry.freeze()
     present = (Conflict(0, 3, epoch),)
     for condition in (Condition(0, revision=0), Condition(0, revision=2), Condition(0, epoch=3), Condition(0, 3, 1)):
@@ -40,7 +40,7 @@ def test_an_unmet_condition_changes_nothing_and_names_what_is_there() -> None:
         assert conditional(replica, Renew(keys=(key_of(instance()),), conditions=(condition,))) == present
     absent = key_of(instance(instance_id="i2"))
     assert conditional(replica, Unregister((absent,), (Condition(0, revision=2),))) == (Conflict(0, 0, 0),)
-    assert replica.registry.lease_deadline_ms(epoch) == deadline_ms
+    assert replica.registry.lease(epoch) == term
     after = replica.registry.freeze()
     assert after._replace(sessions={}, applied_index=0) == before._replace(sessions={}, applied_index=0)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis.commands import Command, RequestId, Unregister, decode_entry, decode_proposal
+from artemis.commands import Command, RequestId, Unregister, decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.proposals import Orderer, Session
 from artemis.consensus.settings import Bounds
@@ -108,7 +108,7 @@ def test_a_command_beyond_the_bound_is_refused_by_name() -> None:
         propose(mine, results)
     propose_next = session()
     propose(propose_next, results)
-    assert decode_proposal(propose_next.hand_over((1, "n1", 0), 0.5)[0][1]).seq == 1
+    assert propose_next.hand_over((1, "n1", 0), 0.5)[0][0] == 1
 
 
 def test_the_orderer_drops_copies_and_keeps_order_per_origin() -> None:

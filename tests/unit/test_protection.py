@@ -219,7 +219,7 @@ def test_registering_anew_gives_an_ordinary_lease() -> None:
     replica = fallen_silent(("s", 60))
     (lease,) = replica.register(fleet("s", 60)[0], ttl_ms=TTL_MS)
     assert replica.registry.held("s") == 59
-    assert replica.registry.lease_deadline_ms(lease) == 2 * DUE_MS
+    assert replica.registry.lease(lease) == (TTL_MS, DUE_MS, DUE_MS)
 
 
 def test_switched_off_it_holds_nothing_and_lets_go_what_it_held() -> None:
@@ -272,7 +272,7 @@ def test_a_restored_replica_goes_on_like_the_one_it_was_made_of() -> None:
 def test_the_first_format_of_snapshots_is_refused_by_name() -> None:
     data = bytearray(frozen_bytes(Registry()))
     data[7] = 1
-    with pytest.raises(DataDamaged, match="format is 1, this version reads 2 to 4"):
+    with pytest.raises(DataDamaged, match="format is 1, this version reads 2 to 5"):
         snapshot.decode(bytes(data))
 
 

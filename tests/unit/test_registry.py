@@ -45,7 +45,7 @@ def test_registering_again_replaces_wholesale_with_a_new_lease_and_is_a_change()
     assert record is not None
     assert record.instance == instance(status=None)
     assert second > first
-    assert replica.registry.lease_deadline_ms(first) is None
+    assert replica.registry.lease(first) is None
     assert [(change.revision, change.type) for change in changes(replica.registry)] == [(1, "new"), (2, "change")]
 
 
@@ -87,10 +87,10 @@ def test_a_renewal_of_an_earlier_epoch_is_missing_and_does_not_help_the_new_one(
     (old,) = replica.register(instance())
     replica.step(1_000)
     (new,) = replica.register(instance())
-    before = replica.registry.lease_deadline_ms(new)
+    before = replica.registry.lease(new)
     replica.step(5_000)
     assert replica.propose(Renew(lease_ids=(old,))) == Renewed(revision=2, missing_leases=(0,))
-    assert replica.registry.lease_deadline_ms(new) == before
+    assert replica.registry.lease(new) == before
 
 
 def test_a_service_without_instances_is_gone_and_its_revision_does_not_go_back() -> None:

@@ -6,6 +6,7 @@ import gc
 import struct
 import threading
 from hashlib import blake2b
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -52,7 +53,7 @@ def test_every_part_comes_back() -> None:
     assert again.outcome_of(X) == registry.outcome_of(X)
     assert again.outcome_of(RequestId("x", b"")) == Refused(6, "request-id-reused")
     assert again.changes_since(0) == registry.changes_since(0)
-    assert again.lease_deadline_ms(3) == 3_000 + 20_000 + 200
+    assert again.lease(3) == (20_000, ANY, 3_000)
 
 
 def test_orders_survive() -> None:
