@@ -83,6 +83,7 @@ class InboundConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """See ``asyncio.BufferedProtocol``."""
         self.close()
+        self._transport = None  # with TLS it refers to this, and both would wait for a full garbage collection
         self._links.gone(self)
 
     # The handshake.

@@ -28,16 +28,6 @@ def explained(error: ssl.SSLError) -> str:
     return getattr(error, "verify_message", "") or (error.reason or str(error)).replace("_", " ").lower()
 
 
-def feed(protocol: asyncio.BufferedProtocol, data: bytes) -> None:
-    """Give ``data`` to a protocol that has its own buffer."""
-    while data:
-        room = memoryview(protocol.get_buffer(len(data)))
-        part = data[: len(room)]
-        room[: len(part)] = part
-        protocol.buffer_updated(len(part))
-        data = data[len(part) :]
-
-
 class Handshakes:
     """Begins one handshake in each turn of the event loop. It takes a millisecond.
 
@@ -163,6 +153,15 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
                 parts.append(part)
         return False
 
+    def _feed(self, protocol: asyncio.BufferedProtocol, data: bytes) -> None:
+        """Give ``data`` to a protocol that has its own buffer. One that has closed makes no more room in it."""
+        while data and not self.is_closing():
+            room = memoryview(protocol.get_buffer(len(data)))
+            part = data[: len(room)]
+            room[: len(part)] = part
+            protocol.buffer_updated(len(part))
+            data = data[len(part) :]
+
     def eof_received(self) -> bool:
         if not self._at_end:
             self._end()
@@ -267,7 +266,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast(asyncio.Protocol, protocol)
         if isinstance(protocol, asyncio.BufferedProtocol):
-            self._deliver: Callable[[bytes], None] = partial(feed, protocol)
+            self._deliver: Callable[[bytes], None] = partial(self._feed, protocol)
         else:
             self._deliver = self._protocol.data_received
 

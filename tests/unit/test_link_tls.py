@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import itertools
 import random
+import weakref
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -13,10 +16,11 @@ import pytest
 
 from artemis.api.cli.authority import Authority
 from artemis.consensus import messages
+from artemis.consensus.links.inbound import InboundConnection
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.members import Roster
 from artemis.consensus.tls.certificates import Certificates, TlsFiles
-from tests.support.links import RUNNERS, SECRET, Nodes, Run, eventually, hint, run_clean
+from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, eventually, hint, run_clean
 
 Mode = Literal["off", "accept", "send", "require"]
 MODES: tuple[Mode, ...] = ("off", "accept", "send", "require")
@@ -112,6 +116,36 @@ def test_both_ends_say_why_a_member_is_refused(
     run(scenario)
     told = {record.getMessage().partition(" ")[0] for record in caplog.records if text.split()[-1] in record.message}
     assert told >= {"closed", "no"}, caplog.text
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_much_garbage_at_once_is_refused_and_leaves_nothing(
+    run: Run, member: Member, monkeypatch: pytest.MonkeyPatch, encrypted: bool
+) -> None:
+    get_buffer, alive = InboundConnection.get_buffer, weakref.WeakSet[InboundConnection]()
+
+    def with_room(connection: InboundConnection, size: int) -> memoryview:
+        alive.add(connection)
+        room = get_buffer(connection, size)
+        assert room, "the node would try for ever to fill it"
+        return room
+
+    async def scenario() -> None:
+        tls = member("n2", "send" if encrypted else "accept")
+        assert tls is not None
+        async with Nodes("n1", "n2", started=("n1",), tls={"n1": member("n1")}) as nodes:
+            reader, writer = await asyncio.open_connection(*nodes.members["n1"], ssl=tls.dialing)
+            writer.write(b"x" * 10_000)
+            await closed_by_peer(reader, writer)
+            assert nodes.links["n1"].counters.refused.total() == 1
+            await eventually(lambda: not alive)
+
+    monkeypatch.setattr(InboundConnection, "get_buffer", with_room)
+    gc.disable()
+    try:
+        run(scenario)
+    finally:
+        gc.enable()
 
 
 def test_a_grown_cluster_accepts_only_certificates_that_were_named(run: Run, member: Member) -> None:
