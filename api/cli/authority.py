@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CA_DAYS = 3650
-EARLIER = datetime.timedelta(minutes=5)
-"""Certificates begin so long ago, because the clocks of machines differ."""
+EARLIER = datetime.timedelta(days=1)
+"""Certificates begin so long ago, because the clock of a machine may be wrong, even by a time zone."""
 
 
 class Issued(NamedTuple):

@@ -11,6 +11,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from cryptography import x509
 
 from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, Authority
@@ -237,6 +238,12 @@ def test_the_end_is_that_of_the_certificate_or_of_its_authority(files: Files, da
     files.node.key_file.write_bytes(issued.key)
     left_days = (Certificates(files.node).now.not_after - time.time()) / 86_400
     assert left_days == pytest.approx(min(days, CA_DAYS), abs=1)
+
+
+def test_new_certificates_are_valid_for_a_clock_that_is_a_time_zone_behind() -> None:
+    for issued in (CA.issued, CA.issue("n1")):
+        begins = x509.load_pem_x509_certificate(issued.certificate).not_valid_before_utc
+        assert begins.timestamp() < time.time() - 14 * 3600
 
 
 def test_broken_files_leave_the_earlier_ones(files: Files, caplog: pytest.LogCaptureFixture) -> None:
