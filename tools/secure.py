@@ -49,26 +49,30 @@ class Applications:
         self._running: dict[int, asyncio.Task[None]] = {}
 
     async def start(self, nodes: list[str], **options: Any) -> None:
-        """Start all of them. Those that run are replaced one by one."""
+        """Start all of them. Those that run are replaced one by one. Raises ``ClusterError``."""
         for number in range(self.count):
             if (before := self._running.get(number)) is not None:
                 before.cancel()
                 await asyncio.wait((before,))
-            registered = asyncio.Event()
-            self._running[number] = asyncio.create_task(self._run(number, registered, nodes, options))
-            await registered.wait()
+            registered = asyncio.Future[None]()
+            task = self._running[number] = asyncio.create_task(self._run(number, registered, nodes, options))
+            await asyncio.wait((registered, task), return_when=asyncio.FIRST_COMPLETED)
+            if task.done():
+                raise ClusterError(f"application {number} did not start: {task.exception()}")
 
     async def stop(self) -> None:
         for task in self._running.values():
             task.cancel()
         await asyncio.wait(self._running.values())
 
-    async def _run(self, number: int, registered: asyncio.Event, nodes: list[str], options: Mapping[str, Any]) -> None:
+    async def _run(
+        self, number: int, registered: asyncio.Future[None], nodes: list[str], options: Mapping[str, Any]
+    ) -> None:
         service, own = f"{SERVICE}{number % SERVICES}", f"application-{number}"
         async with AsyncArtemisClient(nodes, default_ttl_ms=TTL_MS, **options) as client:
             instance = Instance(service_id=service, instance_id=own, url=f"http://10.0.0.1:{10_000 + number}/")
             await client.register(instance, on_lease_lost=lambda _: self.failures.update(["a lease was lost"]))
-            registered.set()
+            registered.set_result(None)
             while True:
                 try:
                     found = (await client.lookup(service)).instances

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import shutil
 import signal
@@ -13,7 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from artemis.client import RetryPolicy
 from jepsen_lite.cluster import free_ports
+from tools.local_cluster import ClusterError
+from tools.secure import Applications
 
 pytestmark = pytest.mark.cluster
 
@@ -163,3 +167,9 @@ def test_the_commands_of_the_readme_work_in_their_order(terminal: Callable[..., 
     run = subprocess.run([sys.executable, "-c", here(example)], capture_output=True, text=True, check=True)
     assert run.stdout == "['http://127.0.0.1:9000/', 'http://127.0.0.1:9001/']\n"
     assert cluster.interrupt() == 0
+
+
+def test_secure_test_ends_when_an_application_cannot_register() -> None:
+    starting = Applications(1).start([f"http://127.0.0.1:{free_ports(1)[0]}"], policy=RetryPolicy(budget_s=0.1))
+    with pytest.raises(ClusterError, match="application 0 did not start"):
+        asyncio.run(asyncio.wait_for(starting, DEADLINE_S))
