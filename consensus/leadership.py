@@ -63,6 +63,7 @@ class Leadership:
     """While set, nothing is appended, so that a follower can catch up completely (Raft dissertation 3.10)."""
     _successor: str | None = None
     _stalls_before: int = 0
+    _began_at: float = 0.0
 
     @property
     def _in_flight_max(self) -> int:
@@ -77,6 +78,7 @@ class Leadership:
         self._lease_clock = None
         self._announced_commit = self._awaited = 0
         self._stalls_before = self.timer.stalls.count
+        self._began_at = self.clock()
 
     @property
     def interrupted(self) -> bool:
@@ -132,11 +134,15 @@ class Leadership:
     def _step_at(self) -> float:
         """When the next step of the lease clock is due, in monotonic seconds: soon only if something may end."""
         clock, registry, step_ms = self._lease_clock, self.state.registry, self.timing.lease_step_ms
-        if clock is None or not registry.clock_needed:
+        if clock is None:
             return float("inf")
-        if not registry.may_end_by(registry.clock_ms + REST_STEP_MS):
+        if not registry.clock_needed or not registry.may_end_by(registry.clock_ms + REST_STEP_MS):
             step_ms = max(step_ms, REST_STEP_MS)
-        return clock.counted_to + step_ms / 1000
+        since = clock.counted_to
+        if not registry.clock_needed:
+            # Only the time budget of a forwarded write can end. So the clock rests while no follower's link is late.
+            since = max(since, self._began_at, self.core.replication.freshness.heard_until(self.core.peers()))
+        return since + step_ms / 1000
 
     def advance(self) -> None:
         """Act once per turn as leader: hand over if requested, append waiting proposals, tell the followers."""

@@ -1,6 +1,6 @@
 """The stamp a leader puts on its entries, from which the lease clock of the whole cluster is made.
 
-The rules (``artemis/DESIGN.md`` has the whole argument; times in milliseconds):
+The rules (times in milliseconds):
 
 1. The stamp advances by elapsed monotonic time since the last advance, at most ``STEP_MAX_MS`` at once: a leader that
    was stopped for a minute adds one step, not the minute.
@@ -39,7 +39,7 @@ from artemis.leases import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 STEP_MAX_MS = 500
 
 REST_STEP_MS = 400
-"""Longest time between steps while leases exist. With timers that are late it must be below ``STEP_MAX_MS``."""
+"""Longest time between steps while the clock runs. With late timers it must be below ``STEP_MAX_MS``."""
 
 
 class LeaseClock:

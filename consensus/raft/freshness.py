@@ -28,6 +28,7 @@ class Freshness:
         self._started = now
         self._stamps: dict[str, int] = {}
         self._confirmed: dict[str, int] = {}
+        self._echoes: dict[str, int] = {}  # like ``_confirmed``, but also of members without a vote
         self._leader_commit = 0
         self._leader_proof: int | None = None
         self._current: int | None = None
@@ -44,8 +45,15 @@ class Freshness:
     def on_reply(self, peer: str, proof: TimeProof, now: float, *, votes: bool = True) -> None:
         """As leader: ``peer`` answered in this term. ``votes``: it counts for a majority."""
         self._stamps[peer] = proof.stamp
-        if votes and self._mine(proof.echo, now):
-            self._confirmed[peer] = max(self._confirmed.get(peer, 0), proof.echo)
+        if self._mine(proof.echo, now):
+            self._echoes[peer] = proof.echo
+            if votes:
+                self._confirmed[peer] = max(self._confirmed.get(peer, 0), proof.echo)
+
+    def heard_until(self, peers: tuple[str, ...]) -> float:
+        """As leader: nothing that ``peers`` sent before this time is still on its way, since links keep the order."""
+        echo = min((self._echoes.get(peer, self._base) for peer in peers), default=float("inf"))
+        return self._started + (echo - self._base) / 1e6
 
     def on_append(self, leader: str, proof: TimeProof, commit_index: int, now: float) -> None:
         """As follower: the leader of this term announced its commit index."""
@@ -86,6 +94,7 @@ class Freshness:
         """Start a new term. The proven age of the applied state remains valid, all other proofs do not."""
         self._stamps.clear()
         self._confirmed.clear()
+        self._echoes.clear()
         self._leader_commit = 0
         self._leader_proof = None
 

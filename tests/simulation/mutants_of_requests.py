@@ -196,3 +196,12 @@ def go_on_after_an_exception(patch: pytest.MonkeyPatch) -> None:
 )
 def keep_leading_after_a_long_stall(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leadership, "interrupted", False)
+
+
+@mutant(
+    "P7",
+    "freshness.Freshness.heard_until",
+    Named("simulation/test_worst_moments.py::test_a_forward_that_the_network_held_back_has_no_effect"),
+)
+def rest_the_clock_while_a_link_is_late(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Freshness, "heard_until", lambda self, peers: float("inf"))

@@ -8,11 +8,13 @@ import pytest
 
 from artemis.commands import Proposal, encode_proposal
 from artemis.consensus.messages import Forward, ReadProbeReply, VoteGranted, VoteRequest
+from artemis.consensus.proposals import CLOCK_BEHIND_MS
 from artemis.outcomes import Registered
 from artemis.registry import Registry
 from tests.simulation.clients import FOREVER_MS, Answer, register
 from tests.simulation.cluster import Cluster
-from tests.simulation.directed import converge, engine_of, followers_of, leader_of, write
+from tests.simulation.directed import converge, engine_of, followers_of, leader_of, quick_cluster, write
+from tests.simulation.network import Connection
 from tests.simulation.settings import Settings
 from tests.simulation.world import Violation, World
 from tests.support.member import Member
@@ -145,3 +147,30 @@ def test_a_forward_that_waited_for_a_stopped_leader_has_no_effect(origin_stops: 
         cluster.resume(node)
     assert write(cluster, third, "new")
     converge(cluster, "new")
+
+
+@pytest.mark.parametrize("leases", [(), ("other",)], ids=["empty registry", "with a lease"])
+@pytest.mark.parametrize("link", ["cut", "slow"])
+def test_a_forward_that_the_network_held_back_has_no_effect(
+    link: str, leases: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader keeps its majority, so only the lease clock can tell that the budget is over. On the slow link,
+    answers keep arriving."""
+    cluster = quick_cluster("a forward under way")
+    leader, origin = leader_of(cluster), followers_of(cluster)[0]
+    for name in leases:
+        assert write(cluster, leader, name)
+    fly, held = Connection._fly, 2.0 + CLOCK_BEHIND_MS / 1000 + 0.1
+    if link == "slow":
+        monkeypatch.setattr(
+            Connection, "_fly", lambda self, data, usual: fly(self, data, held if self.source == origin else usual)
+        )
+    cluster.world.run_for(5.0)
+    if link == "cut":
+        cluster.network.cut(origin, leader)
+    engine_of(cluster, origin).proposals.propose(register("s", ("old",), FOREVER_MS), None, 2_000, lambda _: None)
+    cluster.world.run_for(held)
+    cluster.network.heal_all()
+    registry = engine_of(cluster, leader).state.registry
+    assert cluster.world.run_until_true(lambda: registry.session(origin) is not None, within=1), "it arrives"
+    converge(cluster, *leases)

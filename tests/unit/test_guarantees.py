@@ -12,6 +12,7 @@ import pytest
 
 from artemis.api.settings import HttpSettings
 from artemis.consensus.lease_clock import STEP_MAX_MS
+from artemis.consensus.proposals import CLOCK_BEHIND_MS
 from artemis.consensus.readiness import BEHIND_SECONDS
 from artemis.consensus.settings import Timing
 from artemis.leases import LEASE_STAMP_ERROR_MS
@@ -120,6 +121,7 @@ def test_numbers_are_those_of_the_code() -> None:
     step = f"{timing.lease_step_ms} ms + {timing.timer_ms} ms"
     for words in (
         f"TTL + {LEASE_STAMP_ERROR_MS} ms + {step} + two commits",
+        f"its budget and {CLOCK_BEHIND_MS} ms",
         f"counts as {STEP_MAX_MS} ms at most",
         f"for {limits.request_window_ms // 60_000} minutes",
         f"the last {limits.requests_max:,} requests",
