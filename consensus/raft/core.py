@@ -86,7 +86,6 @@ class RaftCore(TypedSyncObj):
         self._on_members_committed = on_members_committed
         self._majority_until = float("-inf")  # as leader: it has one until then at least
         self._elected_alone = False
-        self._appending = False
         self._apply_bytes = bounds.apply_bytes
         self.elections = Elections(self, journal, outbox, clock, timing)
         self.following = Following(self, journal, outbox, clock, self.elections, freshness)
@@ -198,11 +197,14 @@ class RaftCore(TypedSyncObj):
         return min(second, self._SyncObj__newAppendEntriesTime, self._majority_until)
 
     def append(self, payload: bytes, kind: bytes = REGULAR) -> int:
-        """As leader: append one entry and return its index."""
-        self._appending = True
-        self._applyCommand(payload, None, kind[0])
-        self._checkCommandsToApply()
-        self._appending = False
+        """As leader: append one entry and return its index.
+
+        The library's queue of commands is not used. If the process stands still for a heartbeat period, it keeps the
+        command until the next one comes, even into a later term.
+        """
+        if self.role != "leader":
+            raise SafetyViolation(f"a {self.role} must not append an entry")
+        self.journal.add(kind + payload, self.journal.last_index + 1, self.term)
         return self.journal.last_index
 
     def drop_prefix(self, index: int) -> None:
@@ -276,9 +278,7 @@ class RaftCore(TypedSyncObj):
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """Run only inside ``append``. The library checks for waiting commands in every tick, but there are none."""
-        if self._appending:
-            super()._checkCommandsToApply()
+        """Do nothing: the library looks for waiting commands in every tick, but there are none (``append``)."""
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
         return self.journal.last_index

@@ -46,11 +46,9 @@ PRIVATE_METHODS: Final = (
     "_SyncObj__setCurrentTerm",
     "_SyncObj__setState",
     "_SyncObj__tryLogCompaction",
-    "_applyCommand",
     "_checkCommandsToApply",
 )
 PRIVATE_FIELDS: Final = (
-    "_SyncObj__commandsQueue",
     "_SyncObj__lastResponseTime",
     "_SyncObj__newAppendEntriesTime",
     "_SyncObj__noopIDx",
@@ -225,8 +223,6 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             appendEntriesUseBatch=True,
             appendEntriesBatchSizeBytes=bounds.append_batch_bytes,
             appendEntriesPeriod=timing.heartbeat_ms / 1000,
-            commandsQueueSize=0,
-            commandsWaitLeader=False,
             connectionTimeout=timing.election_timeout_ms_max / 1000 * 4,
             dynamicMembershipChange=False,
             journalFile=journal,

@@ -118,9 +118,19 @@ def test_an_answer_to_an_earlier_leadership_confirms_no_read() -> None:
 class SlowlyReading(Member):
     """Its clock moves on while it is read, so that a loop which waits for the clock ends."""
 
+    read_seconds = 0.0005
+
     def now(self) -> float:
-        self.time += 0.0005
+        self.time += self.read_seconds
         return self.time
+
+
+def test_an_entry_is_appended_although_the_process_stands_still_meanwhile() -> None:
+    member = SlowlyReading()
+    term = member.lead()
+    member.read_seconds = 0.2
+    index = member.core.append(b"x")
+    assert member.journal[-1] == (b"\x00x", index, term)
 
 
 def test_a_follower_that_needs_a_snapshot_costs_one_question_per_turn() -> None:
