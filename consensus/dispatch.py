@@ -48,7 +48,7 @@ from artemis.consensus.snapshotting import Snapshotting
 
 BEFORE_ADMISSION = (Introduction, IntroductionReply, Admitted, Contact, RejoinIndex, SnapshotChunk, StateDigest)
 """Messages that a member accepts before it is admitted. The first digest on a link tells the log format of the other
-side, and the next one may never come: a cluster without leases sends none."""
+side, and the next one may be seconds away."""
 
 
 @dataclass(eq=False, repr=False)

@@ -178,12 +178,11 @@ class NodeConfig:
 class Node(RegistryNode):
     """One running member with its sockets, files and threads."""
 
-    def __init__(self, engine: Engine, links: TcpLinks, queues: tuple[ThreadDiskQueue, ...], disk: FileDisk) -> None:
+    def __init__(self, engine: Engine, links: TcpLinks, queues: tuple[ThreadDiskQueue, ...]) -> None:
         """Use ``Node.start`` instead."""
         super().__init__(engine, asyncio.get_running_loop())
         self._links = links
         self._queues = queues
-        self._disk = disk
         self._announcing: asyncio.Task[None] | None = None
         self._untold: dict[type[ClusterSetting], ClusterSetting] = {}
         """Settings of the cluster that ``_announcing`` tells."""
@@ -240,7 +239,7 @@ class Node(RegistryNode):
             disk.unlock()
             raise
         _log_recovery(engine, config)
-        node = cls(engine, links, queues, disk)
+        node = cls(engine, links, queues)
         engine.start()
         await links.start_server()
         node.announce_later(config.member, config.cluster_settings)

@@ -65,11 +65,6 @@ class SendWindows:
             for peer in [peer for peer in table if peer not in peers]:
                 del table[peer]
 
-    @property
-    def holding(self) -> bool:
-        """True if a batch was held back."""
-        return bool(self._held_from)
-
     def take_held(self) -> dict[str, int]:
         """Return the followers whose batches were held back, with the index to continue from."""
         held, self._held_from = self._held_from, {}
@@ -165,8 +160,6 @@ class Replication:
 
     def rewind_closed_windows(self) -> None:
         """Let the library send the held batches again, from the first one."""
-        if not self.windows.holding:
-            return
         for peer, index in self.windows.take_held().items():
             if self.raft.role == "leader":
                 self.raft.set_next_index(peer, min(self.raft.next_index(peer), index))

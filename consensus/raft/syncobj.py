@@ -59,14 +59,11 @@ PRIVATE_FIELDS: Final = (
     "_SyncObj__raftElectionDeadline",
     "_SyncObj__raftLastApplied",
     "_SyncObj__raftLeader",
-    "_SyncObj__raftLog",
     "_SyncObj__raftMatchIndex",
     "_SyncObj__raftNextIndex",
-    "_SyncObj__raftState",
     "_SyncObj__readonlyNodes",
     "_SyncObj__serializer",
     "_SyncObj__startTime",
-    "_SyncObj__votedForNodeId",
     "_poller",
 )
 
@@ -80,24 +77,14 @@ def activate(clock: Clock, rng: Random) -> None:
 class CallbackTransport(Transport):  # type: ignore[misc]  # PySyncObj is untyped
     """Replaces PySyncObj's transport. Passes every message to ``outgoing``, at once."""
 
-    def __init__(self) -> None:
+    def __init__(self, outgoing: Callable[[Member, dict[str, Any]], None]) -> None:
         super().__init__(None, None, [])
-        self.outgoing: Callable[[Node, dict[str, Any]], None] | None = None
-
-    @property
-    def ready(self) -> bool:
-        """Always True: the links decide what is sent."""
-        return True
+        self._outgoing = outgoing
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
         """Pass one message to ``outgoing``."""
-        if self.outgoing is not None:
-            self.outgoing(node, message)
+        self._outgoing(node, message)
         return True
-
-    def destroy(self) -> None:
-        """Send nothing more."""
-        self.outgoing = None
 
 
 class NoSerializer:
@@ -217,7 +204,6 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self.quorum = 1
         """How many of them are a majority."""
         self.role: Role = "follower"
-        transport = CallbackTransport()
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,
@@ -231,11 +217,10 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             raftMaxTimeout=timing.election_timeout_ms_max / 1000,
             raftMinTimeout=timing.election_timeout_ms_min / 1000,
         )
-        super().__init__(Member(node_id), [], conf, transport=transport)
+        super().__init__(Member(node_id), [], conf, transport=CallbackTransport(outgoing))
         check_instance(self)
         self._poller = NoPoller()
         self._SyncObj__serializer = NoSerializer()
-        transport.outgoing = outgoing
 
     # -- state -------------------------------------------------------------------------------------------------------
 

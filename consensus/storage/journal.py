@@ -51,7 +51,6 @@ def _start_above(number: int, drawn: bytes) -> Start:
 class Recovery:
     """What ``Journal.open`` found on disk."""
 
-    entries: int
     cut_bytes: int
     """Size of a torn end, which was never acknowledged."""
     segments: int
@@ -86,12 +85,7 @@ class Journal:
         for command, index, _term in self._entries:
             if command[:1] == MEMBERS:
                 self.configurations.append(index, command)
-        self.recovery = Recovery(
-            entries=len(recovered.entries),
-            cut_bytes=recovered.cut_bytes,
-            segments=len(tracker.segments),
-            created=recovered.created,
-        )
+        self.recovery = Recovery(recovered.cut_bytes, len(tracker.segments), recovered.created)
         self.lsn = 0
         self.synced_lsn = 0
         self.syncing = False
@@ -149,10 +143,6 @@ class Journal:
         self.lsn += 1
         if command[:1] == MEMBERS:
             self.configurations.append(idx, command)
-
-    def clear(self) -> None:
-        """Delete all entries. To replace the log atomically, use ``reset``."""
-        self.reset([])
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Delete the entries from position ``entryFrom`` on."""
@@ -237,9 +227,6 @@ class Journal:
         if idle and self._queue is not None and self.failure is None and not self._claimed:
             self._claimed = True
             self._queue.submit(self._writer.claim, self._kept_house)
-
-    def _destroy(self) -> None:
-        """Do nothing: the engine closes the journal."""
 
     # -- for the engine ----------------------------------------------------------------------------------------------
 
