@@ -72,7 +72,7 @@ test-newest: $(INSTALLED)  ## make test with the newest versions that pyproject.
 	@$(UV) pip install --quiet --upgrade --python .venv-newest --editable '.[dev]'
 	.venv-newest/bin/pytest -o cache_dir=$(CACHE)/pytest $(WORKERS) -m "not tools" $(ARGS)
 
-sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), every crash of a script, what they met
+sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), crashes in scripts, what they met
 	$(BIN)/python -m tests.simulation.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
 mutants: $(INSTALLED)  ## every planted bug and who finds it; one of them with ARGS="--only NAME"
@@ -83,7 +83,7 @@ lint: $(INSTALLED)  ## style, format and types; changes nothing
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-verify: lint test test-tools  ## all that CI checks
+verify: lint test test-tools  ## all that CI checks, except upgrade-test
 
 fix: $(INSTALLED)  ## rewrite what the tools can: format, import order, generated pages
 	$(BIN)/ruff check --fix .

@@ -100,7 +100,7 @@ class RegistryNode:
     async def announce(self, member: Member, settings: Iterable[ClusterSetting] = ()) -> None:
         """Store this node's HTTP address and the settings of the cluster in the registry. Retry until that has worked.
 
-        Settings are sent once per start. If members have different ones, those of the last started count.
+        Settings are sent once per start or reload. If members have different ones, those sent last count.
         """
         wanted: list[Announce | ClusterSetting] = [Announce(member), *settings]
         while True:

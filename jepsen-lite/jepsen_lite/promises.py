@@ -9,7 +9,7 @@ the ``write`` on the socket begins: the ``fdatasync`` that covers it has returne
 - ``AppendEntries``: its ``commit_index``, because the leader counts itself only with what it has on disk.
 
 The journal's records and the links' frames are decoded here a second time, from their description (``records``,
-``frames`` and ``wire`` in ``consensus``): a mistake in the node's own code must not hide itself. Only links without a
+``frames`` and ``messages`` in ``consensus``): a mistake in the node's code must not hide itself. Only links without a
 secret can be read. What was on disk when the trace began is believed.
 """
 

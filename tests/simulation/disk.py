@@ -72,7 +72,7 @@ class _Fault:
 
 
 class SimFile:
-    """``ports.AppendFile`` of a ``SimDisk``."""
+    """``world.AppendFile`` of a ``SimDisk``."""
 
     def __init__(self, disk: SimDisk, name: str, inode: _Inode) -> None:
         self._disk = disk
@@ -110,7 +110,7 @@ class SimFile:
 
 
 class SimDisk:
-    """``ports.Disk`` in memory. One instance lives through any number of crashes of its node."""
+    """``world.Disk`` in memory. One instance lives through any number of crashes of its node."""
 
     def __init__(self) -> None:
         self.life = 0
@@ -129,7 +129,7 @@ class SimDisk:
         self._crash_at: tuple[int, int | None] | None = None
         self._faults: list[_Fault] = []
 
-    # ports.Disk
+    # world.Disk
 
     def names(self) -> list[str]:
         self.step("read", "")
@@ -322,7 +322,7 @@ class SimDisk:
 
 
 class StepQueue:
-    """``ports.DiskQueue`` that runs a job only when told to, on the same thread."""
+    """``world.DiskQueue`` that runs a job only when told to, on the same thread."""
 
     def __init__(self) -> None:
         self._jobs: list[Callable[[], None]] = []

@@ -1,4 +1,4 @@
-"""``ports.Links`` over simulated TCP: one connection per direction, dialed by who speaks, as ``TcpLinks`` does it.
+"""``world.Links`` over simulated TCP: one connection per direction, dialed by who speaks, as ``TcpLinks`` does it.
 
 What TCP does, and nothing it does not, so that what a run finds can happen:
 
@@ -273,7 +273,7 @@ class Connection:
 
 
 class SimLinks:
-    """``ports.Links`` of one process."""
+    """``world.Links`` of one process."""
 
     def __init__(self, network: Network, process: Process, name: str) -> None:
         self.name = name
@@ -287,7 +287,7 @@ class SimLinks:
         self._peers: frozenset[str] = frozenset()
         self.identity = Identity(node_id=name, cluster="simulated", members=(name,), secret=None)
 
-    # ports.Links
+    # world.Links
 
     def start(self, events: LinkEvents) -> None:
         self._events = events

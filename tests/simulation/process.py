@@ -59,7 +59,7 @@ class NodeClock:
 
 
 class Process:
-    """Everything of a node runs through ``run``. Has the shape of ``ports.Scheduler``."""
+    """Everything of a node runs through ``run``. Has the shape of ``world.Scheduler``."""
 
     def __init__(
         self, world: World, name: str, clock: NodeClock, rng: Random, lateness: float, on_crashed: Callback
@@ -141,7 +141,7 @@ class Process:
         for callback in held + timers if self._rng.random() < 0.5 else timers + held:
             self.world.soon(partial(self.run, callback))
 
-    # ports.Scheduler
+    # world.Scheduler
 
     def call_soon(self, callback: Callback, /) -> None:
         if self._lateness:

@@ -29,7 +29,7 @@ class Violation(AssertionError):
 
 
 class Event:
-    """One entry of the heap. Has the shape of ``ports.TimerHandle``."""
+    """One entry of the heap. Has the shape of ``world.TimerHandle``."""
 
     __slots__ = ("callback",)
 

@@ -21,7 +21,7 @@ class Handle:
 
 
 class Loop:
-    """``ports.Scheduler`` that runs timers when told to."""
+    """``world.Scheduler`` that runs timers when told to."""
 
     def __init__(self) -> None:
         self.now = 100.0
