@@ -56,20 +56,13 @@ class Accepted(Generic[T_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
-    """The request failed, and every node would reject it."""
-
-    error: ArtemisError
-
-
-@dataclass(frozen=True, slots=True)
 class TryElsewhere:
     """The node could not answer, but another one may."""
 
     reason: str
 
 
-Verdict = Accepted[T] | Rejected | TryElsewhere
+Verdict = Accepted[T] | ArtemisError | TryElsewhere
 Interpret = Callable[[Answer, str], Verdict[T]]
 """``(answer, URL of the node) -> verdict``"""
 
@@ -155,7 +148,7 @@ def interpreter(
             # A proxy's page or a truncated answer says nothing about the request.
             return TryElsewhere(f"unreadable answer: {exc}")
         except ArtemisError as exc:
-            return Rejected(exc)
+            return exc
 
     return interpret
 
@@ -193,15 +186,15 @@ def surely_not_applied(answer: Answer) -> bool:
     return answer.headers.get("x-artemis-outcome") == "not-applied"
 
 
-def _http_trouble(answer: Answer) -> TryElsewhere | Rejected | None:
+def _http_trouble(answer: Answer) -> TryElsewhere | ArtemisError | None:
     if answer.status == 200:
         return None
     text = _fault_message(answer.body)
     if answer.status >= 500 or answer.status in RETRYABLE_HTTP:
         return TryElsewhere(f"HTTP {answer.status} {text}".rstrip())
     if answer.status in (400, 422):
-        return Rejected(_invalid_input(text or "not understood (HTTP 400)"))
-    return Rejected(Refused(f"http-{answer.status}", text))
+        return _invalid_input(text or "not understood (HTTP 400)")
+    return Refused(f"http-{answer.status}", text)
 
 
 def _fault_message(body: bytes) -> str:
@@ -219,15 +212,15 @@ def _invalid_input(text: str) -> InvalidInput:
     return InvalidInput(field, rule) if colon and " " not in field else InvalidInput("request", text)
 
 
-def _failed(code: str, message: str) -> TryElsewhere | Rejected:
+def _failed(code: str, message: str) -> TryElsewhere | ArtemisError:
     if code in RETRYABLE_CODES:
         message = _NOT_UP.sub("", message)
         return TryElsewhere(f"{code}: {message}" if message else code)
     if code == "request-id-reused":
-        return Rejected(RequestIdReused(message))
+        return RequestIdReused(message)
     if code == "bad-request":
-        return Rejected(_invalid_input(message))
-    return Rejected(Refused(code, message))
+        return _invalid_input(message)
+    return Refused(code, message)
 
 
 def _key(failed: WireFailedInstance) -> InstanceKey | None:

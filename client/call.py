@@ -7,6 +7,8 @@ Rules:
 2. An error is definite only if every attempt was. Example: attempt 1 timed out, and attempt 2 was rejected by a node
    with another region. The write of attempt 1 may still be applied, so the error is not definite.
 3. No attempt starts or ends after the time budget.
+4. A node that refuses the token (HTTP 401) does not speak for the others: it may lack a new one, and each has an admin
+   token of its own. The next one is asked at once, until all have refused it or accept no connection.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from dataclasses import dataclass
 from typing import Generic, NoReturn, TypeVar
 
 from artemis.client.actions import Action, Answer, Done, Event, Failure, Send
-from artemis.client.answers import Accepted, Interpret, Rejected, TryElsewhere, surely_not_applied
+from artemis.client.answers import Accepted, Interpret, TryElsewhere, surely_not_applied
 from artemis.client.errors import Attempt, ClusterUnavailable
 from artemis.client.nodes import NodeChooser
 from artemis.client.policy import RetryBudget, RetryPolicy
@@ -121,6 +123,8 @@ class Call(Generic[T_co]):
         self._node = ""
         self._node_budget_ms = 0
         self._attempts: list[Attempt] = []
+        self._refusals: dict[str, ArtemisError] = {}
+        """By node that refused the token. These attempts do not count towards ``attempts_max``."""
         self.started_at = 0.0
         """Start of the first attempt, in seconds of the client's clock."""
         self.attempt_started_at = 0.0
@@ -146,7 +150,7 @@ class Call(Generic[T_co]):
         remaining_s = self._deadline - now
         if remaining_s <= 0:
             self._out_of_time(now)
-        self._node = self._nodes.pick(now)
+        self._node = self._nodes.pick(now, but=self._refusals)
         self.attempt_started_at = now
         timeouts = self._policy.timeouts(remaining_s)
         # The node gives up a little earlier than the client. So its answer arrives before the timeout, and says
@@ -178,15 +182,18 @@ class Call(Generic[T_co]):
                 self._session.saw(given, floor=self._floor, current=current)
                 self._session.served(self._operation.what, given.consistency, now)
                 return Done(verdict.value)
-            case Rejected():
+            case ArtemisError() if answer.status == 401:
+                self._refusals[self._node] = verdict
+                self._note(verdict.message, True, now, reached=True)
+                return self._send(now)
+            case ArtemisError():
                 self._nodes.succeeded(self._node)
-                if self._asked_for_too_much(verdict.error):
+                if self._asked_for_too_much(verdict):
                     self._session.node_budget_ms_max = self._node_budget_ms // 2
                     return self._send(now)
-                says_unknown = self._operation.changes and answer.headers.get("x-artemis-outcome") == "unknown"
-                if says_unknown or not all(attempt.definite for attempt in self._attempts):
-                    verdict.error.definite = False
-                raise verdict.error
+                if self._operation.changes and answer.headers.get("x-artemis-outcome") == "unknown":
+                    verdict.definite = False
+                raise self._final(verdict)
             case TryElsewhere():
                 return self._failed(verdict.reason, surely_not_applied(answer), now, reached=True)
 
@@ -195,17 +202,29 @@ class Call(Generic[T_co]):
         about_budget = isinstance(error, InvalidInput) and error.field == NODE_BUDGET_FIELD
         return about_budget and self._node_budget_ms > 1
 
-    def _failed(self, reason: str, definite: bool, now: float, *, reached: bool) -> Action[T_co]:
-        self._nodes.failed(self._node, now)
+    def _final(self, error: ArtemisError) -> ArtemisError:
+        error.definite = error.definite and all(attempt.definite for attempt in self._attempts)
+        return error
+
+    def _note(self, reason: str, definite: bool, now: float, *, reached: bool) -> None:
+        """Note an attempt that failed. Raises the refusal of the token if no node is left that could accept it."""
         took_s = max(0.0, now - self.attempt_started_at)
         definite = definite or not self._operation.changes
         self._attempts.append(
             Attempt(node=self._node, reason=reason, definite=definite, took_s=took_s, reached=reached)
         )
         logger.debug("%s at %s: %s", self._operation.path, self._node, reason)
-        if len(self._attempts) >= self._policy.attempts_max:
+        away = {attempt.node for attempt in self._attempts if not attempt.reached}
+        if self._refusals and away.union(self._refusals).issuperset(self._nodes.nodes):
+            raise self._final(next(iter(self._refusals.values())))
+
+    def _failed(self, reason: str, definite: bool, now: float, *, reached: bool) -> Action[T_co]:
+        self._nodes.failed(self._node, now)
+        self._note(reason, definite, now, reached=reached)
+        failures = len(self._attempts) - len(self._refusals)
+        if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts are used up", now)
-        delay_s = self._policy.backoff_s(len(self._attempts), self._rng)
+        delay_s = self._policy.backoff_s(failures, self._rng)
         if now + delay_s >= self._deadline:
             self._out_of_time(now)
         if not self._retries.withdraw(now):

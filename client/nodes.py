@@ -6,7 +6,7 @@ import math
 import random
 import re
 from base64 import b64encode
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import unquote_to_bytes, urlsplit, urlunsplit
 
@@ -81,17 +81,18 @@ class NodeChooser:
         self._health = {node: self._health.get(node) or _Health() for node in self._order}
         self._current = self._order.index(current)
 
-    def pick(self, now: float) -> str:
+    def pick(self, now: float, but: Container[str] = ()) -> str:
         """The current node while it works, else the next one that has not failed since its last success.
 
         If all have failed: a node that is no longer avoided, else the one that is avoided for the shortest time. There
-        is always a node to ask. Otherwise three short failures would become an outage.
+        is always a node to ask. Otherwise three short failures would become an outage. ``but``: the last choice.
         """
         count = len(self._order)
 
-        def preference(position: int) -> tuple[bool, float, int]:
-            health = self._health[self._order[position]]
-            return health.failures > 0, max(now, health.avoid_until), (position - self._current) % count
+        def preference(position: int) -> tuple[bool, bool, float, int]:
+            node = self._order[position]
+            health = self._health[node]
+            return node in but, health.failures > 0, max(now, health.avoid_until), (position - self._current) % count
 
         self._current = min(range(count), key=preference)
         return self._order[self._current]

@@ -106,6 +106,13 @@ def test_each_verb_has_the_documented_exit_code(
             assert bool(done.err) == (done.code > 0 or state == 1), (state, line, done)
 
 
+def test_the_admin_token_of_one_member_works_among_several_servers(artemis: Artemis, cluster: Cluster) -> None:
+    for node in cluster.ids:
+        for line in ("token create own --right read", "token list", "token delete own"):
+            done = artemis(f"{line} --token-file {cluster.data_dir(node) / 'admin-token'}")
+            assert done.code == 0, done
+
+
 def test_lists_show_what_clients_see_and_what_they_do_not(artemis: Artemis, service: str) -> None:
     assert artemis(f"register {service} a --url http://10.0.0.7:80/ --zone z1 --metadata v=1").code == 0
     assert artemis(f"register {service} b --url http://10.0.0.8:80/ --zone z2").code == 0

@@ -168,6 +168,36 @@ def test_a_hanging_node_leaves_time_for_another() -> None:
     assert second.timeouts.total_s > 1.0
 
 
+def outcome_with(events: tuple[Event, ...], seed: int, attempts: int = 10) -> tuple[object, list[str]]:
+    """The end of a write if each node always does the same, and the nodes that were asked."""
+    call, asked = new_call(seed=seed, policy=RetryPolicy(attempts_max=attempts)), list[str]()
+    try:
+        action = call.step(None, 0.0)
+        while not isinstance(action, Done):
+            asked += [action.node] if isinstance(action, Send) else []
+            action = call.step(events[NODES.index(action.node)] if isinstance(action, Send) else None, 0.0)
+    except ArtemisError as exc:
+        return (getattr(exc, "code", "unavailable"), exc.definite), asked
+    return action.value, asked
+
+
+@pytest.mark.parametrize(
+    ("third", "attempts", "outcome"),
+    [
+        (answer(), 1, "value"),
+        (answer(http=401), 1, ("http-401", True)),
+        (Failure("refused", definite=True), 10, ("http-401", True)),
+        (Failure("reset", definite=False), 10, ("unavailable", False)),
+        (failed("service-unavailable", outcome="not-applied"), 10, ("unavailable", True)),
+    ],
+)
+def test_nodes_that_refuse_a_token_do_not_decide_for_another(third: Event, attempts: int, outcome: object) -> None:
+    for seed in range(20):
+        found, asked = outcome_with((answer(http=401), answer(http=401), third), seed, attempts)
+        assert found == outcome
+        assert max(map(asked.count, NODES[:2])) <= 1
+
+
 # --- what answers mean
 
 
