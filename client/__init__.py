@@ -17,7 +17,7 @@ Reading order:
   to applications, and ``choice`` picks an instance.
 - ``traffic``: taking instances out of traffic, and their history.
 - ``transports``: ``httpx`` calls services by name.
-- ``connections``, ``sockets`` and ``names``: connections and DNS.
+- ``connections``, ``sockets`` and ``names``: connections and DNS. ``flag``: how their threads wait.
 - ``asgi`` and ``exits``: the beginning and the end of web services and scripts.
 """
 

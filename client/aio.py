@@ -7,7 +7,6 @@ import logging
 import os
 import warnings
 from collections.abc import Awaitable, Callable
-from types import TracebackType
 
 import httpx
 
@@ -74,9 +73,7 @@ class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport,
     async def __aenter__(self) -> AsyncArtemisClient:
         return self
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     def __del__(self) -> None:

@@ -299,13 +299,10 @@ def _reason(exc: Exception) -> str:
     return f"{type(exc).__name__}: {text}" if text else type(exc).__name__
 
 
-class _QuietHttpx(logging.Filter):
+def _is_worth_a_line(record: logging.LogRecord) -> bool:
     """httpx logs each request at INFO. A heartbeat every few seconds would fill the log of an application."""
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        """False for requests to a registry, unless the client itself logs at DEBUG."""
-        about_us = isinstance(record.args, tuple) and any("/artemis/api/" in str(each) for each in record.args)
-        return not about_us or logger.isEnabledFor(logging.DEBUG)
+    about_us = isinstance(record.args, tuple) and any("/artemis/api/" in str(each) for each in record.args)
+    return not about_us or logger.isEnabledFor(logging.DEBUG)
 
 
-logging.getLogger("httpx").addFilter(_QuietHttpx())
+logging.getLogger("httpx").addFilter(_is_worth_a_line)

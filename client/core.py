@@ -20,11 +20,9 @@ from artemis.client.call import Call, Operation, Session
 from artemis.client.leases import Batch, HeartbeatPlan, Lease, Notice, matched
 from artemis.client.nodes import NodeChooser, without_secrets
 from artemis.client.policy import RetryBudget, RetryPolicy
-from artemis.client.results import CONSISTENCIES, Consistency, InstanceVersion, Provenance, Reply, Service, Services
+from artemis.client.results import CONSISTENCIES, Consistency, Provenance, Reply, Service, Services
 from artemis.errors import InvalidInput
 from artemis.model import Instance, Member
-
-logger = logging.getLogger("artemis.client")
 
 T = TypeVar("T")
 
@@ -118,18 +116,15 @@ class Core:
             state="registering",
         )
 
-    def register(
-        self, leases: Sequence[Lease], expected: wire.Expected = wire.ANYTHING
-    ) -> Call[list[InstanceVersion | None]]:
-        """Register the instances of ``leases``. Returns their versions."""
+    def register(self, leases: Sequence[Lease], expected: wire.Expected = wire.ANYTHING) -> Call[None]:
+        """Register the instances of ``leases``, which get their versions."""
         body = wire.encode_instances((lease.instance, lease.ttl_ms, expected) for lease in leases)
 
-        def accept(response: wire.RegistryResponse, _: object, answer: Answer) -> list[InstanceVersion | None]:
+        def accept(response: wire.RegistryResponse, _: object, answer: Answer) -> None:
             failed = failures_of(response)
             _note_registered(leases, failed, answer)
             for failure in failed:
                 raise failure.to_error()
-            return [lease.version for lease in leases]
 
         what, interpret = f"registration of {_named(leases)}", interpreter(wire.RegistryResponse, accept)
         return self._call(what, wire.REGISTER_PATH, interpret, body, changes=True)
@@ -241,22 +236,12 @@ class Core:
             return None
         return self.members(LEARN_BUDGET_S, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
 
-    def next_batch(self, now: float) -> tuple[list[Notice], Batch | None, float | None]:
-        """The next step of the heartbeat loop: notices to report, and the batch to send.
-
-        Without a batch, the third value is the number of seconds to wait; None means until a lease is added.
-        """
-        notices = self.plan.expire(now)
-        batch = self.plan.take(now)
-        return notices, batch, None if batch else self.plan.delay_s(now)
-
     def lease_call(self, batch: Batch) -> Call[BatchResult]:
         """Send ``batch``.
 
         A renewal carries no request ID, because it is idempotent. The registry remembers a limited number of request
         IDs, and heartbeats would displace those of registrations.
         """
-        path = _BATCH_PATHS[batch.kind]
         with_ttl = batch.kind == "register"
         body = wire.encode_instances(
             (lease.instance, lease.ttl_ms, wire.ANYTHING) if with_ttl else (lease.instance, None, lease.expected)
@@ -264,7 +249,7 @@ class Core:
         )
         return self._call(
             f"heartbeat ({batch.kind}) for {_named(batch.leases)}",
-            path,
+            _BATCH_PATHS[batch.kind],
             _BATCH_RESULT,
             body,
             changes=True,

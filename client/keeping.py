@@ -56,13 +56,12 @@ class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
         try:
             with self._lock:
                 self._registering.update(leases)
-            versions = await self._drive(call)
+            await self._drive(call)
             with self._lock:
                 if self._closed:
                     self._late += leases
                     raise closed_during_call()
-                for lease, version in zip(leases, versions, strict=True):
-                    lease.version = version
+                for lease in leases:
                     self._core.plan.add(lease, call.started_at)
             await self._start_keeping(leases)
         except BaseException:
@@ -122,7 +121,9 @@ class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
     async def _next_heartbeat(self) -> None:
         self._wake.clear()
         with self._lock:
-            notices, batch, delay_s = self._core.next_batch(self._clock())
+            plan, now = self._core.plan, self._clock()
+            notices, batch = plan.expire(now), plan.take(now)
+            delay_s = None if batch else plan.delay_s(now)
         await self._tell(notices)
         if batch is not None:
             await self._send_batch(batch)

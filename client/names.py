@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import queue
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_address
+
+from artemis.client.flag import Flag
 
 Resolve = Callable[[str], Sequence[str]]
 """Addresses of a host name. Raises ``OSError``."""
@@ -26,33 +27,20 @@ def system_addresses(host: str) -> Sequence[str]:
 
 
 class _LookUp:
-    """One look-up in its thread. Waiting needs no lock that an exception from a signal handler could leave locked."""
+    """One look-up in its thread."""
 
-    def __init__(self, host: str, resolve: Resolve) -> None:
-        self._host = host
-        self._resolve = resolve
-        self._ended = queue.SimpleQueue[None]()
-        self.is_done = False
+    def __init__(self) -> None:
+        self.done = Flag()
         self.addresses: Sequence[str] = ()
         self.error: OSError | None = None
 
-    def run(self) -> None:
+    def run(self, host: str, resolve: Resolve) -> None:
         try:
-            self.addresses = self._resolve(self._host)
+            self.addresses = resolve(host)
         except (OSError, UnicodeError) as exc:  # UnicodeError: a label is too long
             self.error = exc if isinstance(exc, OSError) else OSError(str(exc))
         finally:
-            self.is_done = True
-            self._ended.put(None)
-
-    def wait(self, timeout_s: float) -> None:
-        if self.is_done:
-            return
-        try:
-            self._ended.get(timeout=timeout_s)
-            self._ended.put(None)  # for the next one who waits
-        except queue.Empty:
-            return
+            self.done.set()
 
 
 class Names:
@@ -72,7 +60,7 @@ class Names:
         if _is_address(host):
             return (host,)
         look_up = self._look_up(host)
-        look_up.wait(timeout_s)
+        look_up.done.wait(timeout_s)
         return self._result(host, look_up)
 
     async def addresses_async(self, host: str, timeout_s: float) -> Sequence[str]:
@@ -81,20 +69,20 @@ class Names:
             return (host,)
         look_up = self._look_up(host)
         ends_at = time.monotonic() + timeout_s
-        while not look_up.is_done and time.monotonic() < ends_at:  # noqa: ASYNC110 - an event of asyncio needs its loop
+        while not look_up.done.is_set() and time.monotonic() < ends_at:  # noqa: ASYNC110 - an event of asyncio needs its loop
             await asyncio.sleep(POLL_S)
         return self._result(host, look_up)
 
     def _look_up(self, host: str) -> _LookUp:
         running = self._running.get(host)
-        if running is None or running.is_done:
-            running = _LookUp(host, self._resolve)
+        if running is None or running.done.is_set():
+            running = _LookUp()
             try:
                 # ``Thread.start`` waits for the thread. An exception from a signal handler could leave its lock locked.
-                _thread.start_new_thread(running.run, ())
+                _thread.start_new_thread(running.run, (host, self._resolve))
             except RuntimeError as exc:  # the system allows no further thread
-                running.error, running.is_done = OSError(str(exc)), True
-                return running
+                running.error = OSError(str(exc))
+                running.done.set()
             self._running[host] = running
         return running
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 
 from artemis.client import traffic
 from artemis.client.answers import REPLY
@@ -12,7 +11,6 @@ from artemis.client.base import AnyRegistration, Http, Transport
 from artemis.client.errors import ClientClosed
 from artemis.client.following import FollowingClient
 from artemis.client.keeping import CLOSE_STEP_S
-from artemis.client.leases import Lease
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.traffic import Effect, History, Reason, Target
 from artemis.client.views import ServiceView
@@ -58,8 +56,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         self._check_usable()
         expected = Expected(expected_revision, expected_epoch)
         lease = self._core.new_lease(instance, ttl_ms, expected, shared=shared, wait=wait)
-        registration = self._registration_type(lease, self)
-        _set_callbacks(registration, lease, on_lease_lost, on_reregistered)
+        registration = self._registration_type(lease, self, on_lease_lost, on_reregistered)
         await self._register([lease], expected, wait=wait)
         return registration
 
@@ -79,9 +76,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         """
         self._check_usable()
         leases = [self._core.new_lease(instance, ttl_ms, shared=shared, wait=wait) for instance in instances]
-        registrations = [self._registration_type(lease, self) for lease in leases]
-        for registration, lease in zip(registrations, leases, strict=True):
-            _set_callbacks(registration, lease, on_lease_lost, on_reregistered)
+        registrations = [self._registration_type(lease, self, on_lease_lost, on_reregistered) for lease in leases]
         size = self._core.plan.batch_max
         try:
             for begin in range(0, len(leases), size):
@@ -254,15 +249,3 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
             while self._idle:
                 await self._close_http(self._idle.popleft()[1])
             await self._close_transport()
-
-
-def _set_callbacks(
-    registration: AnyRegistration,
-    lease: Lease,
-    on_lease_lost: Callable[[AnyRegistration], object] | None,
-    on_reregistered: Callable[[AnyRegistration], object] | None,
-) -> None:
-    if on_lease_lost is not None:
-        lease.on_lost = partial(on_lease_lost, registration)
-    if on_reregistered is not None:
-        lease.on_reregistered = partial(on_reregistered, registration)

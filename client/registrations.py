@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from artemis.client.leases import Lease, LeaseState
@@ -11,13 +13,17 @@ from artemis.model import Instance
 if TYPE_CHECKING:
     from artemis.client.keeping import LeaseKeeper
 
+Callback = Callable[[Any], object] | None
+
 
 class RegistrationView:
     """A registration that the client keeps alive until it is unregistered or the client is closed."""
 
-    def __init__(self, lease: Lease, owner: LeaseKeeper[Any, Any, Any]) -> None:
+    def __init__(self, lease: Lease, owner: LeaseKeeper[Any, Any, Any], on_lost: Callback, on_back: Callback) -> None:
         self._lease = lease
         self._owner = owner
+        lease.on_lost = None if on_lost is None else partial(on_lost, self)
+        lease.on_reregistered = None if on_back is None else partial(on_back, self)
 
     @property
     def instance(self) -> Instance:

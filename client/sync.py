@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import queue
 import threading
 import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
 from functools import wraps
-from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import httpx
@@ -20,6 +17,7 @@ import httpx
 from artemis.client.actions import Answer, Send
 from artemis.client.aio import AsyncRegistration
 from artemis.client.exits import close_at_exit
+from artemis.client.flag import Flag
 from artemis.client.following import FollowingClient
 from artemis.client.keeping import CLOSE_STEP_S
 from artemis.client.operations import Operations
@@ -74,40 +72,10 @@ def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callab
     return call
 
 
-class Flag:
-    """An event for threads.
-
-    ``threading.Event`` has a lock that is taken in Python code. If a signal handler raises an exception there, the lock
-    stays locked, and the heartbeat thread would wait for it for ever. The queue does the same in one step.
-    """
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._tickets = queue.SimpleQueue[None]()
-
-    def is_set(self) -> bool:
-        """True after ``set``, until ``clear``."""
-        return self._is_set
-
-    def set(self) -> None:
-        """End all waits."""
-        self._is_set = True
-        self._tickets.put(None)
-
-    def clear(self) -> None:
-        """Begin again."""
-        self._is_set = False
-        with suppress(queue.Empty):
-            while True:
-                self._tickets.get_nowait()
-
-    def wait(self, timeout_s: float | None) -> None:
-        """Wait for ``set``, at most so many seconds."""
-        if self._is_set:
-            return
-        with suppress(queue.Empty):
-            self._tickets.get(timeout=timeout_s)
-            self._tickets.put(None)  # for the next thread that waits
+def _in_background(name: str, work: Callable[[], Awaitable[None]]) -> threading.Thread:
+    thread = threading.Thread(target=lambda: finish(work()), name=f"artemis-client-{name}", daemon=True)
+    thread.start()
+    return thread
 
 
 class Registration(RegistrationView):
@@ -155,9 +123,7 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
     def __enter__(self) -> ArtemisClient:
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __del__(self) -> None:
@@ -216,12 +182,7 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
 
     def _start_heartbeats(self) -> None:
         if self._thread is None or not self._thread.is_alive():
-            thread = threading.Thread(target=self._run_heartbeats, name="artemis-client-heartbeats", daemon=True)
-            thread.start()
-            self._thread = thread
-
-    def _run_heartbeats(self) -> None:
-        finish(self._keep_leases())
+            self._thread = _in_background("heartbeats", self._keep_leases)
 
     async def _end_heartbeats(self, timeout_s: float) -> None:
         if self._thread is not None and self._thread is not threading.current_thread():
@@ -231,11 +192,7 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
         return self._feeder is not None and self._feeder.is_alive()
 
     def _start_feed(self, feed: object) -> None:
-        self._feeder = threading.Thread(target=self._run_feed, args=(feed,), name="artemis-client-feed", daemon=True)
-        self._feeder.start()
-
-    def _run_feed(self, feed: object) -> None:
-        finish(self._keep_tables(feed))
+        self._feeder = _in_background("feed", lambda: self._keep_tables(feed))
 
     async def _use_files(self, work: Callable[[], None]) -> None:
         work()

@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
-from types import TracebackType
 from typing import Any
 
 import httpx
@@ -61,21 +60,14 @@ class MemoryRegistry:
 
     def async_client(self, **options: Any) -> AsyncArtemisClient:
         """A new client for asyncio. ``options`` are those of ``AsyncArtemisClient``."""
-        return AsyncArtemisClient([URL], transport=_AsyncTransport(self), **options)
+        return AsyncArtemisClient([URL], transport=_Transport(self), **options)
 
     def advance(self, seconds: float) -> None:
         """Let lease time pass at once, as if all clients had been silent. Instances with a shorter TTL end.
 
         A client that still keeps such an instance registers it again with its next heartbeat.
         """
-        done = Future[None]()
-
-        def move() -> None:
-            self._node.advance(round(seconds * 1000))
-            done.set_result(None)
-
-        self._loop.call_soon_threadsafe(move)
-        done.result()
+        asyncio.run_coroutine_threadsafe(self._node.advance(round(seconds * 1000)), self._loop).result()
 
     def close(self) -> None:
         """Stop the registry. Requests that still wait fail."""
@@ -88,9 +80,7 @@ class MemoryRegistry:
     def __enter__(self) -> MemoryRegistry:
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def answer(self, request: httpx.Request, body: bytes) -> Future[httpx.Response]:
@@ -118,7 +108,7 @@ def registry() -> MemoryRegistry:
     return MemoryRegistry()
 
 
-class _Transport(httpx.BaseTransport):
+class _Transport(httpx.BaseTransport, httpx.AsyncBaseTransport):
     def __init__(self, registry: MemoryRegistry) -> None:
         self._registry = registry
 
@@ -127,11 +117,6 @@ class _Transport(httpx.BaseTransport):
             return self._registry.answer(request, request.read()).result()
         except CancelledError:
             raise httpx.ReadError("the registry in memory was closed", request=request) from None
-
-
-class _AsyncTransport(httpx.AsyncBaseTransport):
-    def __init__(self, registry: MemoryRegistry) -> None:
-        self._registry = registry
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         return await asyncio.wrap_future(self._registry.answer(request, await request.aread()))
@@ -151,7 +136,7 @@ class _Node:
         # ``advance`` shall end leases, however many there are.
         self._order(Configure(ProtectionSettings(enabled=False)))
 
-    def advance(self, ms: int) -> None:
+    async def advance(self, ms: int) -> None:
         self._clock_ms += ms
         self._append(())
 
