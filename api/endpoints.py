@@ -40,7 +40,7 @@ from artemis.api.requests import Request
 from artemis.api.sockets import SocketEndpoint, Sockets
 from artemis.api.status.deployment import Deployment
 from artemis.api.status.routes import StatusRoutes
-from artemis.api.status.up_nodes import ClusterRoutes
+from artemis.api.status.up_nodes import up_nodes
 from artemis.api.tokens.routes import TokenRoutes
 from artemis.api.traffic.history import history
 from artemis.api.traffic.listing import ListingRoutes
@@ -165,7 +165,7 @@ def http_endpoints(
     """The endpoints of HTTP requests, by path."""
     status = StatusRoutes(context, deployment, sockets)
     operations = (
-        *_earlier(context, ClusterRoutes(context)),
+        *_earlier(context),
         *_status(status),
         *_replication(context),
         *_management(ManagementRoutes(context)),
@@ -229,7 +229,7 @@ def spoken_at(prefix: str, suffix: str, *, snake_default: bool) -> Spoken:
     return Spoken(unhinted=SNAKE if snake_default else camel, camel=camel)
 
 
-def _earlier(context: HandlerContext, cluster: ClusterRoutes) -> Iterator[_Operation]:
+def _earlier(context: HandlerContext) -> Iterator[_Operation]:
     """What applications ask, as of the earlier servers."""
     writes, lookups = RegistryRoutes(context, Places(context)), DiscoveryRoutes(context)
     yield _Operation("registry/register", "register", "register", writes.register, limited_as="register")
@@ -240,7 +240,7 @@ def _earlier(context: HandlerContext, cluster: ClusterRoutes) -> Iterator[_Opera
     yield _Operation("discovery/services", "services", "services", lookups.services, BOTH)
     yield _Operation("discovery/services-delta", "delta", "delta", lookups.delta)
     for name in ("up-registry-nodes", "up-discovery-nodes"):
-        yield _Operation(f"cluster/{name}", "nodes", "nodes", cluster.up_nodes, BOTH, name)
+        yield _Operation(f"cluster/{name}", "nodes", "nodes", partial(up_nodes, context), BOTH, name)
 
 
 def _status(routes: StatusRoutes) -> Iterator[_Operation]:
@@ -250,7 +250,7 @@ def _status(routes: StatusRoutes) -> Iterator[_Operation]:
         ("node", "node-status", routes.node, None),
         ("cluster", "cluster-status", routes.cluster, "get-cluster"),
         ("leases", "leases", routes.leases, "get-leases"),
-        ("legacy-leases", "leases", routes.legacy_leases, "get-legacy-leases"),
+        ("legacy-leases", "leases", partial(routes.leases, legacy=True), "get-legacy-leases"),
         ("config", "config", routes.config, "get-config"),
         ("deployment", "deployment", routes.deployment, "get-deployment"),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from artemis.api.config.rules import weaknesses
@@ -36,9 +36,7 @@ class Deployment:
 
     def become(self, other: Deployment) -> None:
         """The settings have changed."""
-        for field in fields(self):
-            if field.name != "reload":
-                setattr(self, field.name, getattr(other, field.name))
+        self.place, self.properties, self.weaknesses = other.place, other.properties, other.weaknesses
 
 
 def of_config(config: Config) -> Deployment:

@@ -8,7 +8,7 @@ standstill since.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from datetime import datetime
 from functools import lru_cache
 from typing import NamedTuple
@@ -19,7 +19,6 @@ from artemis.api.cache import weight
 from artemis.api.dialects import Dialect
 from artemis.api.dialects.java import instance_text
 from artemis.api.registry.lease_ttl import is_legacy
-from artemis.model import Record
 from artemis.registry import Registry
 
 LEASES_AT_ONCE = 500
@@ -43,7 +42,6 @@ async def report(
     """
     views = [registry.service(service_id) for service_id in service_ids]
     named = {view.service_id: view.frozen() for view in views if view is not None}
-    rows = _Rows(registry, dialect, epoch_offset_ms)
     pieces: list[bytes] = []
     encoded: list[bytes] = []
     total = waiting = 0
@@ -51,9 +49,17 @@ async def report(
         # The list of another service is still open if there was one.
         before = b"%b%b:[" % (b"]," if total else b"", orjson.dumps(view.service_id))
         for record in view.records:
-            row = rows.of(record) if is_legacy(record.instance.metadata) == legacy else None
-            if row is not None:
-                encoded += (before, row)
+            term = registry.lease(record.lease_id)
+            if term is not None and is_legacy(record.instance.metadata) == legacy:
+                row = {
+                    "creationTime": local_time(term.granted_ms + epoch_offset_ms),
+                    # The lease has not ended. The name is misspelled as by the earlier servers.
+                    "evitionTime": local_time(0),
+                    "instance": instance_text(record.instance),
+                    "renewalTime": local_time(term.renewed_ms + epoch_offset_ms),
+                    "ttl": term.ttl_ms,
+                }
+                encoded += (before, dialect.fragment(row))
                 before = b","
                 total += 1
             waiting += weight(record)
@@ -63,29 +69,6 @@ async def report(
                 waiting = 0
                 await asyncio.sleep(0)
     return Leases(total, [*pieces, *encoded, b"]" if total else b""])
-
-
-class _Rows:
-    def __init__(self, registry: Registry, dialect: Dialect, epoch_offset_ms: int) -> None:
-        self._registry = registry
-        self._encode: Callable[[Mapping[str, object]], bytes] = dialect.fragment
-        self._offset_ms = epoch_offset_ms
-
-    def of(self, record: Record) -> bytes | None:
-        """None if the lease has ended."""
-        term = self._registry.lease(record.lease_id)
-        if term is None:
-            return None
-        return self._encode(
-            {
-                "creationTime": local_time(term.granted_ms + self._offset_ms),
-                # The lease has not ended. The name is misspelled as by the earlier servers.
-                "evitionTime": local_time(0),
-                "instance": instance_text(record.instance),
-                "renewalTime": local_time(term.renewed_ms + self._offset_ms),
-                "ttl": term.ttl_ms,
-            }
-        )
 
 
 def local_time(epoch_ms: int) -> str:

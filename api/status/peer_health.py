@@ -18,29 +18,20 @@ class Health(NamedTuple):
     status: Literal["up", "down", "unknown"]
     can_service_registry: bool | None
     can_service_discovery: bool | None
-    allow_registry_from_other_zone: bool | None
-    allow_discovery_from_other_zone: bool | None
 
 
-UNKNOWN = Health("unknown", None, None, None, None)
+UNKNOWN = Health("unknown", None, None)
 
 
-def health_of(status: NodeStatus, *, any_zone: bool) -> dict[str, Health]:
-    """Every member by node id, this node first. ``status`` is this node's, and ``any_zone`` its setting, which the
-    others are assumed to have too."""
+def health_of(status: NodeStatus) -> dict[str, Health]:
+    """Every member by node id, this node first. ``status`` is this node's."""
     own = Health(
         # Java clients keep the list of nodes for minutes, even from a node that is cut off. They ignore an empty list.
         "up" if is_current(status) else "down",
         # Without a leader the node refuses writes but answers stale reads.
         status.ready and status.known_leader,
         status.ready,
-        any_zone,
-        any_zone,
     )
-    told = {
-        True: Health("up", True, True, any_zone, any_zone),
-        False: Health("down", False, False, any_zone, any_zone),
-        None: UNKNOWN,
-    }
+    told = {True: Health("up", True, True), False: Health("down", False, False), None: UNKNOWN}
     others = {peer.node_id: told[peer.serves] if peer.connected else UNKNOWN for peer in status.peers}
     return {status.node_id: own, **others}

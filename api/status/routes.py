@@ -56,24 +56,19 @@ class StatusRoutes:
 
     async def node(self, request: Request) -> Answer:
         """This node."""
-        dialect = await self._dialect(request)
-        status = self._context.node.status()
-        member = self._members(status)[status.node_id]
-        health = self._health(status)[status.node_id]
-        return self._answer(dialect, {"nodeStatus": _node_status(dialect, member, health, status)}, status)
+        own, *_ = await self._nodes(request)
+        return self._context.told(request, {"nodeStatus": own}, "stale")
 
     async def cluster(self, request: Request) -> Answer:
         """Every member, also those that cannot be reached; this node first."""
-        dialect = await self._dialect(request)
-        status = self._context.node.status()
-        members = self._members(status)
-        nodes = [
-            _node_status(dialect, members[node_id], health, status) for node_id, health in self._health(status).items()
-        ]
-        return self._answer(dialect, {"nodeCount": len(nodes), "nodesStatus": nodes}, status)
+        nodes = await self._nodes(request)
+        return self._context.told(request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
 
-    def _health(self, status: NodeStatus) -> dict[str, Health]:
-        return health_of(status, any_zone=self._context.settings.any_zone)
+    async def _nodes(self, request: Request) -> list[dict[str, object]]:
+        await self._context.place(request)
+        status, any_zone = self._context.node.status(), self._context.settings.any_zone
+        members, health = self._members(status), health_of(status)
+        return [_node_status(request.dialect, members[name], health[name], status, any_zone) for name in members]
 
     async def report(self, request: Request) -> Answer:
         """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
@@ -119,22 +114,15 @@ class StatusRoutes:
         """The end of this node's log, and where its tasks are."""
         return self._context.told(request, {"log": list(recent), "tasks": tasks()}, "stale")
 
-    async def leases(self, request: Request) -> Answer:
-        """Leases of all instances without the ``java_registry`` mark."""
-        return await self._leases(request, legacy=False)
-
-    async def legacy_leases(self, request: Request) -> Answer:
-        """Leases of instances with the ``java_registry`` mark."""
-        return await self._leases(request, legacy=True)
-
     async def config(self, request: Request) -> Answer:
         """Every setting, secrets hidden."""
-        properties = Data(self._deployment.properties)
-        answer = {"properties": properties, "sources": Data(SOURCES)}
-        return self._answer(await self._dialect(request), answer, self._context.node.status())
+        await self._context.place(request)
+        answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
+        return self._context.told(request, answer, "stale")
 
     async def deployment(self, request: Request) -> Answer:
         """The place of this node."""
+        await self._context.place(request)
         place = self._deployment.place
         names = {
             "app.id": "appId",
@@ -145,7 +133,7 @@ class StatusRoutes:
         }
         properties = {name: str(place[own]) for name, own in names.items() if place[own] is not None}
         answer = {**place, "properties": Data(properties), "sources": Data(SOURCES)}
-        return self._answer(await self._dialect(request), dict(sorted(answer.items())), self._context.node.status())
+        return self._context.told(request, dict(sorted(answer.items())), "stale")
 
     async def reload(self, request: Request) -> Answer:
         """Take over changed settings."""
@@ -165,7 +153,8 @@ class StatusRoutes:
         status = self._context.node.status()
         return Answer(orjson.dumps(counts), "success", status, self._context.node.registry.revision)
 
-    async def _leases(self, request: Request, *, legacy: bool) -> Answer:
+    async def leases(self, request: Request, *, legacy: bool = False) -> Answer:
+        """Leases of all instances without the ``java_registry`` mark. ``legacy``: of those with it."""
         body = await self._which_leases(request)
         dialect = self._context.dialect(body.naming, request)
         async with self._listing:
@@ -185,10 +174,6 @@ class StatusRoutes:
             return read_leases_query(request.query)
         return read_leases(await request.body(self._bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
 
-    async def _dialect(self, request: Request) -> Dialect:
-        await self._context.place(request)
-        return request.dialect
-
     def _members(self, status: NodeStatus) -> Mapping[str, Member]:
         """Every member. Those that have not announced their address yet have empty strings."""
         nameless = (status.node_id, *(peer.node_id for peer in status.peers))
@@ -197,10 +182,6 @@ class StatusRoutes:
             node_id: announced.get(node_id) or Member(node_id=node_id, url="", region_id="", zone_id="")
             for node_id in nameless
         }
-
-    def _answer(self, dialect: Dialect, fields: Mapping[str, object], status: NodeStatus) -> Answer:
-        revision = self._context.node.registry.revision
-        return Answer(dialect.reported(fields), "success", status, revision, "stale")
 
 
 def safety(registry: Registry) -> dict[str, object]:
@@ -218,20 +199,23 @@ def safety(registry: Registry) -> dict[str, object]:
     }
 
 
-def _node_status(dialect: Dialect, member: Member, health: Health, status: NodeStatus) -> dict[str, object]:
+def _node_status(
+    dialect: Dialect, member: Member, health: Health, status: NodeStatus, any_zone: bool
+) -> dict[str, object]:
     """One member as JSON fields. Java's form has exactly the fields of the earlier Java server.
 
     The other form adds the leader and that server's names for the place of a node.
     """
     node = node_fields(member)
+    allows = None if health.status == "unknown" else any_zone  # the others are assumed to have this setting too
     more: dict[str, object] = {}
     if dialect.strict:
         node |= {"nodeId": member.node_id, "regionId": member.region_id, "zoneId": member.zone_id}
         more["leader"] = member.node_id == status.leader_id if status.known_leader else None
     return {
         **more,
-        "allowDiscoveryFromOtherZone": health.allow_discovery_from_other_zone,
-        "allowRegistryFromOtherZone": health.allow_registry_from_other_zone,
+        "allowDiscoveryFromOtherZone": allows,
+        "allowRegistryFromOtherZone": allows,
         "canServiceDiscovery": health.can_service_discovery,
         "canServiceRegistry": health.can_service_registry,
         "node": node,

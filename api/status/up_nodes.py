@@ -12,42 +12,27 @@ from msgspec.structs import replace
 
 from artemis.api.answers import Answer, Refusal
 from artemis.api.context import HandlerContext
-from artemis.api.dialects.bodies import ServiceBody
 from artemis.api.requests import Request
-from artemis.api.status.peer_health import Health, health_of
+from artemis.api.status.peer_health import health_of
 from artemis.model import Member
 
 NO_NODES = "No available service nodes."
 
 
-class ClusterRoutes:
-    """Handlers of both operations. They raise ``HttpFault`` for requests that cannot be read."""
-
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
-        self._node = context.node
-        self._settings = context.settings
-
-    async def up_nodes(self, request: Request) -> Answer:
-        """The members that serve now."""
-        place = await self._context.place(request)
-        registry = self._node.registry
-        status = self._node.status()
-        health = health_of(status, any_zone=self._settings.any_zone)
-        members = [
-            member
-            for node_id, member in registry.members.items()
-            if node_id in health and _serves(member, health[node_id], place)
-        ]
-        # The zone of this node first. Within a zone, the order is the same on every node.
-        members.sort(key=lambda member: (member.zone_id != self._settings.zone_id, member.node_id))
-        if not members:
-            raise Refusal("data-not-found", NO_NODES, consistency="stale")
-        if request.scope["scheme"] == "http" and self._settings.plain_listen is not None:
-            port = self._settings.plain_listen.port
-            members = [replace(member, url=_plain(member.url, port)) for member in members]
-        body = request.dialect.reported({"nodes": [*map(node_fields, members)]})
-        return Answer(body, "success", status, registry.revision, "stale")
+async def up_nodes(context: HandlerContext, request: Request) -> Answer:
+    """The members that serve now. Those that refuse other zones are listed only for their own, compared exactly."""
+    place, settings = await context.place(request), context.settings
+    up = {node_id for node_id, health in health_of(context.node.status()).items() if health.status == "up"}
+    members = [member for node_id, member in context.node.registry.members.items() if node_id in up]
+    if not settings.any_zone:
+        members = [each for each in members if (each.region_id, each.zone_id) == (place.region_id, place.zone_id)]
+    # The zone of this node first. Within a zone, the order is the same on every node.
+    members.sort(key=lambda member: (member.zone_id != settings.zone_id, member.node_id))
+    if not members:
+        raise Refusal("data-not-found", NO_NODES, consistency="stale")
+    if request.scope["scheme"] == "http" and settings.plain_listen is not None:
+        members = [replace(member, url=_plain(member.url, settings.plain_listen.port)) for member in members]
+    return context.told(request, {"nodes": [*map(node_fields, members)]}, "stale")
 
 
 def node_fields(member: Member) -> dict[str, object]:
@@ -63,12 +48,3 @@ def _plain(url: str, port: int) -> str:
         return url
     host = parts.netloc.removesuffix(f":{parts.port}")
     return parts._replace(scheme="http", netloc=f"{host}:{port}").geturl()
-
-
-def _serves(member: Member, health: Health, place: ServiceBody) -> bool:
-    """Whether the member is listed. Nodes that refuse other zones are listed only for their own, compared exactly."""
-    if health.status != "up":
-        return False
-    if health.allow_registry_from_other_zone:
-        return True
-    return member.zone_id == place.zone_id and member.region_id == place.region_id
