@@ -23,9 +23,9 @@ from artemis.api.discovery.routes import DiscoveryRoutes
 from artemis.api.faults import HttpFault
 from artemis.api.integrations.consul.agent import AgentRoutes
 from artemis.api.integrations.consul.catalog import ConsulRoutes
-from artemis.api.integrations.envoy import EnvoyRoutes
+from artemis.api.integrations.envoy import serve_envoy
 from artemis.api.integrations.eureka.routes import EurekaRoutes
-from artemis.api.integrations.views import LISTS, ViewRoutes, Views
+from artemis.api.integrations.views import LISTS, Views, serve_list, serve_members
 from artemis.api.management.routes import ManagementRoutes
 from artemis.api.members.routes import MemberRoutes
 from artemis.api.push.java_changes import AllChanges, ChangeMessages, ServiceChanges
@@ -170,7 +170,7 @@ def http_endpoints(
         *_replication(context),
         *_management(ManagementRoutes(context)),
         *_new(context, status, str(deployment.place["appId"] or "")),
-        *_views(ViewRoutes(context, views)),
+        *_views(context, views),
         _Operation("watch", "watch", "watch", WatchPoll(context, watches).get, GET),
     )
     found: dict[str, Endpoint] = {}
@@ -322,11 +322,13 @@ def _new(context: HandlerContext, status: StatusRoutes, cluster: str) -> Iterato
         yield _Operation(path, name, kind, handler, methods, suffixes=(BARE,), spoken=NEW)
 
 
-def _views(routes: ViewRoutes) -> Iterator[_Operation]:
-    for listed in LISTS:
-        name = listed.view.name
-        yield _Operation(f"discovery/{name}", name, "services", routes.of(listed), GET, suffixes=(BARE,))
-    yield _Operation("cluster/prometheus", "prometheus", "nodes", routes.members, GET, suffixes=(BARE,))
+def _views(context: HandlerContext, views: Views) -> Iterator[_Operation]:
+    for view in LISTS:
+        name, handler = view.name, partial(serve_list, context, views, view)
+        yield _Operation(f"discovery/{name}", name, "services", handler, GET, suffixes=(BARE,))
+    yield _Operation(
+        "cluster/prometheus", "prometheus", "nodes", partial(serve_members, context), GET, suffixes=(BARE,)
+    )
 
 
 Row = tuple[str, str, str, Kind, Handler]
@@ -335,11 +337,11 @@ Row = tuple[str, str, str, Kind, Handler]
 
 def open_paths(context: HandlerContext, views: Views) -> OpenPaths:
     """The endpoints whose paths belong to other programs. Most have variable parts."""
-    envoy = EnvoyRoutes(context, views)
+    envoy = partial(serve_envoy, context, views)
     return OpenPaths(
         (
             *_foreign(context, ("/eureka", "/eureka/v2"), _eureka(EurekaRoutes(context, views))),
-            *_foreign(context, ("/v3",), (("POST", "discovery:endpoints", "envoy", "services", envoy.endpoints),)),
+            *_foreign(context, ("/v3",), (("POST", "discovery:endpoints", "envoy", "services", envoy),)),
             *_foreign(context, ("/v1",), _consul(context, views)),
         )
     )

@@ -15,7 +15,7 @@ from artemis.api.answers import Answer
 from artemis.api.context import HandlerContext
 from artemis.api.dialects.bounds import bounded
 from artemis.api.faults import bad_request
-from artemis.api.integrations.reading import Selection, healthy, reach
+from artemis.api.integrations.reading import Selection, reach
 from artemis.api.integrations.targets import Target
 from artemis.api.integrations.views import View, Views
 from artemis.api.requests import Request
@@ -50,34 +50,27 @@ def line(target: Target) -> bytes:
 VIEW = View("envoy", line, unfit=frozenset(("no-port", "host-name")))
 
 
-class EnvoyRoutes:
-    """Handler of Envoy's requests."""
-
-    def __init__(self, context: HandlerContext, views: Views) -> None:
-        self._context = context
-        self._views = views
-
-    async def endpoints(self, request: Request) -> Answer:
-        """The endpoints of each service that the request names. Raises ``HttpFault``."""
-        content = await request.content(self._context.settings.body_bytes_max)
-        try:
-            names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
-        except (msgspec.DecodeError, RecursionError) as exc:
-            raise bad_request(f"body: must be a discovery request: {exc}") from exc
-        if len(names) > NAMES_MAX:
-            raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
-        reached = await reach(self._context, request)
-        registry = self._context.node.registry
-        revision = registry.revision
-        versions = [service.revision for service in map(registry.service, names) if service is not None]
-        batches = self._views.lines(VIEW, Selection(names, None, healthy))
-        lines: defaultdict[str, list[bytes]] = defaultdict(list)
-        async for batch in batches:
-            for name, some in batch:
-                lines[canonical(name)].append(some)
-        resources = [await _assignment(name, lines[canonical(name)]) for name in names]
-        body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
-        return Answer(body, "success", reached.status, revision, reached.level)
+async def serve_envoy(context: HandlerContext, views: Views, request: Request) -> Answer:
+    """The endpoints of each service that the request names. Raises ``HttpFault``."""
+    content = await request.content(context.settings.body_bytes_max)
+    try:
+        names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
+    except (msgspec.DecodeError, RecursionError) as exc:
+        raise bad_request(f"body: must be a discovery request: {exc}") from exc
+    if len(names) > NAMES_MAX:
+        raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
+    reached = await reach(context, request)
+    registry = context.node.registry
+    revision = registry.revision
+    versions = [service.revision for service in map(registry.service, names) if service is not None]
+    batches = views.lines(VIEW, Selection(names, None, healthy=True))
+    lines: defaultdict[str, list[bytes]] = defaultdict(list)
+    async for batch in batches:
+        for name, some in batch:
+            lines[canonical(name)].append(some)
+    resources = [await _assignment(name, lines[canonical(name)]) for name in names]
+    body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
+    return Answer(body, "success", reached.status, revision, reached.level)
 
 
 async def _assignment(name: str, parts: list[bytes]) -> dict[str, object]:

@@ -8,7 +8,7 @@ otherwise show everything.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from http import HTTPStatus
 from itertools import groupby
 from typing import NamedTuple
@@ -17,7 +17,6 @@ from artemis.api.cache import ENCODED_AT_ONCE, EncodedServices, Form, Wanted
 from artemis.api.context import HandlerContext
 from artemis.api.faults import HttpFault, bad_request, shown
 from artemis.api.integrations.lists import Batch
-from artemis.api.integrations.targets import Target
 from artemis.api.options import ReadOptions, option_named
 from artemis.api.requests import Request
 from artemis.api.settings import Consistency
@@ -54,22 +53,9 @@ async def reach(context: HandlerContext, request: Request, options: ReadOptions 
         raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, exc.message + reasons) from exc
 
 
-State = Callable[[Target], bool]
-
-
-def any_state(_: Target) -> bool:
-    """A ``State``: all instances."""
-    return True
-
-
-def healthy(target: Target) -> bool:
-    """A ``State``: those that take requests."""
-    return target.is_healthy
-
-
-def unhealthy(target: Target) -> bool:
-    """A ``State``: the others."""
-    return not target.is_healthy
+async def catch_up(context: HandlerContext, request: Request) -> None:
+    """Wait for all acknowledged writes, before an instance is called unknown: after 404 a client asks no other node."""
+    await reach(context, request, ReadOptions("linearizable", 0, None, context.settings.request_timeout_ms))
 
 
 class Selection(NamedTuple):
@@ -79,13 +65,8 @@ class Selection(NamedTuple):
     """As the request spells them; None: all that have instances."""
     wanted: Wanted | None
     """None: every instance of these services."""
-    state: State
-    """One of the functions above."""
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether many clients ask for the same."""
-        return self.services is None and self.wanted is None
+    healthy: bool | None
+    """True: those that take requests. False: the others. None: both."""
 
 
 def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
@@ -120,8 +101,8 @@ def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
         )
 
     is_filter = bool(regions or zones or entries)
-    state = any_state if "true" in given["all"] else healthy
-    return Selection(tuple(services.values()) or None, wanted if is_filter else None, state)
+    healthy = None if "true" in given["all"] else True
+    return Selection(tuple(services.values()) or None, wanted if is_filter else None, healthy)
 
 
 async def encoded(

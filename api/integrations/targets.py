@@ -10,6 +10,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Iterable, Set
+from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 from socket import AF_INET, inet_pton
 from sys import getsizeof
@@ -27,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 PORT_MAX = 65_535
 WEIGHT_MAX = 10_000
+REGION = "dc1"
+"""What DNS and Consul call the region of a node that has none."""
 CONSUL_FIELDS = "consul.agent"
 """Metadata entry of the instances that clients of Consul registered."""
 HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
@@ -146,11 +149,9 @@ def target_of(record: Record, *, is_out: bool = False) -> Target | None:
 def _host(text: str | None) -> tuple[str, bool] | None:
     """The host, and whether it is a name. None if it is neither a name nor an address."""
     text = (text or "").strip()
-    try:
+    with suppress(OSError, ValueError):
         inet_pton(AF_INET, text)
         return text, False  # much faster than the rest, and the usual case
-    except (OSError, ValueError):
-        pass
     try:
         address = ip_address(text)
     except ValueError:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Iterable, Set
 from http import HTTPStatus
 from typing import NamedTuple
 
 from artemis.api.answers import Answer
 from artemis.api.cache import EncodedServices, Form, parts_of
-from artemis.api.context import Handler, HandlerContext
+from artemis.api.context import HandlerContext
 from artemis.api.faults import HttpFault
 from artemis.api.integrations import prometheus, traefik
-from artemis.api.integrations.lists import Batch, Frame, Lists, Piece, bare, joined
-from artemis.api.integrations.reading import Selection, State, encoded, reach, read_selection
+from artemis.api.integrations.lists import Batch, Found, Frame, Lists, Piece, bare, joined
+from artemis.api.integrations.reading import Selection, encoded, reach, read_selection
 from artemis.api.integrations.targets import NO_PORT, LeftOut, Reason, Target
 from artemis.api.requests import Request
 from artemis.model import Record, canonical
@@ -24,7 +24,7 @@ displace all that look-ups need."""
 
 
 class View(NamedTuple):
-    """How one program reads an instance."""
+    """How one program reads instances."""
 
     name: str
     """In the path, the metrics and the log."""
@@ -32,22 +32,16 @@ class View(NamedTuple):
     """One instance, with the line break."""
     unfit: Set[Reason] = NO_PORT
     """What an instance may not lack."""
-
-
-class ListView(NamedTuple):
-    """A view of all services."""
-
-    view: View
-    before: bytes
-    frame: Frame
-    after: bytes
-    nothing: bytes
-    """The list without services."""
+    before: bytes = b"["
+    frame: Frame = bare
+    after: bytes = b"]"
+    nothing: bytes | None = None
+    """These four make a list of the lines, as in ``joined``."""
 
 
 LISTS = (
-    ListView(View("prometheus", prometheus.line), b"[", bare, b"]", b"[]"),
-    ListView(View("traefik", traefik.line), b'{"http":{"services":{', traefik.frame, b"}}}", b"{}"),
+    View("prometheus", prometheus.line),
+    View("traefik", traefik.line, before=b'{"http":{"services":{', frame=traefik.frame, after=b"}}}", nothing=b"{}"),
 )
 
 
@@ -59,7 +53,7 @@ class Views:
         self.lists = Lists(context.node)
         self.kept = EncodedServices(LINES_BYTES_MAX, context.shown)
         self._node = context.node
-        self._forms: dict[tuple[View, State], Form] = {}
+        self._forms: dict[tuple[View, bool | None], Form] = {}
 
     @property
     def size_bytes(self) -> int:
@@ -80,64 +74,55 @@ class Views:
     async def lines(self, view: View, selection: Selection) -> AsyncIterator[Batch]:
         """The lines of each service by its name, as they are at the first step, those of one turn of the event loop at
         a time. Services without lines are left out if nobody asked for them by name, and come last otherwise."""
+        form = self._form(view, selection.healthy)
         if selection.services is None:
-            async for batch in self._encoded(view, selection, await self.services()):
+            async for batch in encoded(self.kept, form, await self.services(), selection.wanted):
                 yield [each for each in batch if each[1]]
             return
         asked = {canonical(name): name for name in selection.services}
         services = [service for service in map(self.service, asked) if service is not None]
         empty = dict(asked)
-        async for batch in self._encoded(view, selection, services):
+        async for batch in encoded(self.kept, form, services, selection.wanted):
             found = [(asked[canonical(name)], lines) for name, lines in batch if lines]
             for name, _ in found:
                 empty.pop(canonical(name), None)
             yield found
         yield [(name, b"") for name in empty.values()]
 
-    def _encoded(self, view: View, selection: Selection, services: Sequence[ServiceView]) -> AsyncIterator[Batch]:
-        return encoded(self.kept, self._form(view, selection.state), services, selection.wanted)
+    async def find(self, request: Request, view: View, selection: Selection, *, of_any_age: bool = False) -> Found:
+        """The lines as one list. That of all instances is kept: many clients ask for it."""
 
-    def _form(self, view: View, state: State) -> Form:
+        def make() -> AsyncIterator[Piece]:
+            return joined(view.before, self.lines(view, selection), view.frame, view.after, nothing=view.nothing)
+
+        name = (view, selection.healthy) if selection.services is None and selection.wanted is None else None
+        return await self.lists.find(request, name, make, of_any_age=of_any_age)
+
+    def _form(self, view: View, healthy: bool | None) -> Form:
         """The same one each time, for the cache."""
-        key = view, state
+        key = view, healthy
         if key not in self._forms:
 
             def lines(records: Iterable[Record], out: Set[int]) -> bytes:
                 targets = self.left_out.targets(view.name, records, out, unfit=view.unfit)
-                return b"".join([view.line(target) for target in targets if state(target)])
+                return b"".join([view.line(target) for target in targets if healthy in (None, target.is_healthy)])
 
             self._forms[key] = Form(lines)
         return self._forms[key]
 
 
-class ViewRoutes:
-    """Handlers of the views in ``LISTS``."""
+async def serve_list(context: HandlerContext, views: Views, view: View, request: Request) -> Answer:
+    """One of ``LISTS``. Raises ``HttpFault``."""
+    selection = read_selection(request.query)
+    status, level, of_any_age = await reach(context, request)
+    found = await views.find(request, view, selection, of_any_age=of_any_age)
+    return Answer(found.body, "success", status, found.revision, level, found.headers, rest=found.rest)
 
-    def __init__(self, context: HandlerContext, views: Views) -> None:
-        self._context = context
-        self._views = views
 
-    def of(self, listed: ListView) -> Handler:
-        """The handler of a view. It raises ``HttpFault``."""
-
-        async def get(request: Request) -> Answer:
-            selection = read_selection(request.query)
-            status, level, of_any_age = await reach(self._context, request)
-
-            def make() -> AsyncIterator[Piece]:
-                batches = self._views.lines(listed.view, selection)
-                return joined(listed.before, batches, listed.frame, listed.after, nothing=listed.nothing)
-
-            name = (listed.view.name, selection.state) if selection.is_whole else None
-            found = await self._views.lists.find(request, name, make, of_any_age=of_any_age)
-            return Answer(found.body, "success", status, found.revision, level, found.headers, rest=found.rest)
-
-        return get
-
-    async def members(self, request: Request) -> Answer:
-        """The members of the cluster, for Prometheus."""
-        status, level, _ = await reach(self._context, request)
-        registry = self._context.node.registry
-        if not registry.members:
-            raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, "no member has announced its address yet")
-        return Answer(prometheus.members(registry.members.values()), "success", status, registry.revision, level)
+async def serve_members(context: HandlerContext, request: Request) -> Answer:
+    """The members of the cluster, for Prometheus. Raises ``HttpFault``."""
+    status, level, _ = await reach(context, request)
+    registry = context.node.registry
+    if not registry.members:
+        raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, "no member has announced its address yet")
+    return Answer(prometheus.members(registry.members.values()), "success", status, registry.revision, level)

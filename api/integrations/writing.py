@@ -19,8 +19,6 @@ from artemis.management.model import Author, Target
 from artemis.model import Instance, InstanceKey, Record
 from artemis.outcomes import Managed, Registered, Unregistered
 
-NO_INSTANCE = "is not registered"
-
 
 class Writer:
     """Makes the changes of one node. Its methods raise ``HttpFault``."""
@@ -59,7 +57,7 @@ class Writer:
         except ArtemisError as exc:
             return self._refused(request, exc)
         if missing:
-            raise no_instance(f"{key.service_id}/{key.instance_id}")
+            raise no_instance(key.service_id, key.instance_id)
         return self._written(revision)
 
     async def unregister(self, request: Request, key: InstanceKey) -> Answer:
@@ -106,6 +104,6 @@ class Writer:
         return Answer(body, refusal.code, status, revision, headers=outcome, http_status=http_status)
 
 
-def no_instance(named: str) -> HttpFault:
+def no_instance(*ids: str) -> HttpFault:
     """HTTP 404, after which clients register again."""
-    return HttpFault(HTTPStatus.NOT_FOUND, f"{named}: {NO_INSTANCE}")
+    return HttpFault(HTTPStatus.NOT_FOUND, f"{'/'.join(ids)}: is not registered")

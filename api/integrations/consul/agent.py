@@ -19,10 +19,9 @@ from artemis.api.dialects.reading import is_blank, parse
 from artemis.api.faults import HttpFault, bad_request, shown
 from artemis.api.integrations.consul.catalog import seconds_of
 from artemis.api.integrations.consul.ids import Ids
-from artemis.api.integrations.reading import reach
+from artemis.api.integrations.reading import catch_up
 from artemis.api.integrations.targets import CONSUL_FIELDS, PORT_MAX, UP
 from artemis.api.integrations.writing import Writer, no_instance
-from artemis.api.options import ReadOptions
 from artemis.api.requests import Request
 from artemis.management.edits import Begin, End
 from artemis.model import Instance, Record, canonical
@@ -173,9 +172,7 @@ class AgentRoutes:
         name = request.names[-1].removeprefix(CHECK)
         record = await self._ids.find(name)
         if record is None:
-            # A client would register it again, so this must not be for a registration that has not arrived here yet.
-            timeout_ms = self._context.settings.request_timeout_ms
-            await reach(self._context, request, ReadOptions("linearizable", 0, None, timeout_ms))
+            await catch_up(self._context, request)
             record = await self._ids.find(name)
         if record is None:
             raise no_instance(name)

@@ -21,9 +21,9 @@ from artemis.api.answers import Answer
 from artemis.api.cache import LINES_AT_ONCE
 from artemis.api.context import HandlerContext
 from artemis.api.faults import HttpFault, bad_request, shown
-from artemis.api.integrations.lists import Batch, Found, Piece, bare, joined
-from artemis.api.integrations.reading import Reached, Selection, State, any_state, healthy, reach, unhealthy
-from artemis.api.integrations.targets import JSON_LINE, PULLED_OUT, UP, Reason, Target, is_up, tags_of
+from artemis.api.integrations.lists import Batch, Found, bare, joined
+from artemis.api.integrations.reading import Reached, Selection, reach
+from artemis.api.integrations.targets import JSON_LINE, PULLED_OUT, REGION, UP, Reason, Target, is_up, tags_of
 from artemis.api.integrations.views import View, Views
 from artemis.api.options import ReadOptions
 from artemis.api.requests import Request
@@ -32,8 +32,6 @@ from artemis.api.watch.poll import next_changes
 from artemis.consensus.status import NodeStatus
 from artemis.model import Instance, canonical
 
-REGION = "dc1"
-"""Data center of a node without a region."""
 WAIT = "5m"
 
 DURATION_CHARACTERS_MAX = 64
@@ -121,9 +119,8 @@ def _check_lines(target: Target) -> bytes:
 
 
 STALE = ReadOptions("stale", 0, None, 1)
-ALL = Selection(None, None, any_state)
-STATES: dict[str, State | None] = {"any": any_state, "passing": healthy, "warning": None, "critical": unhealthy}
-"""None: no instance is in this state."""
+ALL = Selection(None, None, None)
+STATES = ("any", "passing", "warning", "critical")
 
 
 class Asked(NamedTuple):
@@ -169,7 +166,7 @@ class ConsulRoutes:
     async def health_service(self, request: Request) -> Answer:
         """The instances of a service with their node and checks."""
         only_passing = dict(request.query).get("passing", "false") not in ("false", "0")
-        return await self._of_service(request, self._health, healthy if only_passing else any_state)
+        return await self._of_service(request, self._health, True if only_passing else None)
 
     async def catalog_service(self, request: Request) -> Answer:
         """The instances of a service, flat."""
@@ -179,7 +176,7 @@ class ConsulRoutes:
         """The checks of a service."""
         return await self._of_service(request, self._checks)
 
-    async def _of_service(self, request: Request, view: View, state: State = any_state) -> Answer:
+    async def _of_service(self, request: Request, view: View, healthy: bool | None = None) -> Answer:
         (name,) = request.names
         tags = {canonical(value) for key, value in request.query if key == "tag"}
 
@@ -187,27 +184,20 @@ class ConsulRoutes:
             return tags <= set(map(canonical, tags_of(instance)))
 
         asked = await self._ask(request, name)
-        return await self._list(request, asked, view, Selection((name,), wanted if tags else None, state))
+        return asked.answer(
+            await self._views.find(request, view, Selection((name,), wanted if tags else None, healthy))
+        )
 
     async def health_state(self, request: Request) -> Answer:
         """The checks of all services in one state."""
         (name,) = request.names
         if name not in STATES:
             raise bad_request(f"state: must be one of {', '.join(STATES)}, not {shown(name)}")
-        state = STATES[name]
-        asked = await self._ask(request, listed=(self._checks, state))
-        if state is None:
-            return asked.answer(b"[]")
-        return await self._list(request, asked, self._checks, Selection(None, None, state))
-
-    async def _list(self, request: Request, asked: Asked, view: View, selection: Selection) -> Answer:
-        """All lines as one JSON list."""
-
-        def make() -> AsyncIterator[Piece]:
-            return joined(b"[", self._views.lines(view, selection), bare, b"]")
-
-        name = (view, selection.state) if selection.is_whole else None
-        return asked.answer(await self._views.lists.find(request, name, make))
+        if name == "warning":  # no instance is in this state
+            return (await self._ask(request)).answer(b"[]")
+        healthy = None if name == "any" else name == "passing"
+        asked = await self._ask(request, listed=(self._checks, healthy))
+        return asked.answer(await self._views.find(request, self._checks, Selection(None, None, healthy)))
 
     async def catalog_nodes(self, request: Request) -> Answer:
         """The machines that have instances."""

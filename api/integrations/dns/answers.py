@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import msgspec
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
@@ -28,17 +29,14 @@ REFRESH_AGE = 0.5
 """From this age on the node is asked again while the answer is still used."""
 
 
-class _Made:
+class _Made(msgspec.Struct):
     """An answer that was made, and what it was made from."""
 
-    __slots__ = ("end", "known", "next", "reply")
-
-    def __init__(self, reply: Reply, known: Known, end: int) -> None:
-        """``end``: where the question ends in a message."""
-        self.reply = reply
-        self.known = known
-        self.end = end
-        self.next = 0
+    reply: Reply
+    known: Known
+    end: int
+    """Where the question ends in a message."""
+    next: int = 0
 
 
 class Answers:

@@ -30,15 +30,12 @@ Key = tuple[str, bool]
 UNABLE = Found("unable")
 
 
-class Known:
+class Known(msgspec.Struct):
     """What the node said about ``key``, and when."""
 
-    __slots__ = ("found", "key", "read_at")
-
-    def __init__(self, key: Key, found: Found, read_at: float) -> None:
-        self.key = key
-        self.found = found
-        self.read_at = read_at
+    key: Key
+    found: Found
+    read_at: float
 
     def age(self, now: float) -> float:
         """1 is the age at which the node must be asked again."""

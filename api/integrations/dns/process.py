@@ -15,15 +15,13 @@ from artemis.api.cache import ShownRecords
 from artemis.api.frames import frame, read_frame
 from artemis.api.integrations.dns.directory import Directory
 from artemis.api.integrations.dns.messages import Questions, Setup
-from artemis.api.integrations.targets import LeftOut
+from artemis.api.integrations.targets import REGION, LeftOut
 from artemis.api.rate_limits import DEFAULT_LIMITS
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.settings import DnsSettings, HttpSettings
 
 logger = logging.getLogger(__name__)
 
-REGION = "dc1"
-"""In names, if the node has no region."""
 RESTART_SECONDS = 1.0
 SECONDS_PER_LOOKUP = 0.0001
 """10,000 look-ups a second take a tenth of the node's time. No flood of new names gets more."""

@@ -55,9 +55,7 @@ def main() -> None:
     # Signals are for the node, and a terminal sends them to both.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    setup = msgspec.json.decode(sys.argv[1], type=Setup)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(serve(setup))
+    uvloop.run(serve(msgspec.json.decode(sys.argv[1], type=Setup)))
 
 
 if __name__ == "__main__":

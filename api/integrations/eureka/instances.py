@@ -6,7 +6,7 @@ The registry has no field for some of what they send. That is kept in the metada
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -78,15 +78,8 @@ class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
     metadata: dict[str, object] | None = None
 
 
-class Asked(NamedTuple):
-    """An instance to register, and the time to live of its lease in milliseconds, as its client wants it."""
-
-    instance: Instance
-    ttl_ms: int
-
-
-def read_instance(fields: object, app: str) -> Asked:
-    """The instance that is registered at the path of ``app``. Raises ``HttpFault`` (400)."""
+def read_instance(fields: object, app: str) -> tuple[Instance, int]:
+    """The instance that is registered at the path of ``app``, and its TTL in ms. Raises ``HttpFault`` (400)."""
     try:
         sent = msgspec.convert(fields, Sent, strict=False)
     except msgspec.ValidationError as exc:
@@ -118,7 +111,7 @@ def read_instance(fields: object, app: str) -> Asked:
         metadata={**metadata, EUREKA_FIELDS: _kept(sent, usual_ports(port, scheme))},
     )
     lease = sent.lease_info or Lease()
-    return Asked(instance, lease.duration_in_secs * 1000)
+    return instance, lease.duration_in_secs * 1000
 
 
 def _kept(sent: Sent, ports: tuple[Port, Port]) -> str:

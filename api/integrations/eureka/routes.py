@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from http import HTTPStatus
 
 from artemis.api.answers import Answer
+from artemis.api.cache import Wanted
 from artemis.api.context import HandlerContext
 from artemis.api.dialects.reading import parse, whole_number
 from artemis.api.faults import HttpFault, bad_request, shown
@@ -17,10 +18,10 @@ from artemis.api.integrations.eureka import xml
 from artemis.api.integrations.eureka.applications import DELTA_KEPT_S, JSON, XML, Applications
 from artemis.api.integrations.eureka.instances import STATUSES, Kept, kept_of, read_instance
 from artemis.api.integrations.lists import Batch, Piece
-from artemis.api.integrations.reading import encoded, reach
+from artemis.api.integrations.reading import catch_up, encoded, reach
 from artemis.api.integrations.views import Views
 from artemis.api.integrations.writing import Writer, no_instance
-from artemis.api.options import ReadOptions, option_named
+from artemis.api.options import option_named
 from artemis.api.requests import Request
 from artemis.management.edits import Begin, End
 from artemis.model import Instance, InstanceKey, Record, canonical, identity
@@ -51,11 +52,11 @@ class EurekaRoutes:
             body = parse(await request.body(bytes_max))
         if not isinstance(body, dict) or SENT not in body:
             raise bad_request(f"{SENT}: is required")
-        asked = read_instance(body[SENT], request.names[0])
-        present = self._node.registry.find(self._key_of(request.names[0], asked.instance.instance_id))
+        instance, ttl_ms = read_instance(body[SENT], request.names[0])
+        present = self._node.registry.find(self._key_of(request.names[0], instance.instance_id))
         region_id = None if present is None else present.instance.region_id
         return await self._writer.register(
-            request, asked.instance.replace(region_id=region_id), asked.ttl_ms, HTTPStatus.NO_CONTENT
+            request, instance.replace(region_id=region_id), ttl_ms, HTTPStatus.NO_CONTENT
         )
 
     async def renew(self, request: Request) -> Answer:
@@ -66,7 +67,7 @@ class EurekaRoutes:
         sent = whole_number(dict(request.query).get("lastDirtyTimestamp", ""))
         if kept is not None and sent is not None and sent > kept.last_dirty_timestamp:
             # The client has changed its instance, and that registration was lost.
-            raise _missing(key)
+            raise no_instance(key.service_id, key.instance_id)
         return await self._writer.renew(request, key)
 
     async def unregister(self, request: Request) -> Answer:
@@ -108,9 +109,8 @@ class EurekaRoutes:
         lists = self._lists(request)
 
         async def lines() -> AsyncIterator[Batch]:
-            service = self._views.service(name)
             is_empty = True
-            async for batch in encoded(self._views.kept, lists.lines, [service] if service else []):
+            async for batch in self._matching(request, None, name):
                 is_empty = is_empty and not any(found for _, found in batch)
                 yield batch
             if is_empty:
@@ -154,9 +154,7 @@ class EurekaRoutes:
         head, tail = lists.form.head(-1, ""), lists.form.tail
         return await self._list(request, None, lambda: lists.joined(head, self._matching(request, has_address), tail))
 
-    async def _matching(
-        self, request: Request, wanted: Callable[[Instance], bool], app: str | None = None
-    ) -> AsyncIterator[Batch]:
+    async def _matching(self, request: Request, wanted: Wanted | None, app: str | None = None) -> AsyncIterator[Batch]:
         """The instances that are ``wanted``, of one application or of all."""
         service = None if app is None else self._views.service(app)
         services = await self._views.services() if app is None else [service] if service else []
@@ -182,13 +180,11 @@ class EurekaRoutes:
     async def _found(self, request: Request) -> Record:
         """The instance that the path names. Raises ``HttpFault`` (404, 503)."""
         if self._node.registry.find(self._key_of(*request.names)) is None:
-            # Its registration may not have arrived here yet, and after 404 a client asks no other node.
-            timeout_ms = self._context.settings.request_timeout_ms
-            await reach(self._context, request, ReadOptions("linearizable", 0, None, timeout_ms))
+            await catch_up(self._context, request)
         key = self._key_of(*request.names)
         record = self._node.registry.find(key)
         if record is None:
-            raise _missing(key)
+            raise no_instance(key.service_id, key.instance_id)
         return record
 
     def _key_of(self, app: str, instance_id: str) -> InstanceKey:
@@ -202,7 +198,3 @@ class EurekaRoutes:
 
     def _lists(self, request: Request) -> Applications:
         return self._json if b"json" in request.headers.get(b"accept", b"").lower() else self._xml
-
-
-def _missing(key: InstanceKey) -> HttpFault:
-    return no_instance(f"{key.service_id}/{key.instance_id}")
