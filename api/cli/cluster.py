@@ -6,6 +6,7 @@ import logging
 import os
 import uuid
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -54,8 +55,6 @@ def connect(
     urls: Sequence[str] | None = None, budget_s: float | None = None, attempts: int | None = None
 ) -> ArtemisClient:
     """A client for these members; for those that were given if None. Each call may take ``budget_s`` seconds."""
-    from dataclasses import replace
-
     from artemis.client import ArtemisClient, RetryPolicy
 
     logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands say themselves what fails

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.cluster import connect, servers
-from artemis.api.cli.options import Group
+from artemis.api.cli.options import FILE, Group
 from artemis.api.cli.output import EXIT_USAGE, Failure, show, table
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from artemis.api.config.table import Given
     from artemis.api.settings import Config
 
-_FILE = click.argument("file", type=click.Path(path_type=Path, dir_okay=False), required=False)
+_FILE = click.argument("file", type=FILE, required=False)
 
 
 @click.group("config", cls=Group, short_help="Check, print and reload settings of a node.")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.cluster import http, servers
-from artemis.api.cli.options import Command
+from artemis.api.cli.options import FILE, Command
 from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, Failure, hint, show
 from artemis.api.cli.status import reports_of
 
@@ -30,7 +30,7 @@ FILES = {
 
 
 @click.command(cls=Command, short_help="Collect what helps to find a fault.")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False), required=False)
+@click.argument("file", type=FILE, required=False)
 def debug(file: Path | None) -> None:
     """Write an archive with the state, metrics, settings, recent log and tasks of each member.
 

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from artemis.api.cli.cluster import read, write
-from artemis.api.cli.options import Command, Group
+from artemis.api.cli.options import Group
 from artemis.api.cli.output import Failure, hint, show, table
 
 
@@ -22,16 +22,13 @@ def member() -> None:
     """
 
 
-@member.command("list", cls=Command)
+@member.command("list")
 def list_members() -> None:
     """List all members. BEHIND is how many log entries a member lacks; only the leader knows it.
 
     Example: artemis member list
     """
-    _show(read("members").content)
-
-
-def _show(found: Mapping[str, Any]) -> None:
+    found = read("members").content
     rows = [
         (
             each["id"],
@@ -50,7 +47,7 @@ def _role(each: Mapping[str, Any]) -> str:
     return "leader" if each["leads"] else "member" if each["votes"] else "no-vote"
 
 
-@member.command(cls=Command)
+@member.command()
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
 @click.option("--read-replica", is_flag=True, help="It never gets a vote.")
@@ -61,18 +58,18 @@ def add(node_id: str, address: str, read_replica: bool) -> None:
 
     Example: artemis member add n4 10.0.0.4:9080
     """
+    _add(node_id, address, "--read-replica" if read_replica else "")
+
+
+def _add(node_id: str, address: str, more: str = "") -> None:
     found = write("members/change", {"id": node_id, "change": "add", "address": address}).content
-    _tell_start(found, node_id, address, "--read-replica" if read_replica else "")
-
-
-def _tell_start(found: Mapping[str, Any], node_id: str, address: str, more: str = "") -> None:
     peers = ",".join(f"{each['id']}={each['address']}" for each in found["members"] if each.get("address"))
     start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {more}".rstrip()
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
     show({**found, "start": start}, [start])
 
 
-@member.command(cls=Command)
+@member.command()
 @click.argument("node_id", metavar="ID")
 def promote(node_id: str) -> None:
     """Give a new member its vote now. It gets one by itself when it has kept up for ten seconds.
@@ -82,7 +79,7 @@ def promote(node_id: str) -> None:
     _change("promote", node_id, "has a vote")
 
 
-@member.command(cls=Command)
+@member.command()
 @click.argument("node_id", metavar="ID")
 def remove(node_id: str) -> None:
     """Remove the member ID. It stops when it hears of it, and its ID cannot be used again.
@@ -92,7 +89,7 @@ def remove(node_id: str) -> None:
     _change("remove", node_id, "is removed")
 
 
-@member.command(cls=Command)
+@member.command()
 @click.argument("old", metavar="OLD_ID")
 @click.argument("new", metavar="NEW_ID")
 @click.argument("address", metavar="HOST:PORT")
@@ -107,11 +104,11 @@ def replace(old: str, new: str, address: str) -> None:
     if old in known and known[old]["connected"]:
         raise Failure(f"{old} runs: add {new} first, and remove {old} when {new} has its vote")
     write("members/change", {"id": old, "change": "remove"})
-    found = write("members/change", {"id": new, "change": "add", "address": address}).content
-    _tell_start(found, new, address)
+    hint(f"{old} is removed.")
+    _add(new, address)
 
 
-@member.command(cls=Command)
+@member.command()
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
 def move(node_id: str, address: str) -> None:
@@ -131,7 +128,7 @@ def leader() -> None:
     """
 
 
-@leader.command("move", cls=Command)
+@leader.command("move")
 @click.argument("node_id", metavar="[ID]", default="")
 def move_lead(node_id: str) -> None:
     """Let the member ID lead. Without it, any other that is connected.

@@ -13,7 +13,7 @@ import click
 F = TypeVar("F", bound=Callable[..., object])
 
 _KEY = "artemis.options"
-_FILE = click.Path(path_type=Path, dir_okay=False)
+FILE = click.Path(path_type=Path, dir_okay=False)
 _UNITS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -68,10 +68,10 @@ def _declared(*, hidden: bool) -> list[click.Option]:
     timeout = "How long to try, such as 500ms, 30s or 5m. [default: 5s]"
     return [
         option("--server", metavar="URL", multiple=True, env="ARTEMIS_SERVERS", help=server),
-        option("--token-file", metavar="PATH", type=_FILE, env="ARTEMIS_TOKEN_FILE", help=token),
-        option("--cacert", metavar="PATH", type=_FILE, env="ARTEMIS_CACERT", help="CA of the members' certificates."),
-        option("--cert", metavar="PATH", type=_FILE, env="ARTEMIS_CERT", help="Client certificate."),
-        option("--key", metavar="PATH", type=_FILE, env="ARTEMIS_KEY", help="Its key, if that is in another file."),
+        option("--token-file", metavar="PATH", type=FILE, env="ARTEMIS_TOKEN_FILE", help=token),
+        option("--cacert", metavar="PATH", type=FILE, env="ARTEMIS_CACERT", help="CA of the members' certificates."),
+        option("--cert", metavar="PATH", type=FILE, env="ARTEMIS_CERT", help="Client certificate."),
+        option("--key", metavar="PATH", type=FILE, env="ARTEMIS_KEY", help="Its key, if that is in another file."),
         option("--timeout", metavar="TIME", type=seconds, help=timeout),
         option("--json", is_flag=True, help="Print JSON, with the names of the HTTP API. Errors too."),
         option("--quiet", "-q", is_flag=True, help="Print errors only; the exit code has the answer."),

@@ -12,8 +12,8 @@ import socket
 import subprocess
 import sys
 import time
+from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -77,36 +77,24 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
 def _caught() -> SimpleQueue[int]:
     """Signals that arrive from now on."""
     signals = SimpleQueue[int]()
-
-    def on_signal(number: int, frame: FrameType | None) -> None:
-        signals.put(number)
-
     for name in (*_PASSED_ON, "SIGCHLD"):
-        signal.signal(getattr(signal, name), on_signal)
+        signal.signal(getattr(signal, name), lambda number, _: signals.put(number))
     return signals
 
 
+@dataclass
 class _Run:
     """A running program and its registration."""
 
-    def __init__(
-        self,
-        child: subprocess.Popen[bytes],
-        signals: SimpleQueue[int],
-        client: ArtemisClient,
-        instance: Instance,
-        ttl_ms: int,
-        drain_s: float,
-    ) -> None:
-        self._child = child
-        self._signals = signals
-        self._client = client
-        self._instance = instance
-        self._ttl_ms = ttl_ms
-        self._drain_s = drain_s
-        self._registration: Registration | None = None
-        self._tell_at: float | None = None
-        """When the program is told to stop. None: nobody wants it to."""
+    _child: subprocess.Popen[bytes]
+    _signals: SimpleQueue[int]
+    _client: ArtemisClient
+    _instance: Instance
+    _ttl_ms: int
+    _drain_s: float
+    _registration: Registration | None = None
+    _tell_at: float | None = None
+    """When the program is told to stop. None: nobody wants it to."""
 
     def until_the_end(self) -> int:
         """Returns the exit code."""

@@ -101,16 +101,13 @@ def say_why(service: str, instance: str) -> NoReturn:
 
 
 def _table(rows: Iterable[Row], *, service: bool = False) -> Iterator[str]:
-    heading = ("INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE")
-    cells = [
-        (row["instance_id"], address_of(row), row.get("zone_id"), _state(row), duration(row["lease_left_ms"]))
-        for row in rows
-    ]
-    if service:
-        return table(
-            ("SERVICE", *heading), *((row["service_id"], *cell) for row, cell in zip(rows, cells, strict=True))
-        )
-    return table(heading, *cells)
+    heading = ("SERVICE", "INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE")
+    return table(*(cells if service else cells[1:] for cells in (heading, *map(_cells, rows))))
+
+
+def _cells(row: Row) -> tuple[object, ...]:
+    left = duration(row["lease_left_ms"])
+    return row["service_id"], row["instance_id"], address_of(row), row.get("zone_id"), _state(row), left
 
 
 def address_of(row: Row) -> str | None:

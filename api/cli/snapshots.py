@@ -11,17 +11,15 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.cluster import http, servers
-from artemis.api.cli.options import Group
+from artemis.api.cli.options import FILE, Group
 from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, Failure, printable, show, time_of
 
 if TYPE_CHECKING:  # importing it takes longer than printing a help text
     from artemis.api.settings import Config
     from artemis.backup import Backup
 
-_FILE = click.Path(path_type=Path, dir_okay=False)
 
-
-@click.group("snapshot", cls=Group, short_help="Back up the cluster, and begin a new one from a backup.")
+@click.group("snapshot", cls=Group)
 def snapshot() -> None:
     """Back up the cluster, and begin a new one from a backup.
 
@@ -30,7 +28,7 @@ def snapshot() -> None:
 
 
 @snapshot.command()
-@click.argument("file", type=_FILE)
+@click.argument("file", type=FILE)
 @click.option("--stale", is_flag=True, help="Save what the member has, also if there is no leader.")
 def save(file: Path, stale: bool) -> None:
     """Save the state of the cluster in FILE, and read it again.
@@ -44,7 +42,7 @@ def save(file: Path, stale: bool) -> None:
 
 
 @snapshot.command()
-@click.argument("file", type=_FILE)
+@click.argument("file", type=FILE)
 def inspect(file: Path) -> None:
     """Show what is in FILE. The exit code is 1 if it is damaged.
 
@@ -55,7 +53,7 @@ def inspect(file: Path) -> None:
 
 
 @snapshot.command(context_settings={"ignore_unknown_options": True})
-@click.argument("file", type=_FILE)
+@click.argument("file", type=FILE)
 @click.argument("settings", metavar="[SETTING]…", nargs=-1, type=click.UNPROCESSED)
 def restore(file: Path, settings: tuple[str, ...]) -> None:
     """Let a member of a new cluster begin with FILE.

@@ -50,6 +50,7 @@ class _Program(Group):
 @click.group(
     PROGRAM,
     cls=_Program,
+    commands=[each for commands in SECTIONS.values() for each in commands],
     epilog=EXIT_CODES,
     context_settings={"max_content_width": 120, "help_option_names": ["-h", "--help"]},
 )
@@ -59,11 +60,6 @@ def command() -> None:
 
     The options may stand before or after the command. Example: artemis status --server http://10.0.0.1:8080
     """
-
-
-for _commands in SECTIONS.values():
-    for _each in _commands:
-        command.add_command(_each)
 
 
 def main(args: Sequence[str] | None = None) -> int:

@@ -36,16 +36,12 @@ DENIED = {
 }
 OTHER_ZONES = (SERVICE + "registry.allow-from-other-zone", SERVICE + "discovery.allow-from-other-zone")
 LIMITERS = {
-    "registry": {name: name for name in ("register", "heartbeat", "unregister")},
-    "registry.replication": {
-        name: f"replication-{name}" for name in ("register", "heartbeat", "unregister", "get-services")
-    },
-    "cluster": {name: name for name in ("up-registry-nodes", "up-discovery-nodes")},
-    "status": {
-        name: name for name in ("get-cluster", "get-leases", "get-legacy-leases", "get-config", "get-deployment")
-    },
+    "registry": ("register", "heartbeat", "unregister"),
+    "registry.replication": ("register", "heartbeat", "unregister", "get-services"),
+    "cluster": ("up-registry-nodes", "up-discovery-nodes"),
+    "status": ("get-cluster", "get-leases", "get-legacy-leases", "get-config", "get-deployment"),
 }
-"""The earlier name of each operation, and its name in ``rate_limits``."""
+"""The operations of each. ``rate_limits`` has the same names, those of replication with a prefix."""
 
 LEFT = {
     "replicat": "members share one log",
@@ -97,7 +93,8 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
 
 def _limits(draft: Draft, keys: dict[str, str]) -> None:
     limits: dict[str, str | int] = {}
-    for limiter, operations in LIMITERS.items():
+    for limiter, names in LIMITERS.items():
+        operations = {name: f"replication-{name}" if "replication" in limiter else name for name in names}
         prefix = f"{SERVICE}{limiter}.rate-limiter."
         default = keys.pop(prefix + "default-rate-limit", None)
         if default is not None:
