@@ -122,7 +122,7 @@ def move(node_id: str, address: str) -> None:
 
 @click.group("leader", cls=Group, short_help="Hand the lead over.")
 def leader() -> None:
-    """The leader orders all writes.
+    """Choose the member that leads: it orders all writes.
 
     Example: artemis leader move n3
     """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable
 from functools import reduce
 from pathlib import Path
@@ -63,7 +64,7 @@ def _declared(*, hidden: bool) -> list[click.Option]:
             names, envvar=env, show_envvar=True, hidden=hidden, expose_value=False, callback=_note, **more
         )
 
-    server = "A member; more than one if repeated. [default: http://127.0.0.1:8080]"
+    server = "A member. Repeat it, or use commas, for more. [default: http://127.0.0.1:8080]"
     token = "File with a token. Or put the token itself into ARTEMIS_TOKEN."
     timeout = "How long to try, such as 500ms, 30s or 5m. [default: 5s]"
     return [
@@ -83,6 +84,15 @@ _SHOWN, _HIDDEN = _declared(hidden=False), _declared(hidden=True)
 
 class Command(click.Command):
     """A command that takes the common options. Only the help of ``artemis`` itself shows them."""
+
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        # The mark keeps click from wrapping an example, which could not be pasted then.
+        self.help = re.sub(r"(?m)^( *)Example:", "\\1\b\n\\1Example:", self.help or "")
+
+    def get_short_help_str(self, limit: int = 0) -> str:
+        """Never cut: lists of commands wrap it."""
+        return super().get_short_help_str(sys.maxsize)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Its own, and the common ones."""

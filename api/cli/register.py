@@ -82,7 +82,7 @@ def _own_address() -> str:
 @click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="How long it stays.")
 @REQUEST_ID
 def register(service: str, instance: str, ttl: float, request_id: str | None, **given: Any) -> None:
-    """Register an INSTANCE of SERVICE that cannot do it itself. Without a name it gets that of this machine.
+    """Register an INSTANCE of SERVICE that cannot do it itself. Its default name is HOSTNAME-PORT.
 
     It stays for --ttl, and does not renew. For a program that runs here, see artemis run.
 

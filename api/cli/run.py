@@ -38,7 +38,7 @@ _PASSED_ON = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 @click.command(cls=Command, short_help="Run a program and keep it registered.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--instance", metavar="NAME", default="", help="Its name. [default: name of this machine and port]")
+@click.option("--instance", metavar="NAME", default="", help="Its name. [default: HOSTNAME-PORT]")
 @instance_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Its lease.")
 @click.option(
@@ -50,7 +50,7 @@ _PASSED_ON = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
     help="After SIGTERM, time for clients to leave before the program is told.",
 )
 def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain: float, **given: Any) -> int:
-    """Run COMMAND, and keep it registered as an instance of SERVICE while it accepts connections at its port.
+    """Run COMMAND, and keep it registered as an instance of SERVICE once it accepts connections at its port.
 
     After SIGTERM, the instance is unregistered first. The exit code is that of COMMAND, or 128 + the number of the
     signal that ended it. If no member answers, the program goes on.

@@ -22,9 +22,9 @@ def token() -> None:
 
 @token.command()
 @click.argument("name")
-@click.option("--right", type=click.Choice(RIGHTS), required=True, help="It includes those before it.")
+@click.option("--right", type=click.Choice(RIGHTS), required=True, help="Each right includes those before it.")
 @click.option("--service", "services", multiple=True, metavar="PREFIX", help="Limit register to these services.")
-@click.option("--days", type=int, help="How long it is valid.")
+@click.option("--days", type=int, help="How long it is valid. [default: for ever]")
 @click.option("--certificate", is_flag=True, help="For clients that show a certificate for NAME. It has no secret.")
 def create(name: str, right: str, services: tuple[str, ...], days: int | None, certificate: bool) -> None:
     """Print a new token. It cannot be shown again. It replaces the one with this NAME.

@@ -44,7 +44,7 @@ class _Program(Group):
         """By section, in their order."""
         for title, commands in SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(each.name or "", each.get_short_help_str(limit=80)) for each in commands])
+                formatter.write_dl([(each.name or "", each.get_short_help_str()) for each in commands])
 
 
 @click.group(
@@ -58,7 +58,9 @@ class _Program(Group):
 def command() -> None:
     """Ask and change a cluster of Artemis, a service registry. artemis-node runs a node.
 
-    The options may stand before or after the command. Example: artemis status --server http://10.0.0.1:8080
+    The options may stand before or after the command.
+
+    Example: artemis status --server http://10.0.0.1:8080
     """
 
 

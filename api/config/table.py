@@ -71,6 +71,8 @@ class Given(NamedTuple):
 
 
 class Setting(NamedTuple):
+    """One setting, as flags, variables, files and the manual have it."""
+
     key: str
     type: Any
     kind: inspect.Type

@@ -37,10 +37,11 @@ COMMANDS = dict(leaves(tools.command, "artemis"))
 @pytest.mark.parametrize("path", COMMANDS)
 def test_each_command_has_a_summary_and_an_example(path: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert tools.main([*path.split()[1:], "--help"]) == 0
-    text = " ".join(capsys.readouterr().out.split())
-    assert f"Example: {path}" in text
-    assert COMMANDS[path].get_short_help_str(limit=80).endswith((".", "?"))
-    assert not COMMANDS[path].get_short_help_str(limit=80).endswith("...")
+    lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
+    example = next(number for number, line in enumerate(lines) if line.startswith(f"Example: {path}"))
+    assert not lines[example + 1], "an example is one line, to be pasted"
+    assert COMMANDS[path].get_short_help_str().endswith((".", "?"))
+    assert not COMMANDS[path].get_short_help_str().endswith("...")
 
 
 def test_the_documentation_names_each_command() -> None:
