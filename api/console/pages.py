@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 import orjson
-from jinja2 import Undefined
 
 from artemis.api.console.asking import ROWS_MAX, Api, Refused, Row
 from artemis.model import canonical
@@ -60,9 +59,9 @@ class Shown(NamedTuple):
 Page = Callable[[Api, Query], Awaitable[Shown]]
 
 
-def path_of(path: str, **query: str | int | Undefined | None) -> str:
-    """A path with those parts of the query that are there."""
-    given = {name: value for name, value in query.items() if value is not None and not isinstance(value, Undefined)}
+def path_of(path: str, **query: object) -> str:
+    """A path with those parts of the query that are there: neither None, nor undefined in a template."""
+    given = {name: value for name, value in query.items() if isinstance(value, str | int)}
     return f"{path}?{urlencode(given)}" if given else path
 
 

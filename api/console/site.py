@@ -207,9 +207,8 @@ class Site:
         if not (secret.isascii() and secret.isprintable() and 0 < len(secret) <= SECRET_CHARACTERS_MAX):
             raise Refused(HTTPStatus.UNAUTHORIZED, "this is no token")
         try:
-            await Api(self._app, request.scope, secret, self._now_ms()).read(
-                "tokens"
-            )  # tokens are always checked there
+            # Tokens are always checked there.
+            await Api(self._app, request.scope, secret, self._now_ms()).read("tokens")
         except Refused as refused:
             if refused.status != HTTPStatus.FORBIDDEN:  # then it is valid, but not an administrator's
                 raise
