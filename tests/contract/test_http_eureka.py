@@ -199,6 +199,11 @@ def as_xml(value: Any, name: str) -> ElementTree.Element:
     return element
 
 
+def test_keys_of_metadata_are_neither_text_nor_attributes_in_xml() -> None:
+    metadata = {"$": "1", "@a b": "2", "zone": "z1"}
+    assert xml.read(xml.element("metadata", metadata).encode()) == {"metadata": metadata}
+
+
 def test_xml_means_the_same() -> None:
     api, other = Api(LoopbackCluster()["n1"]), Api(LoopbackCluster()["n1"])
     register(api)

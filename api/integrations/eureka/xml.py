@@ -34,11 +34,11 @@ def element(name: str, value: object) -> str:
     """``value`` as an element. There are no line breaks in it."""
     if not isinstance(value, Mapping):
         return f"<{name}>{_text(value, _BREAKS)}</{name}>"
+    if name == "metadata":
+        return f"<{name}>{''.join(element(_name(key), each) for key, each in value.items() if key)}</{name}>"
     attributes = "".join(f' {key[1:]}="{_text(each, _QUOTES)}"' for key, each in value.items() if key[:1] == "@")
     if "$" in value:
         content = _text(value["$"], _BREAKS)
-    elif name == "metadata":
-        return f"<{name}>{''.join(element(_name(key), each) for key, each in value.items() if key)}</{name}>"
     else:
         content = "".join(element(_renamed(key), each) for key, each in value.items() if key[:1] != "@")
     return f"<{name}{attributes}>{content}</{name}>"
