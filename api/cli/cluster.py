@@ -7,7 +7,7 @@ import os
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -84,7 +84,7 @@ def _tls() -> tuple[str | bool, tuple[str, ...] | None]:
     return str(given.cacert or "") or True, tuple(str(path) for path in (given.cert, given.key) if path) or None
 
 
-def read(path: str, **query: str | int | None) -> Reply:
+def read(path: str, **query: str | int | None) -> dict[str, Any]:
     """Ask for something that changes nothing. ``path``: what follows ``/api/``.
 
     Returns all pages of a list. Without a leader, the answer is what one member knows, and a hint says so.
@@ -103,14 +103,15 @@ def read(path: str, **query: str | int | None) -> Reply:
             meta[_CONSISTENCY] = "stale"  # the next question of this command needs not wait for a leader
             age = "of unknown age" if reply.age_ms is None else f"at most {duration(reply.age_ms)} old"
             hint(f"There is no leader. This is what {reply.node} knows, {age}.")
-        after = reply.content.get("next")
+        content = dict(reply.content)
+        after = content.pop("next", None)
         while after:
             page = client.request(f"/api/{path}", {**query, "after": after}).content
             for name, rows in page.items():
                 if isinstance(rows, list):
-                    reply.content[name].extend(rows)
+                    content[name].extend(rows)
             after = page.get("next")
-    return reply
+    return content
 
 
 def write(path: str, body: Mapping[str, object], request_id: str | None = None) -> Reply:

@@ -28,7 +28,7 @@ def list_members() -> None:
 
     Example: artemis member list
     """
-    found = read("members").content
+    found = read("members")
     rows = [
         (
             each["id"],
@@ -100,7 +100,7 @@ def replace(old: str, new: str, address: str) -> None:
 
     Example: artemis member replace n2 n5 10.0.0.5:9080
     """
-    known = {each["id"]: each for each in read("members").content["members"]}
+    known = {each["id"]: each for each in read("members")["members"]}
     if old in known and known[old]["connected"]:
         raise Failure(f"{old} runs: add {new} first, and remove {old} when {new} has its vote")
     write("members/change", {"id": old, "change": "remove"})
@@ -136,7 +136,7 @@ def move_lead(node_id: str) -> None:
     Example: artemis leader move n3
     """
     if not node_id:
-        members = read("members").content["members"]
+        members = read("members")["members"]
         others = [each["id"] for each in members if each["votes"] and each["connected"] and not each["leads"]]
         if not others:
             raise Failure("no other member is connected")

@@ -107,7 +107,7 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
 
     Example: artemis unregister database db-1
     """
-    rows = read("instances", service=service, instance=instance).content["instances"]
+    rows = read("instances", service=service, instance=instance)["instances"]
     if not rows:
         say_why(service, instance)
     keys = [{"region_id": "", **{name: row[name] for name in _KEY if name in row}} for row in rows]

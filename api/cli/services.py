@@ -27,7 +27,7 @@ def services(text: str) -> None:
 
     Example: artemis services pay
     """
-    found = read("services", text=text, limit=1000).content
+    found = read("services", text=text, limit=1000)
     rows = [(each["service_id"], each["up"], each["registered"], each["zones"]) for each in found["services"]]
     if text and not rows:
         raise Failure(f"no service has {text!r} in its name", code="not-found")
@@ -43,7 +43,7 @@ def instances(service: str) -> None:
 
     Example: artemis instances orders
     """
-    found = read("instances", service=service, limit=1000).content
+    found = read("instances", service=service, limit=1000)
     if not found["instances"]:
         say_why(service, "-")
     show(found, _table(found["instances"]))
@@ -58,7 +58,7 @@ def find(text: str) -> None:
 
     Example: artemis find 10.0.0.7
     """
-    found = read("instances", text=text, limit=1000).content
+    found = read("instances", text=text, limit=1000)
     if not found["instances"]:
         raise Failure(f"no instance has {text!r} in its id, address, machine or URL", code="not-found")
     show(found, _table(found["instances"], service=True))
@@ -73,13 +73,13 @@ def describe(service: str, instance: str) -> None:
     Example: artemis describe orders orders-1
     """
     asked = {"service": service, "instance": instance or None}
-    rows = read("instances", **asked, limit=1000).content["instances"]
+    rows = read("instances", **asked, limit=1000)["instances"]
     if not rows:
         say_why(service, instance or "-")
-    history = read("history", **asked, limit=EVENTS_SHOWN).content
+    history = read("history", **asked, limit=EVENTS_SHOWN)
     found = {"instances": rows, "events": history["events"]}
     if instance:
-        found["reasons"] = read("why", **asked).content["reasons"]
+        found["reasons"] = read("why", **asked)["reasons"]
         shown = [line for row in rows for line in _fields(row)]
         shown += ["", *(reason["text"] for reason in found["reasons"])]
     else:
@@ -94,7 +94,7 @@ def describe(service: str, instance: str) -> None:
 
 def say_why(service: str, instance: str) -> NoReturn:
     """Raise ``Failure`` with what the registry knows of an instance that it does not have."""
-    reasons = read("why", service=service, instance=instance).content["reasons"]
+    reasons = read("why", service=service, instance=instance)["reasons"]
     if instance == "-" and reasons[0]["code"] != "other-spelling":
         raise Failure(f"there is no service {service!r}", code="not-found")
     raise Failure(" ".join(reason["text"] for reason in reasons), code="not-found")
@@ -141,7 +141,7 @@ def listeners(service: str) -> None:
 
     Example: artemis listeners orders --server http://10.0.0.2:8080
     """
-    found = read("status/listeners", service=service or None).content
+    found = read("status/listeners", service=service or None)
     rows = [(each.get("address"), _watched(each), each["behind"]) for each in found["listeners"]]
     show(found, table(("ADDRESS", "SERVICES", "BEHIND"), *rows))
     if found["truncated"]:

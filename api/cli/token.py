@@ -42,7 +42,7 @@ def list_tokens() -> None:
 
     Example: artemis token list
     """
-    found = read("tokens").content
+    found = read("tokens")
     rows = [
         (
             each["id"],

@@ -110,7 +110,7 @@ def _target(order: Mapping[str, Any]) -> dict[str, object]:
     region = order["region"]
     if region is None:
         asked = {"text": ip} if ip else {"service": service, "instance": instance or None}
-        rows = read("instances", limit=1000, **asked).content["instances"]
+        rows = read("instances", limit=1000, **asked)["instances"]
         own = {"ip": ip} if ip else {"zone_id": zone} if zone else {}
         regions = {
             row.get("region_id") or ""
@@ -133,7 +133,7 @@ def traffic(service: str) -> None:
 
     Example: artemis traffic orders
     """
-    found = read("traffic", service=service or None).content
+    found = read("traffic", service=service or None)
     out = [
         (each.get("service_id"), _subject(each), time_of(order["at"]), order.get("by"), order.get("reason"))
         for each in found["out"]
@@ -192,7 +192,7 @@ def history(service: str, instance: str, last_s: float | None, limit: int) -> No
     Example: artemis history orders --last 2h
     """
     since = None if last_s is None else max(0, int((time.time() - last_s) * 1000))
-    found = read("history", service=service or None, instance=instance or None, since=since, limit=limit).content
+    found = read("history", service=service or None, instance=instance or None, since=since, limit=limit)
     show(found, event_table(found["events"]))
     if found["truncated"]:
         hint(f"These are the newest {limit} events. There are older ones.")
@@ -209,7 +209,7 @@ def why(service: str, instance: str, **place: str | None) -> None:
 
     Example: artemis why orders orders-1
     """
-    found = read("why", service=service or None, instance=instance or None, **place).content
+    found = read("why", service=service or None, instance=instance or None, **place)
     of_many = place["ip"] is not None
     show(found, [_named(each) + each["text"] if of_many else each["text"] for each in found["reasons"]])
     if found["truncated"]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlencode
 
@@ -268,9 +267,9 @@ def test_a_list_that_is_cut_says_so(
         pull_out(api, "orders", name, "lab")
         api.app._feed.subscribe(0, None, None)
 
-    def read(path: str, **query: object) -> SimpleNamespace:
+    def read(path: str, **query: object) -> object:
         given = {name: value for name, value in query.items() if value is not None}
-        return SimpleNamespace(content=done(api.get(f"/api/{path}?{urlencode(given)}").json()))
+        return done(api.get(f"/api/{path}?{urlencode(given)}").json())
 
     for module in (services, traffic):
         monkeypatch.setattr(module, "read", read)
