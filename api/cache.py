@@ -82,6 +82,11 @@ class BoundedCache(OrderedDict[K, V]):
             self.size_bytes -= self._size_of(*self.popitem(last=False))
 
 
+def trimmed(encoded: bytes) -> bytes:
+    """A copy that takes no more memory than its length. What orjson returns takes 4 KiB or up to 16 times as much."""
+    return bytes(memoryview(encoded))
+
+
 def weight(row: object) -> int:
     """The work that a row makes, in usual instances."""
     return 1 + len(row.encoded) // INSTANCE_BYTES if isinstance(row, (Record, Change)) else 1
@@ -139,7 +144,7 @@ class Form:
         self, service_id: str, records: Iterable[Record], held: Set[int] = NONE_HELD, routes: Routes | None = None
     ) -> bytes:
         """The fragment of a service."""
-        return self._framed(service_id, self.rows(records, held), routes)
+        return trimmed(self._framed(service_id, self.rows(records, held), routes))
 
     async def in_turns(
         self, service_id: str, records: Sequence[Record], held: Set[int], routes: Routes | None = None
@@ -273,6 +278,6 @@ class EncodedChanges:
         key = (encode, change.revision)
         encoded = self._kept.get(key)
         if encoded is None:
-            encoded = encode(change)
+            encoded = trimmed(encode(change))
             self._kept.keep(key, encoded)
         return encoded

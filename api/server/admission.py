@@ -102,7 +102,8 @@ class Admission:
         return True
 
     def stalled(self, transport: Transport, peer: Peer, kept_bytes: int = 0) -> None:
-        """The client does not read as fast as it gets bytes. ``kept_bytes``: its answer, all still in memory."""
+        """The client does not read as fast as it gets bytes. ``kept_bytes``: its answers, all still in memory."""
+        self.caught_up(transport)
         # A single answer may be larger than the limit, for a client that has no other.
         size = min(max(transport.get_write_buffer_size(), kept_bytes), self.memory.client_most)
         taken = Taken(self._budgets.client_at(peer), size)

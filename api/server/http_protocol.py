@@ -106,6 +106,11 @@ class Flow(FlowControl):
     answer_bytes = 0
     """Length of the last long answer. uvloop keeps all of it until the client has read its end."""
 
+    def __init__(self, transport: asyncio.Transport, stalled: Callable[[int], None]) -> None:
+        """``stalled`` counts the bytes that wait for a client which does not read."""
+        super().__init__(transport)
+        self.stalled = stalled
+
     def resume_reading(self) -> None:
         if not self.full:
             super().resume_reading()
@@ -114,6 +119,7 @@ class Flow(FlowControl):
 class OneWriteCycle(RequestResponseCycle):
     """One request. uvicorn creates the object and its class is changed afterwards, so there is no ``__init__``."""
 
+    flow: Flow
     share: Share
     half_closed = False
     """The client sends nothing more. It may read the answer, or be gone."""
@@ -128,6 +134,8 @@ class OneWriteCycle(RequestResponseCycle):
 
     async def send(self, message: ASGISendEvent | WholeAnswer) -> None:
         if self.flow.write_paused and not self.disconnected:
+            if message["type"] == ANSWER and not self.transport.is_closing():
+                self.flow.stalled(self.flow.answer_bytes + len(message["body"]) + sum(map(len, message["rest"])))
             await self.flow.drain()
         if self.transport.is_closing():
             self.disconnected = True  # cut by this node: uvicorn is told in the next turn only, and writing would fail
@@ -148,7 +156,7 @@ class OneWriteCycle(RequestResponseCycle):
             parts.append(body)
         self.transport.write(b"".join(parts))
         if apart and self.scope["method"] != "HEAD":
-            cast(Flow, self.flow).answer_bytes = len(body) + sum(map(len, rest))
+            self.flow.answer_bytes = len(body) + sum(map(len, rest))
             self.transport.writelines((body, *rest))
         self.response_complete = True
         self.message_event.set()
@@ -226,7 +234,7 @@ class OneWriteProtocol(HttpToolsProtocol):
         """What all scopes of the connection have."""
         self._kept: deque[Kept] = deque()
         self._kept_bytes = 0
-        self.flow: Flow = Flow(transport)
+        self.flow: Flow = Flow(transport, partial(self._admission.stalled, transport, self.client))
         self._admission.enter(transport, self.client)
         self._brief_paths = self.config.brief_paths if self._admission.refusal(transport) is None else ()
 
@@ -468,7 +476,7 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._admission.stalled(self.transport, self.client, self.flow.answer_bytes)
+        self.flow.stalled(self.flow.answer_bytes)
 
     def resume_writing(self) -> None:
         super().resume_writing()

@@ -82,6 +82,8 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         self._message_bytes = 0
         """Size of the last message, while the handler may still use it."""
         self._counted_bytes = 0
+        self._frame_bytes = 0
+        """Size of the last frame that was sent. uvloop keeps all of it until the client has read its end."""
         self._accepted_at = self._arrivals.now()
         self._begun = 0.0
         """``Arrivals.begun`` at the last byte that came when no message was waiting."""
@@ -91,7 +93,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._share = self.config.turns.share(self.client)
-        self.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
+        self.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES, low=0)
         plain = transport.get_extra_info("socket")
         if plain is not None:
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, KERNEL_BUFFER_BYTES)
@@ -158,6 +160,12 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._read_on()  # uvicorn has just resumed reading
         return message
 
+    def handle_events(self) -> None:
+        events = self.conn.events
+        super().handle_events()
+        if events and isinstance(last := events[-1], Frame):
+            last.data = b""  # the parser keeps this frame until the next one is complete
+
     def handle_cont(self, event: Frame) -> None:
         """Join fragments in one buffer. A list takes 40 bytes for each, even if empty, without a limit."""
         begun: object = self.frames[0]
@@ -201,7 +209,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._admission.stalled(self.transport, self.client)
+        self._admission.stalled(self.transport, self.client, self._frame_bytes)
         if not self.transport.is_closing():
             self.transport.pause_reading()
 
@@ -267,6 +275,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         """Send a whole frame. Raises ``ClientDisconnected`` (an ``OSError``) if the socket is not open."""
         if self.disconnected or self.close_sent or not self.handshake_complete or self.transport.is_closing():
             raise ClientDisconnected
+        self._frame_bytes = len(frame)
         self.transport.write(frame)
 
     async def round_trip(self) -> None:

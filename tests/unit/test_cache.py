@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from collections.abc import Iterable, Iterator, Set
+from functools import partial
 
 import pytest
 
@@ -11,6 +13,7 @@ from artemis.api.cache import (
     ENCODED_AT_ONCE,
     HEADER_BYTES_MAX,
     BoundedCache,
+    EncodedChanges,
     EncodedServices,
     Form,
     joined_by_turn,
@@ -20,9 +23,10 @@ from artemis.api.context import JAVA, RUST, SNAKE
 from artemis.api.dialects import Dialect
 from artemis.leases import NONE_HELD
 from artemis.management.routes import Routes
-from artemis.model import Record
+from artemis.model import Compacted, Record
 from artemis.services import ServiceView
-from tests.support.replica import Replica, instance
+from tests.support.loopback import LoopbackCluster
+from tests.support.replica import Replica, instance, register
 
 
 def cache_of(bytes_max: int) -> BoundedCache[str, bytes]:
@@ -165,3 +169,19 @@ def test_what_is_held_is_part_of_the_version_of_a_service(dialect: Dialect) -> N
         assert await one() == none
 
     asyncio.run(look_up())
+
+
+@pytest.mark.parametrize("characters", [300, 30_000])
+def test_what_is_kept_takes_as_much_memory_as_it_counts_for(characters: int) -> None:
+    node = LoopbackCluster()["n1"]
+    instances = [instance(f"s{number}", "i", metadata={"a": "x" * characters}) for number in range(20)]
+    asyncio.run(node.propose(register(*instances), timeout_ms=1_000))
+    changes = node.registry.changes_since(0)
+    assert not isinstance(changes, Compacted)
+    cache, encode = EncodedChanges(0), partial(SNAKE.change, epoch_offset_ms=0)
+    tracemalloc.start()
+    kept = [cache.one(encode, change) for change in changes]
+    kept += [SNAKE.service(service.service_id, service.records) for service in node.registry.services()]
+    taken = tracemalloc.get_traced_memory()[0]
+    tracemalloc.stop()
+    assert taken < 2 * sum(map(len, kept))

@@ -355,3 +355,18 @@ def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.Monk
         assert aborted == [False] * 5
 
     play(story)
+
+
+def test_an_answer_that_waits_behind_an_unread_one_takes_memory_too() -> None:
+    async def story(scene: Scene) -> None:
+        scene.protocol.data_received(b"GET /long HTTP/1.1" + END)
+        await until(lambda: scene.answered == 1)
+        scene.protocol.pause_writing()
+        scene.protocol.data_received(b"GET /long HTTP/1.1" + END)
+        await until(lambda: len(scene.requests) == 2)
+        stalled = scene.admission.memory.used
+        scene.protocol.resume_writing()
+        await until(lambda: scene.answered == 2)
+        assert (stalled, scene.admission.memory.used) == (2 * len(LONG), 0)
+
+    play(story)

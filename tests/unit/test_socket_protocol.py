@@ -295,3 +295,13 @@ def test_a_text_that_is_none_ends_the_socket_and_leaves_the_log_clean(caplog: py
 
     play(story)
     assert [record.message for record in caplog.records if record.levelname != "DEBUG"] == []
+
+
+def test_a_message_that_is_partly_read_counts_in_full() -> None:
+    async def story(scene: Scene) -> None:
+        scene.protocol.write_frame(bytes(500_000))
+        scene.transport.unread = 100_000
+        scene.protocol.pause_writing()
+        assert scene.memory.used == 500_000
+
+    play(story)
