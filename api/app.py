@@ -191,7 +191,7 @@ class Application:
         """Serve a path outside the table of endpoints."""
         path, method = scope["path"], scope["method"]
         route = self._others.get(path)
-        if route is None and self.sockets.at(path):
+        if route is None and path in self.sockets.endpoints:
             headers = [(b"upgrade", b"websocket"), (b"connection", b"upgrade")]
             text = f"{path}: is a WebSocket; send Upgrade: websocket"
             fault = HttpFault(HTTPStatus.UPGRADE_REQUIRED, text, headers=headers)
@@ -214,7 +214,7 @@ class Application:
 
     def has_socket(self, path: str) -> bool:
         """True if a WebSocket is served at ``path``, which is as it was sent."""
-        return self.sockets.at(compared_path(path))
+        return compared_path(path) in self.sockets.endpoints
 
     def drain(self) -> None:
         """Answer long polls and end streams now, because the server is about to close."""

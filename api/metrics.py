@@ -393,7 +393,7 @@ def _sessions(sessions: Sessions) -> Iterator[Metric]:
     yield _with(is_open, [(kind, sessions.count(kind)) for kind in KINDS])
     for name, text, labels, values in (
         ("sessions_opened", "Sessions accepted.", ("kind",), [(kind, sessions.opened[kind]) for kind in KINDS]),
-        ("messages", "Messages sent.", ("kind",), [(kind, sessions.sent(kind)) for kind in KINDS]),
+        ("messages", "Messages sent.", ("kind",), [(kind, sessions.sent[kind]) for kind in KINDS]),
         ("closes", "Sessions ended, by reason.", ("kind", "reason"), sessions.closed.items()),
         ("refused", "Handshakes refused.", ("kind", "reason"), sessions.refused.items()),
         ("reloads", "Reloads sent, by cause.", ("cause",), sessions.reloads.items()),

@@ -74,11 +74,7 @@ class Request:
     def query(self) -> list[tuple[str, str]]:
         """Names and values in order. Raises ``HttpFault`` (400) for too many parameters."""
         if self._query is None:
-            raw: bytes = self.scope["query_string"]
-            try:
-                self._query = parse_qsl(raw.decode("latin-1"), keep_blank_values=True, max_num_fields=_QUERY_FIELDS_MAX)
-            except ValueError as exc:
-                raise bad_request(f"query: must have at most {_QUERY_FIELDS_MAX} parameters") from exc
+            self._query = query_of(self.scope)
         return self._query
 
     @property
@@ -186,6 +182,15 @@ class Request:
             return found[0] if len(found) == 1 else b"".join(found)
         finally:
             memory.give(client, size)
+
+
+def query_of(scope: Scope) -> list[tuple[str, str]]:
+    """As ``Request.query``, also for a WebSocket."""
+    raw: bytes = scope["query_string"]
+    try:
+        return parse_qsl(raw.decode("latin-1"), keep_blank_values=True, max_num_fields=_QUERY_FIELDS_MAX)
+    except ValueError as exc:
+        raise bad_request(f"query: must have at most {_QUERY_FIELDS_MAX} parameters") from exc
 
 
 def _too_large(bytes_max: int) -> HttpFault:

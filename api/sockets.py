@@ -1,37 +1,31 @@
 """WebSockets of a node: their number, the way a message is sent, and the end of slow clients.
 
-A handler accepts the socket and returns when it is done. It may read in one task and write in another. It writes
-through an ``Outlet``: a client that stops reading must cost a bounded buffer for a bounded time, and is cut after
-``SEND_SECONDS``.
+A handler accepts the socket and returns when it is done. It may read in one task and write in another. A client
+that stops reading costs a bounded buffer for a bounded time.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Any, NamedTuple, Protocol, cast
+from typing import NamedTuple
 
-from starlette.types import Receive, Scope, Send
-from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
+from starlette.types import Message, Receive, Scope, Send
+from uvicorn.protocols.utils import ClientDisconnected
 from websockets.frames import CloseCode
 
 from artemis.access import Right
-from artemis.api.budget import Budgets
+from artemis.api.budget import Budgets, Client
 from artemis.api.faults import HttpFault
-from artemis.api.server.socket_protocol import SOCKET
+from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
 
-SocketHandler = Callable[[WebSocket], Awaitable[None]]
+SocketHandler = Callable[["Socket"], Awaitable[None]]
 
 SEND_SECONDS = 10.0
 """Time for which a client may leave its buffer full. Then its socket is cut."""
-
-
 RIGHTS_SECONDS = 5.0
 """Pause between two looks at the rights of all sockets."""
-
-REASON_CHARACTERS_MAX = 100
-"""The reason of a close has at most 123 bytes."""
 
 
 class SocketEndpoint(NamedTuple):
@@ -42,101 +36,70 @@ class SocketEndpoint(NamedTuple):
     handler: SocketHandler
 
 
-class SocketClosed(Exception):
-    """The socket is closed, so the handler should return."""
-
-
-class SocketStalled(SocketClosed):
+class SocketStalled(ClientDisconnected):
     """The socket was closed because its client did not read."""
 
 
-class SocketMessage(NamedTuple):
-    """A text message and its frame, encoded once for all sockets."""
-
-    text: bytes
-    frame: bytes
-
-
-def text_message(text: bytes) -> SocketMessage:
-    """``text`` is UTF-8."""
-    size = len(text)
+def text_frame(*pieces: bytes) -> bytes:
+    """The frame of a text message whose UTF-8 is ``pieces``. It is the same for all sockets."""
+    size = sum(map(len, pieces))
     if size < 126:
         head = b"\x81" + size.to_bytes(1)
     elif size < 65_536:
         head = b"\x81\x7e" + size.to_bytes(2)
     else:
         head = b"\x81\x7f" + size.to_bytes(8)
-    return SocketMessage(text, head + text)
+    return b"".join((head, *pieces))
 
 
-class _Raw(Protocol):
-    """The methods that ``server.socket_protocol`` offers below ASGI."""
+class Socket:
+    """One WebSocket as its handler has it. Its methods raise ``ClientDisconnected`` when it is closed."""
 
-    def begin(self, part: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
-    @property
-    def is_writable(self) -> bool: ...
-    async def wait_writable(self) -> None: ...
-    def write_frame(self, frame: bytes) -> None: ...
-    async def round_trip(self) -> None: ...
-    def fail(self, code: int, reason: str) -> None: ...
+    def __init__(self, scope: Scope, receive: Receive, send: Send, client: Client) -> None:
+        self.scope = scope
+        self.client = client
+        self.connection: SocketProtocol = scope["extensions"][SOCKET]
+        self.accepted = False
+        self._receive = receive
+        self._send = send
 
+    async def accept(self) -> None:
+        """End the handshake. Until then, ``HttpFault`` refuses it."""
+        await self.receive()  # websocket.connect
+        await self._send({"type": "websocket.accept"})
+        self.accepted = True
 
-class Outlet:
-    """Sends the messages of one accepted socket."""
+    async def receive(self) -> Message:
+        """The next message, with ``text`` or ``bytes``. Do not keep it: only until the next call is it in a budget."""
+        message = await self._receive()
+        if message["type"] == "websocket.disconnect":
+            raise ClientDisconnected
+        return message
 
-    __slots__ = ("_raw", "_websocket")
-
-    def __init__(self, websocket: WebSocket) -> None:
-        self._websocket = websocket
-        self._raw = cast(_Raw | None, websocket.scope.get("extensions", {}).get(SOCKET))
-
-    def begin(self, part: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a part of the handler in a task of its own. It shares the time of the client's other work."""
-        return asyncio.ensure_future(part) if self._raw is None else self._raw.begin(part)
-
-    async def send(self, message: SocketMessage) -> None:
-        """Return when the message is in the socket's buffer. Raises ``SocketClosed``, also for a client that does not
-        read: its socket is closed with 1013 after ``SEND_SECONDS``."""
-        raw = self._raw
-        try:
-            if raw is None:  # another server than ours, as in tests
-                await self._websocket.send_text(message.text.decode())
-                return
-            if not raw.is_writable:
-                await self.room()
-            raw.write_frame(message.frame)
-        except (OSError, WebSocketDisconnect) as exc:
-            raise SocketClosed("the client is gone") from exc
+    async def send(self, frame: bytes) -> None:
+        """Return when a ``text_frame`` is in the socket's buffer."""
+        await self.room()
+        self.connection.write_frame(frame)
 
     async def room(self) -> None:
-        """Wait until ``send`` would not, and raise as it does. Make a long message only after this: one that waits is
-        in no budget."""
-        if self._raw is None or self._raw.is_writable:
+        """Wait until ``send`` would not. Make a long message only after this: one that waits is in no budget."""
+        if self.connection.writable.is_set():
             return
         try:
             async with asyncio.timeout(SEND_SECONDS):
-                await self._raw.wait_writable()
+                await self.connection.writable.wait()
         except TimeoutError as exc:
-            self.fail(CloseCode.TRY_AGAIN_LATER, "the client reads too slowly; resume from the last revision")
-            raise SocketStalled("the client does not read") from exc
-        except OSError as exc:
-            raise SocketClosed("the client is gone") from exc
+            reason = "the client reads too slowly; resume from the last revision"
+            self.connection.fail(CloseCode.TRY_AGAIN_LATER, reason)
+            raise SocketStalled from exc
 
-    async def round_trip(self) -> None:
-        """Return when the client has answered a ping, and so has received all earlier messages.
-
-        Raises ``SocketClosed``. A client that never answers loses its socket to the keep-alive. One caller at a time.
-        """
-        if self._raw is not None:
-            try:
-                await self._raw.round_trip()
-            except OSError as exc:
-                raise SocketClosed("the client is gone") from exc
-
-    def fail(self, code: int, reason: str) -> None:
-        """Close without waiting for the client to read earlier messages."""
-        if self._raw is not None:
-            self._raw.fail(code, reason)
+    async def close(self, code: int, reason: str = "") -> None:
+        """Close it, if it is open. Only a client that reads is given time to answer."""
+        connection = self.connection
+        if connection.writable.is_set() and not (connection.close_sent or connection.disconnected):
+            await self._send({"type": "websocket.close", "code": code, "reason": reason})
+        else:
+            connection.fail(code, reason)
 
 
 class Sockets:
@@ -147,21 +110,17 @@ class Sockets:
         endpoints: Mapping[str, SocketEndpoint],
         budgets: Budgets,
         sockets_max: int,
-        admit: Callable[[Scope, Right], None] = lambda _scope, _right: None,
+        admit: Callable[[Scope, Right], None],
     ) -> None:
         """``endpoints`` by path. ``admit`` raises ``HttpFault`` if whoever opened a socket has not the right for it."""
         self.endpoints = endpoints
         self._admit = admit
-        self._served: dict[WebSocket, Right] = {}
+        self._served: dict[Socket, Right] = {}
         self._looking = False
         self._budgets = budgets
         self.budget = budgets.budget("sockets_max", sockets_max)
         self.open: dict[str, int] = {endpoint.kind: 0 for endpoint in endpoints.values()}
         self.stalled = 0
-
-    def at(self, path: str) -> bool:
-        """True if a WebSocket is served at ``path``."""
-        return path in self.endpoints
 
     def _look_later(self) -> None:
         self._looking = bool(self._served)
@@ -170,11 +129,11 @@ class Sockets:
 
     def _look(self) -> None:
         """End the sockets whose client has lost the right: its token has ended, or the settings have changed."""
-        for websocket, right in self._served.items():
+        for socket, right in self._served.items():
             try:
-                self._admit(websocket.scope, right)
+                self._admit(socket.scope, right)
             except HttpFault as fault:
-                Outlet(websocket).fail(CloseCode.POLICY_VIOLATION, fault.message[:REASON_CHARACTERS_MAX])
+                socket.connection.fail(CloseCode.POLICY_VIOLATION, fault.message)
         self._look_later()
 
     async def serve(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -183,30 +142,27 @@ class Sockets:
         if endpoint is None:
             raise HttpFault(HTTPStatus.NOT_FOUND, f"{scope['path']}: no WebSocket at this path")
         self._admit(scope, endpoint.right)
-        client = self._budgets.client_of(scope)
-        self.budget.take(client)
-        websocket = WebSocket(scope, receive, send)
+        socket = Socket(scope, receive, send, self._budgets.client_of(scope))
+        self.budget.take(socket.client)
         self.open[endpoint.kind] += 1
-        self._served[websocket] = endpoint.right
+        self._served[socket] = endpoint.right
         if not self._looking:
             self._look_later()
         try:
-            await endpoint.handler(websocket)
-        except WebSocketDisconnect:
-            return
+            await endpoint.handler(socket)
         except SocketStalled:
             self.stalled += 1
-        except SocketClosed:
+        except ClientDisconnected:
             return
         except HttpFault:
-            if websocket.application_state is not WebSocketState.CONNECTING:
+            if socket.accepted:
                 raise RuntimeError("a handler may refuse a socket only before it accepts it") from None
             raise
         except Exception:
             # Without a code the client would take an internal error for a broken connection.
-            Outlet(websocket).fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+            socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
             raise
         finally:
-            del self._served[websocket]
+            del self._served[socket]
             self.open[endpoint.kind] -= 1
-            self.budget.give(client)
+            self.budget.give(socket.client)

@@ -8,14 +8,19 @@ new look-up contains all changes up to now, and later changes are pushed.
 
 from __future__ import annotations
 
-from starlette.websockets import WebSocket
+from functools import partial
+from typing import NoReturn
+
+from starlette.types import Message
+from websockets.frames import CloseCode
 
 from artemis.api.budget import LimitReached
 from artemis.api.context import HandlerContext
 from artemis.api.feed import Behind, Subscription
 from artemis.api.push.java_messages import change_message, read_subscription, reload_message
 from artemis.api.push.reloads import Cause, Reloads
-from artemis.api.push.sessions import BEHIND, BINARY, SUBSCRIPTIONS, Session, SessionEnd, Sessions, no_memory
+from artemis.api.push.sessions import BEHIND, SUBSCRIPTIONS, End, Session, Sessions
+from artemis.api.sockets import Socket
 from artemis.model import Change
 
 
@@ -50,41 +55,31 @@ class ServiceChanges:
         self._settings = context.settings.push
         self._messages = messages
 
-    async def __call__(self, socket: WebSocket) -> None:
+    async def __call__(self, socket: Socket) -> None:
         """Serve one socket until its session ends."""
         reloads = Reloads(lambda: self._context.node.registry, self._messages.reload)
-        client = self._context.budgets.client_of(socket.scope)
-        with self._context.feed.subscribe(services=(), client=client) as subscription:
-            await self._sessions.serve(
-                socket,
-                "discovery",
-                lambda session: (
-                    self._read(session, subscription, reloads),
-                    self._push(session, subscription, reloads),
-                    reloads.tell(session),
-                ),
-            )
+        with self._context.feed.subscribe(services=(), client=socket.client) as subscription:
+            async with self._sessions.accept(socket, "discovery") as session:
+                reading = session.read(partial(self._subscribe, subscription, reloads))
+                await session.run(reading, self._push(session, subscription, reloads), reloads.tell(session))
 
-    async def _read(self, session: Session, subscription: Subscription, reloads: Reloads) -> None:
-        while True:
-            text = await session.receive()
-            if text is None:
-                raise SessionEnd(BINARY)
-            service_id = read_subscription(text)
-            if service_id is None:
-                continue
-            known = subscription.services or frozenset()
-            if service_id not in known:
-                if len(known) >= self._settings.subscriptions_max:
-                    raise SessionEnd(SUBSCRIPTIONS)
-                try:
-                    subscription.add((service_id,))
-                except LimitReached as reached:
-                    raise SessionEnd(no_memory(reached)) from reached
-            if self._settings.reload_on_subscribe:
-                reloads.add(service_id, "subscribed")
+    async def _subscribe(self, subscription: Subscription, reloads: Reloads, message: Message) -> End | None:
+        service_id = read_subscription(message["text"])
+        if service_id is None:
+            return None
+        known = subscription.services or frozenset()
+        if service_id not in known:
+            if len(known) >= self._settings.subscriptions_max:
+                return SUBSCRIPTIONS
+            try:
+                subscription.add((service_id,))
+            except LimitReached as reached:  # another node may have room
+                return End("subscriptions", CloseCode.TRY_AGAIN_LATER, reached.message)
+        if self._settings.reload_on_subscribe:
+            reloads.add(service_id, "subscribed")
+        return None
 
-    async def _push(self, session: Session, subscription: Subscription, reloads: Reloads) -> None:
+    async def _push(self, session: Session, subscription: Subscription, reloads: Reloads) -> NoReturn:
         while True:
             found = await subscription.next()
             if isinstance(found, Behind):
@@ -112,23 +107,20 @@ class AllChanges:
         self._sessions = sessions
         self._messages = messages
 
-    async def __call__(self, socket: WebSocket) -> None:
+    async def __call__(self, socket: Socket) -> None:
         """Serve one socket until its session ends."""
         with self._context.feed.subscribe() as subscription:
-            await self._sessions.serve(
-                socket, "discoveries", lambda session: (self._read(session), self._push(session, subscription))
-            )
+            async with self._sessions.accept(socket, "discoveries") as session:
+                await session.run(session.read(self._ignore), self._push(session, subscription))
 
-    async def _read(self, session: Session) -> None:
-        while await session.receive() is not None:
-            pass
-        raise SessionEnd(BINARY)
+    async def _ignore(self, _message: Message) -> None:
+        """There is nothing to subscribe to."""
 
-    async def _push(self, session: Session, subscription: Subscription) -> None:
+    async def _push(self, session: Session, subscription: Subscription) -> End:
         while True:
             found = await subscription.next()
             if isinstance(found, Behind):
-                raise SessionEnd(BEHIND)
+                return BEHIND
             for change in found.changes:
                 message = self._messages.of(change)
                 await session.send(message or self._messages.reload(change.key.service_id, "too-large"))

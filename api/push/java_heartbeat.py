@@ -8,10 +8,10 @@ asked. Bad input does not close the session.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NoReturn
 
-from starlette.websockets import WebSocket
+from starlette.types import Message
 
 from artemis.api.access.door import CALLER, Caller
 from artemis.api.budget import Client, LimitReached
@@ -21,24 +21,17 @@ from artemis.api.dialects.bodies import read_write
 from artemis.api.dialects.bounds import bounded
 from artemis.api.faults import HttpFault
 from artemis.api.push.java_messages import heartbeat_answers
-from artemis.api.push.sessions import BINARY, Session, SessionEnd, Sessions
+from artemis.api.push.sessions import Session, Sessions
 from artemis.api.rate_limits import LIMITED
 from artemis.api.registry.heartbeats import Heartbeats
 from artemis.api.registry.writes import Places
 from artemis.api.server.arrivals import budget_left
+from artemis.api.sockets import Socket
 from artemis.errors import ArtemisError
 
 WAITING_MAX = 4
 """Waiting heartbeats of one session. A client sends one every 5 s."""
 NOTHING_SENT = "request.instances is null or empty."
-
-
-class Waiting(NamedTuple):
-    """A heartbeat that is not answered yet."""
-
-    text: str
-    received: Mapping[str, Any]
-    """The message as the server gave it."""
 
 
 class HeartbeatSocket:
@@ -53,32 +46,23 @@ class HeartbeatSocket:
         self._limit = context.limits.of("heartbeat")
         self._budgets = context.budgets
 
-    async def __call__(self, socket: WebSocket) -> None:
+    async def __call__(self, socket: Socket) -> None:
         """Serve one socket until its session ends."""
-        waiting: asyncio.Queue[Waiting] = asyncio.Queue(WAITING_MAX)
-        client = self._budgets.client_of(socket.scope)
+        waiting: asyncio.Queue[Message] = asyncio.Queue(WAITING_MAX)
         try:
-            await self._sessions.serve(
-                socket,
-                "registry",
-                lambda session: (self._read(session, waiting, client), self._answer(session, waiting, client, socket)),
-            )
+            async with self._sessions.accept(socket, "registry") as session:
+                await session.run(session.read(partial(self._take, session, waiting)), self._work(session, waiting))
         finally:
             while not waiting.empty():
-                self._budgets.memory.give(client, len(waiting.get_nowait().text))
+                self._budgets.memory.give(socket.client, len(waiting.get_nowait()["text"]))
 
-    async def _read(self, session: Session, waiting: asyncio.Queue[Waiting], client: Client) -> None:
-        """Take messages while answers wait for the log, so that pings are answered in time."""
-        while True:
-            text = await session.receive()
-            if text is None:
-                raise SessionEnd(BINARY)
-            refusal = LIMITED if waiting.full() else self._refusal(client, len(text))
-            if refusal is not None:
-                self._sessions.heartbeats["rate-limited"] += 1
-                await session.send(JAVA.failed("heartbeat", "rate-limited", refusal))
-            else:
-                waiting.put_nowait(Waiting(text, session.received))
+    async def _take(self, session: Session, waiting: asyncio.Queue[Message], message: Message) -> None:
+        """Messages are taken while answers wait for the log, so that pings are answered in time."""
+        refusal = LIMITED if waiting.full() else self._refusal(session.socket.client, len(message["text"]))
+        if refusal is None:
+            waiting.put_nowait(message)
+        else:
+            await session.send(*self._failed("rate-limited", refusal))
 
     def _refusal(self, client: Client, characters: int) -> str | None:
         """Take memory for a heartbeat, and apply the rate limit shared with those over HTTP (``java-http.md`` 4.3).
@@ -94,22 +78,23 @@ class HeartbeatSocket:
         self._budgets.memory.give(client, characters)
         return LIMITED
 
-    async def _answer(
-        self, session: Session, waiting: asyncio.Queue[Waiting], client: Client, socket: WebSocket
-    ) -> None:
+    async def _work(self, session: Session, waiting: asyncio.Queue[Message]) -> NoReturn:
         while True:
-            text, received = await waiting.get()
-            caller = socket.scope.get(CALLER)  # its rights may have changed
-            try:
-                for number, answer in enumerate(await self._answers(text, received, caller)):
-                    if number:
-                        # The client registers missing instances in its receiving thread and reads no pong meanwhile.
-                        await session.caught_up()
-                    await session.send(answer)
-            finally:
-                self._budgets.memory.give(client, len(text))
+            await self._answer(session, await waiting.get())
 
-    async def _answers(self, text: str, received: Mapping[str, Any], caller: Caller | None) -> list[bytes]:
+    async def _answer(self, session: Session, message: Message) -> None:
+        caller = session.socket.scope.get(CALLER)  # its rights may have changed
+        try:
+            for number, answer in enumerate(await self._answers(message, caller)):
+                if number:
+                    # The client registers missing instances in its receiving thread and reads no pong meanwhile.
+                    await session.caught_up()
+                await session.send(answer)
+        finally:
+            self._budgets.memory.give(session.socket.client, len(message["text"]))
+
+    async def _answers(self, message: Message, caller: Caller | None) -> list[bytes]:
+        text: str = message["text"]
         if text.strip() == "null":
             return self._failed("bad-request", "request is null")
         try:
@@ -119,7 +104,7 @@ class HeartbeatSocket:
         if not body.instances and not body.keys:
             return self._failed("bad-request", NOTHING_SENT)
         try:
-            left_ms = budget_left(received, self._settings.heartbeat_timeout_ms)
+            left_ms = budget_left(message, self._settings.heartbeat_timeout_ms)
             beat = await self._heartbeats.beat(body, JAVA, left_ms, caller)
         except ArtemisError as exc:
             refusal = self._context.refusal(exc, "registry")

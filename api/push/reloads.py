@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable
-from typing import Literal
+from typing import Literal, NoReturn
 
 from artemis.api.push.sessions import Session
 from artemis.registry import Registry
@@ -48,8 +48,8 @@ class Reloads:
         heapq.heappush(self._order, (-revision, service_id))
         self._due.set()
 
-    async def tell(self, session: Session) -> None:
-        """The part of a session that sends them. Does not return."""
+    async def tell(self, session: Session) -> NoReturn:
+        """The part of a session that sends them."""
         while True:
             await self._due.wait()
             for _ in range(min(TOLD_AT_ONCE, len(self._order))):

@@ -7,9 +7,7 @@ misses nothing. Service ids are compared without case, and spelled as in the sub
 from __future__ import annotations
 
 from itertools import groupby
-from operator import itemgetter
-
-from starlette.websockets import WebSocket
+from typing import NoReturn
 
 from artemis.api.budget import LimitReached
 from artemis.api.context import HandlerContext
@@ -26,6 +24,7 @@ from artemis.api.push.rust_messages import (
 )
 from artemis.api.push.sessions import Session, Sessions
 from artemis.api.settings import SERVICE_ID_CHARACTERS_MAX
+from artemis.api.sockets import Socket
 from artemis.model import Change, canonical
 
 CHANGES_PER_MESSAGE = 100
@@ -40,26 +39,16 @@ class RustSocket:
         self._subscriptions_max = context.settings.push.subscriptions_max
         self._form = self._encode
 
-    async def __call__(self, socket: WebSocket) -> None:
+    async def __call__(self, socket: Socket) -> None:
         """Serve one socket until its session ends."""
         spelled: dict[str, str] = {}
         """Services of this session: canonical id -> as subscribed."""
-        client = self._context.budgets.client_of(socket.scope)
-        with self._context.feed.subscribe(services=(), client=client) as subscription:
-            await self._sessions.serve(
-                socket,
-                "rust",
-                lambda session: (
-                    self._read(session, subscription, spelled),
+        with self._context.feed.subscribe(services=(), client=socket.client) as subscription:
+            async with self._sessions.accept(socket, "rust") as session:
+                await session.run(
+                    session.read(lambda message: session.send(self._answer(message["text"], subscription, spelled))),
                     self._push(session, subscription, spelled),
-                ),
-            )
-
-    async def _read(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> None:
-        while True:
-            text = await session.receive()
-            if text is not None:  # a binary message was ignored
-                await session.send(self._answer(text, subscription, spelled))
+                )
 
     def _answer(self, text: str, subscription: Subscription, spelled: dict[str, str]) -> bytes:
         request = read_request(text)
@@ -85,7 +74,7 @@ class RustSocket:
         spelled[service_id] = request.service_id
         return acknowledgement("subscribed", request.service_id, subscription.revision)
 
-    async def _push(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> None:
+    async def _push(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> NoReturn:
         while True:
             found = await subscription.next()
             if isinstance(found, Behind):
@@ -104,10 +93,10 @@ class RustSocket:
 
     async def _changes(self, session: Session, batch: Batch, spelled: dict[str, str]) -> None:
         one = self._context.changes.one
-        of_service = ((change.key.service_id, change) for change in batch.changes)
-        for service_id, group in groupby(of_service, key=itemgetter(0)):
-            changes = [change for _, change in group]
+        for service_id, group in groupby(batch.changes, key=lambda change: change.key.service_id):
+            changes = list(group)
             for start in range(0, len(changes), CHANGES_PER_MESSAGE):
+                await session.socket.room()
                 as_subscribed = spelled.get(service_id)
                 if as_subscribed is None:
                     break  # unsubscribed since the batch was taken

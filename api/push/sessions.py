@@ -23,23 +23,21 @@ reconnect, are refused here, and go to another node.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 
-from starlette.websockets import WebSocket, WebSocketDisconnect
+from starlette.types import Message
+from uvicorn.protocols.utils import ClientDisconnected
 from websockets.frames import CloseCode
 
-from artemis.api.budget import LimitReached
 from artemis.api.consistency import is_current
 from artemis.api.faults import HttpFault
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.settings import PushSettings
-from artemis.api.sockets import Outlet, SocketClosed, SocketStalled, text_message
-
-logger = logging.getLogger(__name__)
+from artemis.api.sockets import Socket, SocketStalled, text_frame
 
 Kind = Literal["registry", "discovery", "discoveries", "rust"]
 """Heartbeats of Java clients, their changes of some services, of all services, and ``/ws``."""
@@ -48,13 +46,12 @@ JAVA_KINDS = frozenset(("registry", "discovery", "discoveries"))
 PUSHED_KINDS = frozenset(("discovery", "discoveries", "rust"))
 
 Reason = Literal["gone", "lifetime", "slow", "not-current", "behind", "binary", "subscriptions", "fault"]
-Part = Coroutine[Any, Any, None]
+Part = Coroutine[Any, Any, "End"]
+"""One of the tasks of a session. The first one that returns ends it."""
 
 MESSAGES_PER_TURN = 128
 """About 4 ms of sending."""
 SWEEP_S = 0.5
-CLOSE_S = 1.0
-"""Time for a slow client to receive its close frame. Then the connection is cut."""
 
 
 class Pace:
@@ -109,66 +106,48 @@ SUBSCRIPTIONS = End("subscriptions", CloseCode.POLICY_VIOLATION, "too many subsc
 FAULT = End("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
 
 
-def no_memory(reached: LimitReached) -> End:
-    """The client asked for more than the node can remember. Another node may have room."""
-    return End("subscriptions", CloseCode.TRY_AGAIN_LATER, reached.message)
-
-
-class SessionEnd(Exception):
-    """Raised by a part of a session that cannot go on."""
-
-    def __init__(self, end: End) -> None:
-        super().__init__(end.reason)
-        self.end = end
-
-
 class Session:
-    """An accepted connection. ``send`` and ``receive`` raise ``SessionEnd``."""
+    """An accepted connection. Its methods raise as those of ``Socket``."""
 
-    def __init__(self, socket: WebSocket, kind: Kind, pace: Pace, deadline: float | None) -> None:
+    def __init__(self, socket: Socket, kind: Kind, pace: Pace, sent: Counter[Kind]) -> None:
+        """``sent``: where messages are counted."""
+        self.socket = socket
         self.kind = kind
-        self.deadline = deadline
-        self.sent = 0
-        self._socket = socket
-        self._outlet = Outlet(socket)
         self._pace = pace
-        self.received: Mapping[str, Any] = {}
-        """The last message of the client, as the server gave it."""
+        self._sent = sent
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
 
-    async def receive(self) -> str | None:
-        """The next text message; None for a binary one."""
-        message = await self._socket.receive()
-        if message["type"] == "websocket.disconnect":
-            raise SessionEnd(GONE)
-        self.received = message
-        text: str | None = message.get("text")
-        return text
+    async def read(self, take: Callable[[Message], Awaitable[End | None]]) -> End:
+        """The part that gives each text message to ``take``, until that returns an end."""
+        end = None
+        while end is None:
+            message = await self.socket.receive()
+            if "text" in message:
+                end = await take(message)
+            elif self.kind in JAVA_KINDS:
+                end = BINARY
+            del message
+        return end
 
     async def send(self, text: bytes) -> None:
         """Send a text message, when it is this session's turn and the client has room."""
         await self._pace.turn()
-        try:
-            await self._outlet.send(text_message(text))
-        except SocketClosed as exc:
-            raise SessionEnd(SLOW if isinstance(exc, SocketStalled) else GONE) from exc
-        self.sent += 1
+        await self.socket.room()
+        self.socket.connection.write_frame(text_frame(text))
+        self._sent[self.kind] += 1
 
     async def caught_up(self) -> None:
         """Return when the client has received all messages: it answers pings in order."""
-        try:
-            await self._outlet.round_trip()
-        except SocketClosed as exc:
-            raise SessionEnd(GONE) from exc
+        await self.socket.connection.round_trip()
 
     def end(self, end: End) -> None:
         """End the session. Only the first call counts."""
         if not self._ended.done():
             self._ended.set_result(end)
 
-    async def run(self, parts: Iterable[Part]) -> None:
+    async def run(self, *parts: Part) -> None:
         """Run ``parts`` until one of them or ``end`` ends the session, then close it."""
-        tasks = [self._outlet.begin(part) for part in parts]
+        tasks = [self.socket.connection.begin(part) for part in parts]
         for task in tasks:
             task.add_done_callback(self._on_part_done)
         try:
@@ -177,34 +156,25 @@ class Session:
             for task in tasks:
                 task.cancel()
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-        await self._close(end)
+        if end.code is not None:
+            await self.socket.close(end.code, end.text)
         for outcome in outcomes:
-            if isinstance(outcome, Exception) and not isinstance(outcome, SessionEnd):
+            if isinstance(outcome, Exception) and not isinstance(outcome, ClientDisconnected):
                 raise outcome
 
-    def _on_part_done(self, task: asyncio.Task[None]) -> None:
-        exc = None if task.cancelled() else task.exception()
-        if isinstance(exc, SessionEnd):
-            self.end(exc.end)
-        elif exc is not None:
-            self.end(FAULT)
+    def _on_part_done(self, task: asyncio.Task[End]) -> None:
+        if task.cancelled():
+            return
+        exc = task.exception()
+        if isinstance(exc, ClientDisconnected):
+            self.end(SLOW if isinstance(exc, SocketStalled) else GONE)
+        else:
+            self.end(task.result() if exc is None else FAULT)
 
     @property
     def reason(self) -> Reason:
         """The reason for the end. A cancelled session ended with the server."""
         return self._ended.result().reason if self._ended.done() else "gone"
-
-    async def _close(self, end: End) -> None:
-        if end.code is None:
-            return
-        try:
-            async with asyncio.timeout(CLOSE_S):
-                await self._socket.close(end.code, end.text)
-        except TimeoutError:
-            self._outlet.fail(end.code, end.text)
-        except (WebSocketDisconnect, RuntimeError) as exc:
-            # RuntimeError: the client closed the connection at the same time.
-            logger.debug("a session was gone before it could be closed: %s", exc)
 
 
 class Sessions:
@@ -219,10 +189,11 @@ class Sessions:
             "discoveries": frozenset(settings.discoveries_denied),
             "rust": frozenset(),
         }
-        self._open: dict[Session, None] = {}
+        self._open: dict[Session, float] = {}
+        """When each was accepted, on the clock of the event loop."""
         self._sweeping = False
         self._pace = Pace()
-        self._sent: Counter[Kind] = Counter()
+        self.sent: Counter[Kind] = Counter()
         self.opened: Counter[Kind] = Counter()
         self.closed: Counter[tuple[Kind, Reason]] = Counter()
         self.refused: Counter[tuple[Kind, str]] = Counter()
@@ -233,33 +204,29 @@ class Sessions:
         """Open sessions."""
         return sum(session.kind == kind for session in self._open)
 
-    def sent(self, kind: Kind) -> int:
-        """Messages, of sessions that have ended too."""
-        return self._sent[kind] + sum(session.sent for session in self._open if session.kind == kind)
-
-    async def serve(self, socket: WebSocket, kind: Kind, parts: Callable[[Session], Iterable[Part]]) -> None:
-        """Accept and run ``parts`` until the session ends. Raises ``HttpFault`` to refuse the handshake."""
+    @asynccontextmanager
+    async def accept(self, socket: Socket, kind: Kind) -> AsyncIterator[Session]:
+        """Begin a session. Raises ``HttpFault`` to refuse the handshake."""
         self._check_admission(socket, kind)
         await socket.accept()
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._session_s if kind in JAVA_KINDS else None
-        session = Session(socket, kind, self._pace, deadline)
+        session = Session(socket, kind, self._pace, self.sent)
         self.opened[kind] += 1
-        self._open[session] = None
+        self._open[session] = loop.time()
         if not self._sweeping:
             self._sweeping = True
             loop.call_later(SWEEP_S, self._sweep)
         try:
-            await session.run(parts(session))
+            yield session
         finally:
             del self._open[session]
-            self._sent[kind] += session.sent
             self.closed[kind, session.reason] += 1
 
-    def _check_admission(self, socket: WebSocket, kind: Kind) -> None:
-        if socket.client is not None and socket.client.host in self._denied[kind]:
+    def _check_admission(self, socket: Socket, kind: Kind) -> None:
+        peer = socket.scope["client"]
+        if peer is not None and peer[0] in self._denied[kind]:
             self.refused[kind, "denied"] += 1
-            raise HttpFault(HTTPStatus.FORBIDDEN, f"{socket.client.host} is not allowed to open a WebSocket here")
+            raise HttpFault(HTTPStatus.FORBIDDEN, f"{peer[0]} is not allowed to open a WebSocket here")
         if kind in PUSHED_KINDS and not is_current(self._node.status()):
             self.refused[kind, "not-current"] += 1
             raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT.text)
@@ -268,10 +235,10 @@ class Sessions:
         loop = asyncio.get_running_loop()
         now = loop.time()
         current = is_current(self._node.status())
-        for session in self._open:
+        for session, since in self._open.items():
             if not current and session.kind in PUSHED_KINDS:
                 session.end(NOT_CURRENT)
-            elif session.deadline is not None and now >= session.deadline:
+            elif session.kind in JAVA_KINDS and now - since >= self._session_s:
                 session.end(LIFETIME)
         self._sweeping = bool(self._open)
         if self._sweeping:

@@ -23,7 +23,7 @@ import asyncio
 import itertools
 import socket
 from collections.abc import Coroutine
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
 from uvicorn.protocols.utils import ClientDisconnected
@@ -39,7 +39,6 @@ SOCKET: Final = "artemis.socket"
 MESSAGE_BYTES_MAX = 1024 * 1024
 """Limit for a message of a client."""
 PING_SECONDS = 30.0
-"""Ping interval. It varies by a quarter, so that sockets opened together are not pinged together."""
 PONG_SECONDS = 30.0
 CLOSE_SECONDS = 2.0
 """Time for a client to read the rest and answer a close frame. Then the connection is cut."""
@@ -51,6 +50,8 @@ RECEIVE_BUFFER_BYTES = 64 * 1024
 """The kernel's receive buffer. It also limits a single read."""
 TURN_BYTES = 4 * 1024
 """Bytes of one socket parsed in one turn: at most 680 frames, some milliseconds."""
+REASON_BYTES_MAX = 123
+"""What a close frame has room for."""
 
 ROUND_TRIP = b"artemis"
 """Payload of the pings of ``round_trip``. Keep-alive pings of uvicorn have four random bytes."""
@@ -60,6 +61,7 @@ COUNTED_BYTES_MIN = 8 * 1024
 
 _GOLDEN = 0.618033988749895
 _phases = itertools.count()
+T = TypeVar("T")
 
 
 class SocketProtocol(WebSocketsSansIOProtocol):
@@ -87,8 +89,8 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         self._accepted_at = self._arrivals.now()
         self._begun = 0.0
         """``Arrivals.begun`` at the last byte that came when no message was waiting."""
-        # Spreads sockets evenly from 0.75 to 1.25 of the interval.
-        self._stretch = 0.75 + 0.5 * (next(_phases) * _GOLDEN % 1.0)
+        self.stretch = 0.75 + 0.5 * (next(_phases) * _GOLDEN % 1.0)
+        """A factor for intervals, 0.75 to 1.25. Sockets that opened together must not all be due in one turn."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -220,7 +222,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def schedule_ping(self) -> None:
         assert self.ping_interval is not None
-        delay = max(0.0, self.ping_interval * self._stretch - self.last_ping_rtt)
+        delay = max(0.0, self.ping_interval * self.stretch - self.last_ping_rtt)
         self.ping_timer = self.loop.call_later(delay, self.send_keepalive_ping)
 
     def handle_pong(self, event: Frame) -> None:
@@ -258,18 +260,9 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     # For ``api.sockets``
 
-    def begin(self, part: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a part of the handler in a task of its own."""
+    def begin(self, part: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a part of the handler in a task of its own. It shares the time of the client's other work."""
         return asyncio.ensure_future(self._share.steps(part))
-
-    @property
-    def is_writable(self) -> bool:
-        """Whether the write buffer has room."""
-        return self.writable.is_set()
-
-    async def wait_writable(self) -> None:
-        """Return when the write buffer has room."""
-        await self.writable.wait()
 
     def write_frame(self, frame: bytes) -> None:
         """Send a whole frame. Raises ``ClientDisconnected`` (an ``OSError``) if the socket is not open."""
@@ -279,7 +272,10 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         self.transport.write(frame)
 
     async def round_trip(self) -> None:
-        """Send a ping and wait for the pong. Raises ``ClientDisconnected``. One caller at a time."""
+        """Return when the client has answered a ping, and so has received all earlier messages.
+
+        Raises ``ClientDisconnected``. Who never answers loses its socket to the keep-alive. One caller at a time.
+        """
         self.write_frame(b"\x89" + len(ROUND_TRIP).to_bytes(1) + ROUND_TRIP)
         self._pong = self.loop.create_future()
         try:
@@ -289,6 +285,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def fail(self, code: int, reason: str) -> None:
         """Close with ``code``, which the client receives if it reads again soon. Then the connection is cut."""
+        reason = reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore")
         self.stop_keepalive()
         if not (self.disconnected or self.close_sent or self.transport.is_closing()):
             self.queue.put_nowait({"type": "websocket.disconnect", "code": code, "reason": reason})

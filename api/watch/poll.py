@@ -14,29 +14,20 @@ services and continues from the revision of that answer.
 from __future__ import annotations
 
 import asyncio
-from typing import NamedTuple
 
 from artemis.api.answers import Answer
 from artemis.api.context import HandlerContext
 from artemis.api.dialects import Dialect
 from artemis.api.feed import Batch, Behind, Subscription
-from artemis.api.options import ReadOptions, read_number, read_parameters
+from artemis.api.options import read_number, read_parameters
 from artemis.api.requests import Request
 from artemis.api.settings import Consistency
-from artemis.api.watch.shared import NOW, RELOADS, Asked, Watches, read_asked, read_naming
+from artemis.api.watch.shared import NOW, Watches, read_asked, read_naming
 
 WAIT_MS = 30_000
 COMPACTED = "changes after since are no longer kept; read the services again"
 
 _PARAMETERS = ("since", "services", "wait", "naming", "timeout-ms")
-
-
-class Poll(NamedTuple):
-    """The parameters of one long poll."""
-
-    asked: Asked
-    wait_ms: int
-    options: ReadOptions
 
 
 class WatchPoll:
@@ -49,33 +40,25 @@ class WatchPoll:
 
     async def get(self, request: Request) -> Answer:
         """Answer when something has changed, or after ``wait`` milliseconds."""
-        poll = self._read(request)
-        level: Consistency = "linearizable" if poll.asked.since == NOW else "session"
-        since = await self._watches.reach(poll.asked.since, poll.options.timeout_ms)
-        feed, watches = self._context.feed, self._watches
-        client = self._context.budgets.client_of(request.scope)
-        reloads = RELOADS in request.scope["headers"]
-        with (
-            feed.subscribe(since, poll.asked.services, client, reloads=reloads) as subscription,
-            watches.reading(subscription),
-        ):
-            got = await next_changes(subscription, request, poll.wait_ms)
+        given = read_parameters(request.query, _PARAMETERS)
+        asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
+        request.dialect = read_naming(given.get("naming"), request.spoken)
+        options = self._context.options.read(request, names_revision=True)
+        most = self._context.settings.watch_wait_ms_max
+        wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
+        level: Consistency = "linearizable" if asked.since == NOW else "session"
+        since = await self._watches.reach(asked.since, options.timeout_ms)
+        with self._watches.subscribe(request.scope, since, asked.services) as subscription:
+            got = await next_changes(subscription, request, wait_ms)
         self._context.door.admit(request.scope, "read")  # the token may have ended meanwhile
         if isinstance(got, Behind):
             return self._compacted(request.dialect, got, level)
-        watches.check_ready()
+        self._watches.check_ready()
         if not got.changes:
             # No changes: either nothing happened, or this node does not hear of changes.
-            watches.check_well()
-        return self._changed(request.dialect, got, level)
-
-    def _changed(self, dialect: Dialect, got: Batch, level: Consistency) -> Answer:
+            self._watches.check_well()
         self._watches.counters.sent("poll", got)
-        body = b'%b,"changes":%b,"revision":%d}' % (
-            dialect.reported({})[:-1],
-            self._watches.encoder(dialect).changes(got.changes),
-            got.revision,
-        )
+        body = b"".join(self._watches.encoders[request.dialect].pieces(b"{" + request.dialect.success, got))
         return Answer(body, "success", self._node.status(), got.revision, level)
 
     def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> Answer:
@@ -88,15 +71,6 @@ class WatchPoll:
         )
         headers = [(b"x-artemis-compacted", b"%d" % behind.oldest)]
         return Answer(body, "data-not-found", self._node.status(), revision, level, headers)
-
-    def _read(self, request: Request) -> Poll:
-        given = read_parameters(request.query, _PARAMETERS)
-        asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
-        request.dialect = read_naming(given.get("naming"), request.spoken)
-        options = self._context.options.read(request, names_revision=True)
-        most = self._context.settings.watch_wait_ms_max
-        wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
-        return Poll(asked, wait_ms, options)
 
 
 async def next_changes(subscription: Subscription, request: Request, wait_ms: int) -> Batch | Behind:

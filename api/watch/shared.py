@@ -7,21 +7,21 @@ from, at this node or any other. If this node has not reached ``since``, the wat
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Literal, NamedTuple
+
+from starlette.types import Scope
 
 from artemis.api.cache import BoundedCache
 from artemis.api.consistency import require_ready
 from artemis.api.context import JAVA, RUST, SNAKE, HandlerContext
-from artemis.api.dialects import Dialect, Spoken
+from artemis.api.dialects import Dialect, Spoken, in_pieces
 from artemis.api.dialects.reading import whole_number
 from artemis.api.dialects.shapes import INT64_MAX
 from artemis.api.faults import bad_request, shown
 from artemis.api.feed import Batch, Subscription
-from artemis.api.sockets import SocketMessage, text_message
-from artemis.consensus.status import NodeStatus
+from artemis.api.sockets import text_frame
 from artemis.errors import Unavailable
 from artemis.model import Change, canonical
 
@@ -123,16 +123,9 @@ class Watches:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._node = context.node
-        self._encoders = {dialect.name: Encoder(context, dialect) for dialect in (JAVA, SNAKE, RUST)}
-        self._open: dict[Subscription, None] = {}
-        self._looked_at = -1.0
-        self._seen = context.node.status()
-        self._bookmark = (-1, text_message(b""))
+        self.encoders: dict[Dialect, Encoder] = {each: Encoder(context, each) for each in (JAVA, SNAKE, RUST)}
+        self._open = set[Subscription]()
         self.counters = WatchCounters()
-
-    def encoder(self, dialect: Dialect) -> Encoder:
-        """The encoder of ``dialect``."""
-        return self._encoders[dialect.name]
 
     async def reach(self, since: Since, timeout_ms: int) -> int:
         """Wait until this node has the revision ``since``, and return it. Raises ``Unavailable``."""
@@ -144,20 +137,16 @@ class Watches:
         self.check_well()
         return since
 
-    def bookmark(self, revision: int) -> SocketMessage:
-        """The bookmark message. Kept, because most sockets get theirs at the same revision."""
-        if self._bookmark[0] != revision:
-            self._bookmark = revision, text_message(b'{"type":"bookmark","revision":%d}' % revision)
-        return self._bookmark[1]
-
     @contextmanager
-    def reading(self, subscription: Subscription) -> Iterator[None]:
-        """Count ``subscription`` as open."""
-        self._open[subscription] = None
-        try:
-            yield
-        finally:
-            del self._open[subscription]
+    def subscribe(self, scope: Scope, since: int, services: frozenset[str] | None) -> Iterator[Subscription]:
+        """The subscription of a request or socket. Raises ``LimitReached``."""
+        client, reloads = self._context.budgets.client_of(scope), RELOADS in scope["headers"]
+        with self._context.feed.subscribe(since, services, client, reloads=reloads) as subscription:
+            self._open.add(subscription)
+            try:
+                yield subscription
+            finally:
+                self._open.remove(subscription)
 
     @property
     def lag_revisions(self) -> int:
@@ -167,20 +156,13 @@ class Watches:
 
     def check_ready(self) -> None:
         """Raise ``Unavailable`` if the node lags or its state differs from that of its peers."""
-        require_ready(self._status())
+        require_ready(self._node.status())
 
     def check_well(self) -> None:
         """As ``check_ready``, and raise ``Unavailable`` without a leader: this node may hear of changes late."""
         self.check_ready()
-        if not self._status().known_leader:
+        if not self._node.status().known_leader:
             raise Unavailable("this node knows no leader", definite=True)
-
-    def _status(self) -> NodeStatus:
-        """Made once for all readers that are called in one turn of the loop."""
-        now = asyncio.get_running_loop().time()
-        if self._looked_at != now:
-            self._looked_at, self._seen = now, self._node.status()
-        return self._seen
 
 
 class Encoder:
@@ -189,18 +171,16 @@ class Encoder:
     def __init__(self, context: HandlerContext, dialect: Dialect) -> None:
         self._context = context
         self._dialect = dialect
-        self._messages: BoundedCache[tuple[int, ...], SocketMessage] = BoundedCache(
-            MESSAGES_BYTES_MAX, lambda _, message: len(message.text) + len(message.frame)
-        )
+        self._messages = BoundedCache[tuple[int, ...], bytes](MESSAGES_BYTES_MAX, lambda _, frame: len(frame))
         self._encode = self._change
 
-    def changes(self, changes: Sequence[Change]) -> bytes:
-        """``changes`` as a JSON array."""
-        one, encode = self._context.changes.one, self._encode
-        return b"[%b]" % b",".join([one(encode, change) for change in changes])
+    def pieces(self, head: bytes, batch: Batch) -> list[bytes]:
+        """A JSON object that begins with ``head`` and goes on with the batch."""
+        changes = [self._context.changes.one(self._encode, change) for change in batch.changes]
+        return in_pieces(head + b',"changes":[', changes, b'],"revision":%d}' % batch.revision)
 
-    def message(self, batch: Batch) -> SocketMessage:
-        """The batch as a message of a socket."""
+    def message(self, batch: Batch) -> bytes:
+        """The batch as the frame of a socket."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX:
             return self._message(batch)
         key = (batch.revision, *(change.revision for change in batch.changes))
@@ -210,10 +190,8 @@ class Encoder:
             self._messages.keep(key, message)
         return message
 
-    def _message(self, batch: Batch) -> SocketMessage:
-        return text_message(
-            b'{"type":"changes","changes":%b,"revision":%d}' % (self.changes(batch.changes), batch.revision)
-        )
+    def _message(self, batch: Batch) -> bytes:
+        return text_frame(*self.pieces(b'{"type":"changes"', batch))
 
     def _change(self, change: Change) -> bytes:
         return self._dialect.change(change, self._context.epoch_offset_ms())

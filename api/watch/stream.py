@@ -19,12 +19,11 @@ another node from the last revision it got.
 from __future__ import annotations
 
 import asyncio
-import itertools
-from typing import Any
-from urllib.parse import parse_qsl
+from functools import partial
 
 import orjson
-from starlette.websockets import WebSocket
+from starlette.types import Message, Scope
+from uvicorn.protocols.utils import ClientDisconnected
 from websockets.frames import CloseCode
 
 from artemis.api.budget import LimitReached
@@ -32,139 +31,95 @@ from artemis.api.context import HandlerContext
 from artemis.api.dialects import Dialect, Spoken
 from artemis.api.dialects.bounds import bounded
 from artemis.api.faults import HttpFault, bad_request, shown
-from artemis.api.feed import Behind
+from artemis.api.feed import Behind, Subscription
 from artemis.api.options import read_parameters
-from artemis.api.sockets import Outlet, SocketClosed, SocketHandler, SocketMessage, text_message
-from artemis.api.watch.shared import RELOADS, SERVICES_MAX, Asked, Watches, read_asked, read_naming
+from artemis.api.requests import query_of
+from artemis.api.sockets import Socket, SocketHandler, text_frame
+from artemis.api.watch.shared import SERVICES_MAX, Asked, Watches, read_asked, read_naming
 from artemis.errors import Unavailable
 
 _PARAMETERS = ("since", "services", "naming")
 _FIELDS = ("type", "since", "services")
-_GOLDEN = 0.618033988749895
 
 
 class WatchSocket:
-    """Creates the socket handlers, one for each pair of dialects."""
+    """Serves each socket with a task that reads and another that writes."""
 
     def __init__(self, context: HandlerContext, watches: Watches) -> None:
         self._context = context
         self._watches = watches
-        self._phases = itertools.count()
 
     def handler(self, spoken: Spoken) -> SocketHandler:
         """The handler for a path with these dialects."""
+        return partial(self._serve, spoken)
 
-        async def serve(websocket: WebSocket) -> None:
-            dialect, first = _read_query(websocket.scope["query_string"], spoken)
-            await websocket.accept()
-            # After the end of another node, many sockets open together. They must not all get their bookmark in one
-            # turn.
-            stretch = 0.75 + 0.5 * (next(self._phases) * _GOLDEN % 1.0)
-            bookmark_s = self._context.settings.watch_bookmark_ms / 1000 * stretch
-            await _Watch(websocket, self._context, self._watches, dialect, bookmark_s).run(first)
-
-        return serve
-
-
-class _Watch:
-    """One socket, with a task that reads and another that writes."""
-
-    def __init__(
-        self, websocket: WebSocket, context: HandlerContext, watches: Watches, dialect: Dialect, bookmark_s: float
-    ) -> None:
-        self._websocket = websocket
-        self._context = context
-        self._watches = watches
-        self._encoder = watches.encoder(dialect)
-        self._bookmark_s = bookmark_s
-        self._outlet = Outlet(websocket)
-        self._writer: asyncio.Task[None] | None = None
-
-    async def run(self, asked: Asked | None) -> None:
+    async def _serve(self, spoken: Spoken, socket: Socket) -> None:
+        dialect, asked = _read_query(socket.scope, spoken)
+        await socket.accept()
         try:
+            asked = asked or _read_message(await socket.receive())
             while True:
-                if asked is not None:
-                    await self._stop_writer()
-                    self._writer = self._outlet.begin(self._write(asked))
-                message = await self._websocket.receive()
-                if message["type"] == "websocket.disconnect":
-                    return
-                asked = _read_message(message)
+                writer = socket.connection.begin(self._write(socket, dialect, asked))
+                del asked  # its ids are in a budget only as long as the writer runs
+                try:
+                    asked = _read_message(await socket.receive())
+                finally:
+                    await _stop(writer)
         except HttpFault as fault:
-            await self._stop_writer()
-            await self._outlet.send(text_message(orjson.dumps({"type": "error", "message": fault.message})))
-            await self._websocket.close(CloseCode.POLICY_VIOLATION)
-        finally:
-            await self._stop_writer()
+            await socket.send(text_frame(orjson.dumps({"type": "error", "message": fault.message})))
+            await socket.close(CloseCode.POLICY_VIOLATION)
 
-    async def _stop_writer(self) -> None:
-        """Raises what the writer raised."""
-        writer, self._writer = self._writer, None
-        if writer is not None:
-            writer.cancel()
-            await asyncio.wait((writer,))
-            if not writer.cancelled():
-                writer.result()
-
-    async def _write(self, asked: Asked) -> None:
+    async def _write(self, socket: Socket, dialect: Dialect, asked: Asked) -> None:
         """Stream until nothing more can be said of this subscription. The reader then waits for the client."""
         try:
             since = await self._watches.reach(asked.since, self._context.settings.request_timeout_ms)
-            await self._stream(since, asked.services)
+            with self._watches.subscribe(socket.scope, since, asked.services) as subscription:
+                await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
-            self._outlet.fail(CloseCode.TRY_AGAIN_LATER, _reason(exc.message))
-        except SocketClosed:
+            socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
+        except ClientDisconnected:
             # The reader notices this by itself, and then sees the reason.
             raise
         except Exception:
-            self._outlet.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+            socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
             raise
 
-    async def _stream(self, since: int, services: frozenset[str] | None) -> None:
-        feed, outlet, counters = self._context.feed, self._outlet, self._watches.counters
-        client = self._context.budgets.client_of(self._websocket.scope)
-        reloads = RELOADS in self._websocket.scope["headers"]
-        with (
-            feed.subscribe(since, services, client, reloads=reloads) as subscription,
-            self._watches.reading(subscription),
-        ):
-            begun = False
-            while not feed.draining:
-                got = await subscription.next(self._bookmark_s if begun else 0)
-                if isinstance(got, Behind):
-                    counters.lost(begun=begun)
-                    await outlet.send(_lost("resync" if begun else "compacted", got, feed.revision))
-                    return
-                if not begun:
-                    await outlet.send(text_message(b'{"type":"subscribed","revision":%d}' % since))
-                self._watches.check_ready()
-                if got.changes:
-                    await outlet.room()
-                    await outlet.send(self._encoder.message(got))
-                    counters.sent("socket", got)
-                elif begun:
-                    self._watches.check_well()
-                    await outlet.send(self._watches.bookmark(got.revision))
-                    counters.sent("socket", got)
-                begun = True
+    async def _stream(self, socket: Socket, dialect: Dialect, subscription: Subscription) -> None:
+        feed, watches, since = self._context.feed, self._watches, subscription.revision
+        bookmark_s = self._context.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
+        begun = False
+        while not feed.draining:
+            got = await subscription.next(bookmark_s if begun else 0)
+            if isinstance(got, Behind):
+                watches.counters.lost(begun=begun)
+                lost = {"type": "resync" if begun else "compacted", "oldest": got.oldest, "revision": feed.revision}
+                await socket.send(text_frame(orjson.dumps(lost)))
+                return
+            if not begun:
+                await socket.send(text_frame(b'{"type":"subscribed","revision":%d}' % since))
+            watches.check_ready()
+            if got.changes:
+                await socket.room()
+                socket.connection.write_frame(watches.encoders[dialect].message(got))
+                watches.counters.sent("socket", got)
+            elif begun:
+                watches.check_well()
+                await socket.send(text_frame(b'{"type":"bookmark","revision":%d}' % got.revision))
+                watches.counters.sent("socket", got)
+            begun = True
 
 
-def _lost(kind: str, behind: Behind, revision: int) -> SocketMessage:
-    return text_message(b'{"type":"%b","oldest":%d,"revision":%d}' % (kind.encode(), behind.oldest, revision))
+async def _stop(writer: asyncio.Task[None]) -> None:
+    """Raises what the writer raised."""
+    writer.cancel()
+    await asyncio.wait((writer,))
+    if not writer.cancelled():
+        writer.result()
 
 
-def _reason(text: str) -> str:
-    """A close frame holds 123 bytes."""
-    return text.encode()[:120].decode(errors="ignore")
-
-
-def _read_query(raw: bytes, spoken: Spoken) -> tuple[Dialect, Asked | None]:
+def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
     """Raises ``HttpFault``: the handshake is refused."""
-    try:
-        pairs = parse_qsl(raw.decode("latin-1"), keep_blank_values=True, max_num_fields=8)
-    except ValueError as exc:
-        raise bad_request("query: must have at most 8 parameters") from exc
-    given = read_parameters(pairs, _PARAMETERS)
+    given = read_parameters(query_of(scope), _PARAMETERS)
     dialect = read_naming(given.get("naming"), spoken)
     if "since" not in given:
         if "services" in given:
@@ -173,7 +128,7 @@ def _read_query(raw: bytes, spoken: Spoken) -> tuple[Dialect, Asked | None]:
     return dialect, read_asked(given["since"], given["services"].split(",") if "services" in given else None)
 
 
-def _read_message(message: Any) -> Asked:
+def _read_message(message: Message) -> Asked:
     """Raises ``HttpFault``."""
     text = message.get("text")
     try:

@@ -103,13 +103,8 @@ def test_a_socket_ends_with_its_token(monkeypatch: pytest.MonkeyPatch, days: int
     class Raw:
         """The connection below ASGI."""
 
-        is_writable = True
-
         def begin(self, part: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
             return asyncio.ensure_future(part)
-
-        def write_frame(self, frame: bytes) -> None:
-            """It has room."""
 
         def fail(self, code: int, reason: str) -> None:
             failed.append((code, reason))

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from typing import Any
+from unittest.mock import patch
 
 import orjson
 import pytest
 
+from artemis.api.server.socket_protocol import SocketProtocol
 from tests.support.http import camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import CHANGES, HEARTBEAT, play, serving
+from tests.support.sockets import ALL_CHANGES, CHANGES, HEARTBEAT, play, serving, until
 
 MESSAGES = 300
 ATOMS: tuple[Any, ...] = (
@@ -86,3 +89,22 @@ def test_no_text_ends_a_session(path: str, caplog: pytest.LogCaptureFixture) -> 
 
     play(story)
     assert [record.message for record in caplog.records if record.levelname in ("ERROR", "CRITICAL")] == []
+
+
+@pytest.mark.parametrize("path", [HEARTBEAT, CHANGES, ALL_CHANGES, "/ws", "/api/watch"])
+def test_a_socket_does_not_keep_its_last_message(path: str) -> None:
+    size = 900_000
+
+    async def story() -> None:
+        async with serving(LoopbackCluster()["n1"]) as site, site.open(path) as talk:
+            tracemalloc.start()
+            try:
+                await talk.connection.send('{"type":"subscribe","since":0}' + " " * size)
+                await until(lambda: taken.called)
+                await until(lambda: tracemalloc.get_traced_memory()[0] < size / 2)
+            finally:
+                tracemalloc.stop()
+
+    take = SocketProtocol.send_receive_event_to_app
+    with patch.object(SocketProtocol, take.__name__, autospec=True, side_effect=take) as taken:
+        play(story)

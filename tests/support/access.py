@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from hashlib import sha256
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -15,6 +16,7 @@ from artemis.api.access.audit import AuditLog
 from artemis.api.access.door import DAY_MS, Door
 from artemis.api.app import create_app
 from artemis.api.server.arrivals import CERTIFICATE
+from artemis.api.server.socket_protocol import SOCKET
 from artemis.api.settings import AccessSettings, HttpSettings
 from artemis.commands import PutToken
 from tests.support.http import NOW_MS
@@ -87,7 +89,8 @@ class Site:
 
         raw = [(name.encode(), value.encode()) for name, value in headers.items()]
         scope = {"type": "websocket", "path": path, "headers": raw, "query_string": b"", "client": (STRANGER, 5)}
-        asyncio.run(self.app(scope, receive, send))
+        connection = SimpleNamespace(begin=asyncio.ensure_future)
+        asyncio.run(self.app({**scope, "extensions": {SOCKET: connection}}, receive, send))
         status: int = said[0].get("status", 101)
         return status
 

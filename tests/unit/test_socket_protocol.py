@@ -166,8 +166,8 @@ def test_pings_are_answered_at_once_but_not_read_while_nothing_is_read_there() -
         scene.protocol.data_received(PING)
         assert scene.transport.written == b"\x8a\x00"
         scene.protocol.pause_writing()
-        assert (scene.transport.reading, scene.protocol.is_writable) == (False, False)
-        waiting = asyncio.ensure_future(scene.protocol.wait_writable())
+        assert (scene.transport.reading, scene.protocol.writable.is_set()) == (False, False)
+        waiting = asyncio.ensure_future(scene.protocol.writable.wait())
         await asyncio.sleep(0)
         assert not waiting.done()
         scene.protocol.resume_writing()
