@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from sys import getsizeof
-from types import TracebackType
 from typing import NamedTuple
 
 from artemis.api.budget import BYTES_MAX, Budget, Client
@@ -110,8 +109,8 @@ class ChangeFeed:
         self._revision = node.registry.revision
         self._index: ServiceChanges | None = None
         """Created for the first reader of single services."""
-        self._idle_of: dict[str, dict[Subscription, None]] = {}
-        self._idle_of_all: dict[Subscription, None] = {}
+        self._idle_of: dict[str | None, dict[Subscription, None]] = {}
+        """By service. None: those of all services."""
         self._idle = 0
         self._called: deque[Subscription] = deque()
         self._scheduled: asyncio.Handle | None = None
@@ -156,8 +155,7 @@ class ChangeFeed:
     def drain(self) -> None:
         """Send every reader with a time limit its bookmark now, because the node is about to stop."""
         self.draining = True
-        waiting = [subscription for idle in self._idle_of.values() for subscription in idle]
-        for subscription in (*self._idle_of_all, *waiting):
+        for subscription in self.readers:
             subscription._call()
 
     # Waking
@@ -183,20 +181,18 @@ class ChangeFeed:
         if isinstance(changes, Compacted):
             if self._index is not None:
                 self._index = ServiceChanges(registry)
-            for idle in (self._idle_of_all, *self._idle_of.values()):
+            for idle in self._idle_of.values():
                 self._mark(idle, before)
             return
         if self._index is not None:
             self._index.add(registry, changes)
         if not self._idle:
             return
-        if changes and self._idle_of_all:
-            self._mark(self._idle_of_all, before)
-        if self._idle_of:
-            for change in changes:
-                waiting = self._idle_of.get(change.key.service_id)
-                if waiting:
-                    self._mark(waiting, before)
+        if changes and (waiting := self._idle_of.get(None)):
+            self._mark(waiting, before)
+        for change in changes:
+            if waiting := self._idle_of.get(change.key.service_id):
+                self._mark(waiting, before)
 
     def _mark(self, waiting: dict[Subscription, None], complete_to: int) -> None:
         """Schedule all of ``waiting``, which have seen everything up to ``complete_to``."""
@@ -217,18 +213,12 @@ class ChangeFeed:
         self._enlist(subscription, services)
 
     def _enlist(self, subscription: Subscription, services: Iterable[str] | None) -> None:
-        if services is None:
-            self._idle_of_all[subscription] = None
-            return
-        for service in services:
+        for service in (None,) if services is None else services:
             self._idle_of.setdefault(service, {})[subscription] = None
 
     def _leave(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Remove ``subscription`` from the idle readers of ``services``."""
-        if services is None:
-            self._idle_of_all.pop(subscription, None)
-            return
-        for service in services:
+        for service in (None,) if services is None else services:
             waiting = self._idle_of.get(service)
             if waiting is not None:
                 waiting.pop(subscription, None)
@@ -255,7 +245,7 @@ def _size_of(services: frozenset[str] | None) -> int:
 
 
 class Subscription:
-    """A position in the feed. One reader; a context manager that closes it."""
+    """A position in the feed. One reader; a context manager that closes it. It is of no use afterwards."""
 
     __slots__ = ("_feed", "_idle", "_position", "_reloads", "_waiter", "client", "services")
 
@@ -264,7 +254,7 @@ class Subscription:
     ) -> None:
         feed._memory.take(client, _size_of(services))
         self.client = client
-        self._feed: ChangeFeed | None = feed
+        self._feed = feed
         self._position = position
         self._reloads = reloads
         self.services = services
@@ -276,7 +266,7 @@ class Subscription:
     @property
     def revision(self) -> int:
         """The reader has been given every change up to this one that is for it."""
-        if self._idle and self._feed is not None:
+        if self._idle:
             return max(self._position, self._feed._revision)
         return self._position
 
@@ -295,7 +285,7 @@ class Subscription:
 
         try:
             while (found := self._take()) is None:
-                if timed_out or (self._feed is not None and self._feed.draining and wait_s is not None):
+                if timed_out or (self._feed.draining and wait_s is not None):
                     return Batch((), self.revision)
                 loop = asyncio.get_running_loop()
                 self._waiter = loop.create_future()
@@ -321,17 +311,16 @@ class Subscription:
         if self.services is None:
             return
         new = frozenset(services) - self.services
-        if self._feed is not None:
-            self._feed._memory.take(self.client, _size_of(new))
+        self._feed._memory.take(self.client, _size_of(new))
         self.services |= new
-        if self._idle and self._feed is not None:
+        if self._idle:
             self._feed._advance()
             if self._idle:
                 self._feed._enlist(self, new)
 
     def remove(self, services: Iterable[str]) -> None:
         """Stop watching these services."""
-        if self.services is None or self._feed is None:
+        if self.services is None:
             return
         gone = self.services.intersection(services)
         self._feed._memory.give(self.client, _size_of(gone))
@@ -340,24 +329,21 @@ class Subscription:
 
     def close(self) -> None:
         """Forget it. A pending ``next`` does not return any more: cancel it."""
-        if self._feed is not None:
+        if self in self._feed.readers:
             self._stop_waiting()
             self._feed._leave(self, self.services)
             self._feed._memory.give(self.client, _size_of(self.services))
             del self._feed.readers[self]
-            self._feed = None
 
     def __enter__(self) -> Subscription:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exc: object) -> None:
         self.close()
 
     def _take(self) -> Batch | Behind | None:
         feed = self._feed
-        if feed is None:
+        if self not in feed.readers:
             raise RuntimeError("the subscription is closed")
         if self._idle:
             feed._advance()
@@ -389,7 +375,7 @@ class Subscription:
         return Batch(tuple(changes), revision)
 
     def _mark(self, complete_to: int) -> bool:
-        """Something has come. False if that is known already."""
+        """It is idle no longer, and has seen everything up to ``complete_to``. False if it was not idle."""
         if not self._idle:
             return False
         self._idle = False
@@ -402,9 +388,6 @@ class Subscription:
             self._waiter.set_result(None)
 
     def _stop_waiting(self) -> None:
-        if self._feed is not None:
-            self._feed._advance()
-            if self._idle:
-                self._position = self.revision
-                self._idle = False
-                self._feed._idle -= 1
+        self._feed._advance()
+        if self._mark(self._feed._revision):
+            self._feed._idle -= 1

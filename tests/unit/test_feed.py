@@ -351,7 +351,7 @@ def test_nothing_is_kept_of_a_closed_reader() -> None:
             reader.close()
             reader.close()
         feed = scene.feed
-        assert (feed.subscriptions, feed._idle, feed._idle_of, feed._idle_of_all) == (0, 0, {}, {})
+        assert (feed.subscriptions, feed._idle, feed._idle_of) == (0, 0, {})
         with pytest.raises(RuntimeError, match="closed"):
             await reader.next()
 
