@@ -18,7 +18,7 @@ from artemis.api.dialects.bodies import ServiceBody, WriteBody, read_place, read
 from artemis.api.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.dialects.java import Java
 from artemis.api.dialects.reading import Naming
-from artemis.api.dialects.snake import Rust, Snake
+from artemis.api.dialects.snake import CAMEL_NAMES, Snake
 from artemis.api.faults import HttpFault, bad_request, shown
 from artemis.api.feed import ChangeFeed
 from artemis.api.options import OptionReader
@@ -30,7 +30,7 @@ from artemis.errors import ArtemisError, RequestIdReused, Unavailable
 
 JAVA = Java()
 SNAKE = Snake()
-RUST = Rust()
+RUST = Snake(CAMEL_NAMES)
 
 Handler = Callable[[Request], Awaitable[Answer]]
 Plane = Literal["registry", "discovery"]

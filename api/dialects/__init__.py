@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
 from artemis.api.cache import Form
-from artemis.api.dialects.shapes import SentInstance, SentKey
+from artemis.api.dialects.shapes import Sent
 from artemis.model import Change
 from artemis.outcomes import Conflict
 
@@ -64,24 +64,14 @@ class Data(dict[str, object]):
     """A JSON object whose keys are data, such as service ids. Dialects do not respell them."""
 
 
-class FailedInstance(NamedTuple):
-    """An instance of a write that was refused, and why."""
+class Failure(NamedTuple):
+    """An instance or key of a write that was refused, and why."""
 
-    instance: SentInstance
+    sent: Sent
     code: Code
     message: str
     conflict: Conflict | None = None
-    """The present record, if a condition did not hold."""
-
-
-class FailedKey(NamedTuple):
-    """The same for a write that names keys."""
-
-    key: SentKey
-    code: Code
-    message: str
-    conflict: Conflict | None = None
-    """As in ``FailedInstance``. Without it the contract has the bare key and no reason."""
+    """The present record, if a condition did not hold. Without it the contracts have a bare key and no reason."""
 
 
 class Dialect(Protocol):
@@ -90,11 +80,8 @@ class Dialect(Protocol):
     name: str
     """java, snake or rust."""
     strict: bool
-    """True for snake and rust. Their clients need a closed set of codes, 16-bit ports and no missing strings."""
-    unknown_service_is_fault: bool
-    """A look-up of one unknown service fails (snake) or finds an empty service (java)."""
-    empty_write_is_fault: bool
-    """A write with an empty list of instances is a bad request (java) or does nothing (snake)."""
+    """True for snake and rust. Their clients need a closed set of codes, 16-bit ports and no missing strings.
+    ``api/DESIGN.md`` lists what else differs."""
     http_statuses: Mapping[Code, HTTPStatus] = MappingProxyType({})
     """Codes that are not HTTP 200. Java clients take any other status for a broken node (``java-http.md`` 4.3)."""
 
@@ -113,10 +100,8 @@ class Dialect(Protocol):
         """The whole request failed."""
         ...
 
-    def written(
-        self, kind: Kind, instances: Sequence[FailedInstance], keys: Sequence[FailedKey], *, by_key: bool
-    ) -> bytes:
-        """The answer to a write that succeeded except for ``instances`` and ``keys``.
+    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+        """The answer to a write that succeeded except for ``failures``.
 
         ``by_key``: the request named keys. Its client knows only the closed set of codes.
         """

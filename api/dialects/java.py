@@ -9,7 +9,7 @@ import msgspec
 import orjson
 
 from artemis.api.cache import Form
-from artemis.api.dialects import Code, Data, Dialect, FailedInstance, FailedKey, Kind
+from artemis.api.dialects import Code, Data, Dialect, Failure, Kind
 from artemis.api.dialects.shapes import SentInstance, SentKey
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record
@@ -63,8 +63,6 @@ class Java(Dialect):
 
     name = "java"
     strict = False
-    unknown_service_is_fault = False
-    empty_write_is_fault = True
     success = _SUCCESS
 
     def __init__(self) -> None:
@@ -74,26 +72,25 @@ class Java(Dialect):
     def failed(self, kind: Kind, code: Code, message: str) -> bytes:
         return _dump({**_EMPTY_PAYLOAD.get(kind, {}), "responseStatus": response_status(code, message)})
 
-    def written(
-        self, kind: Kind, instances: Sequence[FailedInstance], keys: Sequence[FailedKey], *, by_key: bool
-    ) -> bytes:
-        if not instances and not keys:
+    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+        if not failures:
             return _WRITTEN
         answer: dict[str, object] = {
             "failedInstances": [
                 {
                     "errorCode": failure.code,
-                    "errorMessage": f"{instance_text(failure.instance)}: {failure.message}",
-                    "instance": instance_fields(failure.instance),
+                    "errorMessage": f"{instance_text(failure.sent)}: {failure.message}",
+                    "instance": instance_fields(failure.sent),
                     **_present(failure.conflict),
                 }
-                for failure in instances
+                for failure in failures
+                if isinstance(failure.sent, SentInstance)
             ]
             or None,
             "responseStatus": response_status("partial_fail", ""),
         }
         if by_key:
-            answer["failedInstanceKeys"] = [_failed_key(failure) for failure in keys]
+            answer["failedInstanceKeys"] = [_failed_key(each) for each in failures if isinstance(each.sent, SentKey)]
             answer["responseStatus"] = {
                 "errorCode": "bad-request",
                 "errorMessage": _KEYS_FAILED[kind],
@@ -109,30 +106,22 @@ class Java(Dialect):
         return b'{"delta":%b,%b,"version":%d}' % (_dump(delta), _SUCCESS, version)
 
     def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
-        return _dump(
-            {
-                "changeTime": change.clock_ms + epoch_offset_ms,
-                "changeType": change.type,
-                "instance": orjson.Fragment(_row(change)),
-            }
-        )
+        return _dump(_change_fields(change, epoch_offset_ms))
 
     def change(self, change: Change, epoch_offset_ms: int) -> bytes:
-        return _dump(
-            {
-                "changeTime": change.clock_ms + epoch_offset_ms,
-                "changeType": change.type,
-                "instance": instance_fields(change.instance),
-                "revision": change.revision,
-                **({} if change.because is None else {"because": change.because}),
-            }
-        )
+        because = {} if change.because is None else {"because": change.because}
+        return _dump({**_change_fields(change, epoch_offset_ms), "revision": change.revision, **because})
 
     def fragment(self, fields: Mapping[str, object]) -> bytes:
         return _dump(fields)
 
     def reported(self, fields: Mapping[str, object]) -> bytes:
         return _dump({**fields, "responseStatus": response_status("success", "")})
+
+
+def _change_fields(change: Change, epoch_offset_ms: int) -> dict[str, object]:
+    instance = orjson.Fragment(_row(change))
+    return {"changeTime": change.clock_ms + epoch_offset_ms, "changeType": change.type, "instance": instance}
 
 
 def _service(service_id: str, rows: bytes | None, routes: Routes | None) -> bytes:
@@ -223,21 +212,18 @@ def _present(conflict: Conflict | None) -> dict[str, object]:
     return {} if conflict is None else {"currentEpoch": conflict.epoch, "currentRevision": conflict.revision}
 
 
-def _failed_key(failure: FailedKey) -> dict[str, object]:
-    fields = _key_fields(failure.key)
-    if failure.conflict is not None:
-        fields |= {"errorCode": failure.code, "errorMessage": failure.message, **_present(failure.conflict)}
-    return fields
-
-
-def _key_fields(key: SentKey) -> dict[str, object]:
-    return {
+def _failed_key(failure: Failure) -> dict[str, object]:
+    key = failure.sent
+    fields: dict[str, object] = {
         "groupId": key.group_id,
         "instanceId": key.instance_id,
         "regionId": key.region_id,
         "serviceId": key.service_id,
         "zoneId": key.zone_id,
     }
+    if failure.conflict is not None:
+        fields |= {"errorCode": failure.code, "errorMessage": failure.message, **_present(failure.conflict)}
+    return fields
 
 
 def response_status(code: Code, message: str) -> dict[str, object]:

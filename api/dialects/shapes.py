@@ -51,6 +51,9 @@ class SentKey(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False
     expected_epoch: Expected = None
 
 
+Sent = SentInstance | SentKey
+
+
 class Config(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
     service_id: Text
     region_id: Text = None

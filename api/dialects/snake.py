@@ -1,6 +1,6 @@
 """JSON without nulls and with a closed set of codes (``rust-http.md`` 1).
 
-``Snake`` is snake_case. ``Rust`` is camelCase, for later clients of that server (``java-client-and-push.md`` 10.1).
+Names are in snake_case, or in camelCase for later clients of that server (``java-client-and-push.md`` 10.1).
 
 Clients decode strictly. They reject a whole answer for a missing string, a port beyond 16 bits or an unknown status. So
 instances from other dialects are fitted: missing strings are empty, a missing status is ``up``, a foreign one
@@ -13,12 +13,12 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from functools import lru_cache, partial
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import orjson
 
 from artemis.api.cache import Form
-from artemis.api.dialects import Code, Data, Dialect, FailedInstance, FailedKey, Kind
+from artemis.api.dialects import Code, Data, Dialect, Failure, Kind
 from artemis.api.dialects.shapes import SentInstance, SentKey
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record
@@ -26,17 +26,11 @@ from artemis.model import Change, Instance, Record
 PORT_MAX = 65_535
 
 _CODES: dict[Code, str] = {
-    "success": "success",
-    "partial_fail": "bad-request",
-    "bad-request": "bad-request",
-    "no-permission": "bad-request",
-    "data-not-found": "bad-request",
     "internal-service-error": "internal-error",
     "service-unavailable": "service-unavailable",
     "rate-limited": "rate-limited",
-    "condition-failed": "bad-request",
-    "request-id-reused": "bad-request",
 }
+"""All other failures are ``bad-request``."""
 _STATUSES = frozenset(("starting", "up", "down", "unhealthy", "unknown"))
 _SOME_FAILED: dict[Kind, str] = {
     "register": "Some registrations failed",
@@ -89,15 +83,13 @@ CAMEL_NAMES = Names(*map(camel, Names._fields))
 
 
 class Snake(Dialect):
-    """The dialect of the earlier Rust server in snake_case."""
+    """The dialect of the earlier Rust server."""
 
-    name = "snake"
     strict = True
-    unknown_service_is_fault = True
-    empty_write_is_fault = False
     http_statuses = MappingProxyType({"rate-limited": HTTPStatus.TOO_MANY_REQUESTS})
 
     def __init__(self, names: Names = SNAKE_NAMES) -> None:
+        self.name = "snake" if names is SNAKE_NAMES else "rust"
         self._names = names
         success = {names.response_status: {names.error_code: "success", "status": "success"}}
         self._written = orjson.dumps(success)
@@ -113,26 +105,22 @@ class Snake(Dialect):
             answer["version"] = 0
         return orjson.dumps(answer)
 
-    def written(
-        self, kind: Kind, instances: Sequence[FailedInstance], keys: Sequence[FailedKey], *, by_key: bool
-    ) -> bytes:
-        if not instances and not keys:
+    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+        if not failures:
             return self._written
         names = self._names
-        answer: dict[str, object] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
-        if instances:
+        answer: dict[str, Any] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
+        for failure in failures:
             # The fields of the instance and the reason side by side, as the earlier server wrote them.
-            answer[names.failed_instances] = [
-                instance_fields(failure.instance, names) | self._reason(failure) for failure in instances
-            ]
-        if keys:
-            answer[names.failed_instance_keys] = [
-                _key_fields(failure.key, names) | ({} if failure.conflict is None else self._reason(failure))
-                for failure in keys
-            ]
+            sent, reason = failure.sent, self._reason(failure)
+            if isinstance(sent, SentInstance):
+                answer.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
+            else:
+                fields = _key_fields(sent, names) | ({} if failure.conflict is None else reason)
+                answer.setdefault(names.failed_instance_keys, []).append(fields)
         return orjson.dumps(answer)
 
-    def _reason(self, failure: FailedInstance | FailedKey) -> dict[str, object]:
+    def _reason(self, failure: Failure) -> dict[str, object]:
         names = self._names
         fields: dict[str, object] = {names.error_code: failure.code, names.error_message: failure.message}
         if failure.conflict is not None:
@@ -229,17 +217,8 @@ class Snake(Dialect):
         return [self._fitted(item) for item in value] if isinstance(value, list) else value
 
     def _status(self, code: Code, message: str) -> dict[str, object]:
-        status = code if code in ("success", "partial_fail") else "fail"
-        return {self._names.error_code: _CODES[code], self._names.error_message: message, "status": status}
-
-
-class Rust(Snake):
-    """The same dialect in camelCase."""
-
-    name = "rust"
-
-    def __init__(self) -> None:
-        super().__init__(CAMEL_NAMES)
+        names, status = self._names, code if code == "partial_fail" else "fail"
+        return {names.error_code: _CODES.get(code, "bad-request"), names.error_message: message, "status": status}
 
 
 def instance_fields(instance: Instance | SentInstance, names: Names = SNAKE_NAMES) -> dict[str, object]:

@@ -113,7 +113,7 @@ class DiscoveryRoutes:
                 service = service.frozen()
                 records = await self._services.chosen(service, wanted)
                 fragment = await form.in_turns(service.service_id, records, service.held)
-        elif dialect.unknown_service_is_fault:
+        elif dialect.strict:
             raise Refusal("bad-request", f"Service not found: {canonical(service_id)}", consistency=level)
         else:
             fragment = dialect.unknown_service(service_id)

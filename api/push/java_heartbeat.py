@@ -24,14 +24,13 @@ from artemis.api.push.java_messages import heartbeat_answers
 from artemis.api.push.sessions import Session, Sessions
 from artemis.api.rate_limits import LIMITED
 from artemis.api.registry.heartbeats import Heartbeats
-from artemis.api.registry.writes import Places
+from artemis.api.registry.writes import NOTHING_SENT, Places
 from artemis.api.server.arrivals import budget_left
 from artemis.api.sockets import Socket
 from artemis.errors import ArtemisError
 
 WAITING_MAX = 4
 """Waiting heartbeats of one session. A client sends one every 5 s."""
-NOTHING_SENT = "request.instances is null or empty."
 
 
 class HeartbeatSocket:
@@ -109,7 +108,7 @@ class HeartbeatSocket:
         except ArtemisError as exc:
             refusal = self._context.refusal(exc, "registry")
             return self._failed(refusal.code, refusal.message)
-        self._sessions.heartbeats["partial_fail" if beat.failures.any() else "success"] += 1
+        self._sessions.heartbeats["partial_fail" if beat.failures else "success"] += 1
         bytes_max = self._settings.message_bytes_max
         return list(heartbeat_answers(beat.failures, by_key=bool(body.keys), bytes_max=bytes_max))
 

@@ -7,21 +7,19 @@ long answers are split, and a change that is too long is sent as a ``reload``.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from functools import partial
 
 import orjson
 
 from artemis.api.context import JAVA
-from artemis.api.dialects import FailedInstance, FailedKey
+from artemis.api.dialects import Failure
 from artemis.api.dialects.bounds import bounded
 from artemis.api.dialects.java import instance_fields
 from artemis.api.dialects.reading import Document, is_blank, parse
+from artemis.api.dialects.shapes import SentInstance, SentKey
 from artemis.api.faults import HttpFault
-from artemis.api.registry.writes import Failures
 from artemis.api.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.model import Change, canonical, reload_of
-
-T = TypeVar("T", FailedInstance, FailedKey)
 
 
 def read_subscription(text: str) -> str | None:
@@ -62,27 +60,20 @@ def _message(instance: dict[str, object], change_type: str, change_time_ms: int,
     )
 
 
-def heartbeat_answers(failures: Failures, *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
+def heartbeat_answers(failures: Sequence[Failure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
     """The answer to a heartbeat as complete messages of at most ``bytes_max``.
 
     An instance that is longer by itself gets a longer message, which comes last. Its client must have a larger buffer,
     and could not register without the message.
     """
-    if not failures.any():
-        yield JAVA.written("heartbeat", (), (), by_key=by_key)
-        return
-
-    def of_instances(some: Sequence[FailedInstance]) -> bytes:
-        return JAVA.written("heartbeat", some, (), by_key=by_key)
-
-    def of_keys(some: Sequence[FailedKey]) -> bytes:
-        return JAVA.written("heartbeat", (), some, by_key=by_key)
-
-    yield from _split(failures.instances, of_instances, bytes_max)
-    yield from _split(failures.keys, of_keys, bytes_max)
+    encode = partial(JAVA.written, "heartbeat", by_key=by_key)
+    if not failures:
+        yield encode(())
+    for kind in (SentInstance, SentKey):  # each has a list of its own
+        yield from _split([each for each in failures if isinstance(each.sent, kind)], encode, bytes_max)
 
 
-def _split(items: Sequence[T], encode: Callable[[Sequence[T]], bytes], bytes_max: int) -> Iterator[bytes]:
+def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes], bytes_max: int) -> Iterator[bytes]:
     """``items`` encoded in as few parts as possible. Items that are too long come last, each alone."""
     if not items:
         return
@@ -93,7 +84,7 @@ def _split(items: Sequence[T], encode: Callable[[Sequence[T]], bytes], bytes_max
     alone = [len(encode((item,))) for item in items]
     # Two answers of one element have two envelopes. One answer with both has one, and a comma.
     envelope = len(encode((items[0],))) + len(encode((items[-1],))) - len(encode((items[0], items[-1]))) + 1
-    part: list[T] = []
+    part: list[Failure] = []
     size = envelope
     for item, item_alone in zip(items, alone, strict=True):
         if item_alone > bytes_max:

@@ -10,12 +10,20 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 
-import msgspec
+from msgspec.structs import replace
 
 from artemis.api.access.door import Caller
-from artemis.api.dialects import Dialect
+from artemis.api.dialects import Dialect, Failure
 from artemis.api.dialects.bodies import WriteBody
-from artemis.api.registry.writes import Failures, Places, conditions_of, propose, require_leader
+from artemis.api.registry.instances import key_of_sent
+from artemis.api.registry.writes import (
+    Places,
+    Written,
+    conditions_of,
+    conflicts,
+    nothing_accepted,
+    propose,
+)
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.commands import Condition, Renew
 from artemis.errors import ArtemisError, Unavailable
@@ -24,17 +32,6 @@ from artemis.outcomes import Conflict, Renewed
 
 RE_REGISTER = "Instance is not exising! Need re-register."
 """The text of the earlier servers, misspelled as theirs."""
-
-
-class Beat(msgspec.Struct, frozen=True):
-    """The result of one heartbeat."""
-
-    failures: Failures
-    revision: int
-    renewed: int
-    ordered: bool
-    """True if a log entry confirms the result. Without one the revision is only that of this node."""
-
 
 SHARED_MAX = 1_000
 """Leases in a command to which no further heartbeat is added. About 9 kB."""
@@ -98,22 +95,20 @@ class Heartbeats:
         timeout_ms: int,
         caller: Caller | None,
         expected_revision: int | None = None,
-    ) -> Beat:
+    ) -> Written:
         """Renew the leases of the instances in ``body``, which has at least one element.
 
         Raises ``ArtemisError``, and ``HttpFault`` if ``expected_revision`` (``If-Match``) does not fit the request.
         """
-        targets, failures = self._places.targets(body, dialect, caller)
-        conditions = conditions_of(targets.sent, body, expected_revision)
-        if not targets.keys:
-            require_leader(self._node)
-            return Beat(failures, self._node.registry.revision, 0, ordered=False)
-        missing, refused, revision = await self.renew(targets.keys, conditions, timeout_ms)
-        for position in missing:
-            failures.add(targets.sent[position], "data-not-found", RE_REGISTER)
-        failures.add_refused(targets.sent, refused)
-        renewed = len(targets.keys) - len(missing) - len(refused)
-        return Beat(failures, revision, renewed, ordered=True)
+        accepted, failures = self._places.sort(body, dialect, caller)
+        conditions = conditions_of(accepted, body, expected_revision)
+        if not accepted:
+            return nothing_accepted(self._node, failures)
+        missing, refused, revision = await self.renew([key_of_sent(sent) for sent in accepted], conditions, timeout_ms)
+        if missing or refused:
+            failures += [Failure(accepted[position], "data-not-found", RE_REGISTER) for position in missing]
+            failures += conflicts(accepted, refused)
+        return Written(failures, revision, len(accepted) - len(missing) - len(refused))
 
     async def renew(
         self, keys: list[InstanceKey], conditions: Sequence[Condition], timeout_ms: int
@@ -145,9 +140,7 @@ class Heartbeats:
             if not outcome.missing_leases:
                 return [], [], outcome.revision
         missing = [unleased[index] for index in outcome.missing_keys]
-        refused = [
-            msgspec.structs.replace(conflict, position=unleased[conflict.position]) for conflict in outcome.refused
-        ]
+        refused = [replace(conflict, position=unleased[conflict.position]) for conflict in outcome.refused]
         if outcome.missing_leases:
             # This node was behind: register on n1, register again on n2, heartbeat on n1 finds the first lease id
             # here and the second one in the log. The key says whether the instance still exists.
@@ -161,9 +154,7 @@ class Heartbeats:
                 raise Unavailable(exc.message, definite=False) from exc
             missing += [again[index] for index in outcome.missing_keys]
             missing.sort()
-            refused += [
-                msgspec.structs.replace(conflict, position=again[conflict.position]) for conflict in outcome.refused
-            ]
+            refused += [replace(conflict, position=again[conflict.position]) for conflict in outcome.refused]
             refused.sort(key=lambda conflict: conflict.position)
         return missing, refused, outcome.revision
 
@@ -198,7 +189,7 @@ def _renewal(
 ) -> Renew:
     """Renew ``lease_ids`` and the instances at the positions ``by_key``, with their conditions."""
     conditions = [
-        msgspec.structs.replace(conditional[position], position=index)
+        replace(conditional[position], position=index)
         for index, position in enumerate(by_key)
         if position in conditional
     ]

@@ -12,28 +12,28 @@ from functools import partial
 
 from artemis.api.answers import NOT_APPLIED, Answer, Refusal
 from artemis.api.context import HandlerContext
-from artemis.api.dialects import Dialect, Kind
+from artemis.api.dialects import Dialect, Failure, Kind
 from artemis.api.dialects.bodies import WriteBody
 from artemis.api.dialects.shapes import SentInstance
 from artemis.api.faults import Headers
 from artemis.api.registry.heartbeats import Heartbeats
-from artemis.api.registry.instances import name_write, to_instance
+from artemis.api.registry.instances import key_of_sent, name_write, to_instance
 from artemis.api.registry.lease_ttl import LeaseTtl
 from artemis.api.registry.writes import (
-    Failures,
+    NOTHING_SENT,
     Places,
+    Written,
+    audited,
     conditions_of,
+    conflicts,
+    nothing_accepted,
     propose,
     record_headers,
-    require_leader,
 )
 from artemis.api.requests import Request
 from artemis.api.server.arrivals import budget_left
 from artemis.commands import Register, Registration, Unregister
 from artemis.outcomes import Conflict, Registered, Unregistered
-
-NOTHING_SAID: Headers = []
-"""No ``x-artemis-outcome``: at least a part of the write was applied."""
 
 
 class RegistryRoutes:
@@ -53,38 +53,34 @@ class RegistryRoutes:
         dialect = request.dialect
         if not body.instances:
             return self._nothing_sent("register", dialect, body)
-        failures = Failures()
+        failures: list[Failure] = []
         items: list[Registration] = []
         accepted: list[SentInstance] = []
-        for sent in body.instances:
-            if sent is None:
-                continue
-            fault = self._places.fault(sent, dialect, request.caller)
-            if fault is not None:
-                failures.add(sent, *fault)
-                continue
-            ttl_ms = self._ttl.of(sent, strict=dialect.strict)
-            if isinstance(ttl_ms, str):
-                failures.add(sent, "bad-request", ttl_ms)
+        for sent in filter(None, body.instances):
+            if (failure := self._places.failure(sent, dialect, request.caller)) is not None:
+                failures.append(failure)
+            elif isinstance(ttl_ms := self._ttl.of(sent, strict=dialect.strict), str):
+                failures.append(Failure(sent, "bad-request", ttl_ms))
             else:
                 items.append(Registration(to_instance(sent), ttl_ms))
                 accepted.append(sent)
-        request.about = partial(failures.about, accepted)
+        request.about = partial(audited, accepted, failures)
         conditions = conditions_of(accepted, body, options.expected_revision)
         if not items:
-            return self._none_acceptable("register", dialect, body, failures)
+            return self._answer("register", dialect, body, nothing_accepted(self._node, failures))
         name = name_write(options.request_id, "register", body.instances, (), options.expected_revision)
         command = Register(tuple(items), conditions)
         left_ms = budget_left(request.scope, options.timeout_ms)
         outcome = await propose(self._node, command, Registered, name, left_ms, request.address)
         if outcome.refused:
-            failures.add_refused(accepted, outcome.refused)
-            headers = self._said_of(outcome.refused, len(items))
+            failures += conflicts(accepted, outcome.refused)
+            headers = _present(outcome.refused, len(items))
         else:
             headers = record_headers(outcome.revision, outcome.lease_ids[0])
             if len(items) > 1:  # no ETag, which would name a single one
                 headers = headers[1:]
-        return self._written("register", dialect, body, failures, outcome.revision, headers)
+        written = Written(failures, outcome.revision, len(items) - len(outcome.refused))
+        return self._answer("register", dialect, body, written, headers)
 
     async def unregister(self, request: Request) -> Answer:
         """Remove instances, all in one command."""
@@ -93,21 +89,21 @@ class RegistryRoutes:
         dialect = request.dialect
         if not body.instances and not body.keys:
             return self._nothing_sent("unregister", dialect, body)
-        targets, failures = self._places.targets(body, dialect, request.caller)
-        request.about = partial(failures.about, targets.sent)
-        conditions = conditions_of(targets.sent, body, options.expected_revision)
-        if not targets.keys:
-            return self._none_acceptable("unregister", dialect, body, failures)
+        accepted, failures = self._places.sort(body, dialect, request.caller)
+        request.about = partial(audited, accepted, failures)
+        conditions = conditions_of(accepted, body, options.expected_revision)
+        if not accepted:
+            return self._answer("unregister", dialect, body, nothing_accepted(self._node, failures))
         name = name_write(
             options.request_id, "unregister", body.instances or (), body.keys or (), options.expected_revision
         )
-        command = Unregister(tuple(targets.keys), conditions)
+        command = Unregister(tuple(map(key_of_sent, accepted)), conditions)
         left_ms = budget_left(request.scope, options.timeout_ms)
         outcome = await propose(self._node, command, Unregistered, name, left_ms, request.address)
-        failures.add_refused(targets.sent, outcome.refused)
+        failures += conflicts(accepted, outcome.refused)
         # Missing instances are a success too: every Java registration begins with an unregister.
-        headers = self._said_of(outcome.refused, len(targets.keys))
-        return self._written("unregister", dialect, body, failures, outcome.revision, headers)
+        written = Written(failures, outcome.revision, len(accepted) - len(outcome.refused))
+        return self._answer("unregister", dialect, body, written, _present(outcome.refused, len(accepted)))
 
     async def heartbeat(self, request: Request) -> Answer:
         """Renew the leases of instances."""
@@ -117,52 +113,28 @@ class RegistryRoutes:
         if not body.instances and not body.keys:
             return self._nothing_sent("heartbeat", dialect, body)
         left_ms = budget_left(request.scope, options.timeout_ms)
-        beat = await self._heartbeats.beat(body, dialect, left_ms, request.caller, options.expected_revision)
-        outcome = NOTHING_SAID if beat.renewed or not beat.failures.any() else NOT_APPLIED
-        return self._written("heartbeat", dialect, body, beat.failures, beat.revision, outcome, ordered=beat.ordered)
-
-    @staticmethod
-    def _said_of(refused: Sequence[Conflict], proposed: int) -> Headers:
-        """Headers of a write that was ordered.
-
-        They say whether nothing was applied, and show the present record if the only instance was refused.
-        """
-        headers = NOT_APPLIED if len(refused) == proposed else NOTHING_SAID
-        if proposed == 1 and refused:
-            headers = headers + record_headers(refused[0].revision, refused[0].epoch)
-        return headers
+        written = await self._heartbeats.beat(body, dialect, left_ms, request.caller, options.expected_revision)
+        return self._answer("heartbeat", dialect, body, written)
 
     def _nothing_sent(self, kind: Kind, dialect: Dialect, body: WriteBody) -> Answer:
         # An empty list of keys belongs to the snake_case contract, in either spelling.
-        asked_for_nothing = body.keys is not None or (body.instances is not None and not dialect.empty_write_is_fault)
-        if asked_for_nothing:
-            return self._written(kind, dialect, body, Failures(), self._node.registry.revision, ordered=False)
-        raise Refusal("bad-request", "request.instances is null or empty.")
+        if body.keys is not None or (body.instances is not None and dialect.strict):
+            return self._answer(kind, dialect, body, Written((), self._node.registry.revision, 0, ordered=False))
+        raise Refusal("bad-request", NOTHING_SENT)
 
-    def _none_acceptable(self, kind: Kind, dialect: Dialect, body: WriteBody, failures: Failures) -> Answer:
-        """The answer if no instance was accepted. Raises ``Unavailable`` without a leader."""
-        require_leader(self._node)
-        outcome = NOT_APPLIED if failures.any() else NOTHING_SAID
-        return self._written(kind, dialect, body, failures, self._node.registry.revision, outcome, ordered=False)
-
-    def _written(
-        self,
-        kind: Kind,
-        dialect: Dialect,
-        body: WriteBody,
-        failures: Failures,
-        revision: int,
-        headers: Sequence[tuple[bytes, bytes]] = NOTHING_SAID,
-        *,
-        ordered: bool = True,
+    def _answer(
+        self, kind: Kind, dialect: Dialect, body: WriteBody, done: Written, headers: Sequence[tuple[bytes, bytes]] = ()
     ) -> Answer:
-        """The answer to a write. ``ordered`` False: no log entry confirms it, so the revision is only that of this
-        node."""
         return Answer(
-            dialect.written(kind, failures.instances, failures.keys, by_key=bool(body.keys)),
-            "partial_fail" if failures.any() else "success",
+            dialect.written(kind, done.failures, by_key=bool(body.keys)),
+            "partial_fail" if done.failures else "success",
             self._node.status(),
-            revision,
-            "linearizable" if ordered else None,
-            headers,
+            done.revision,
+            "linearizable" if done.ordered else None,
+            (*NOT_APPLIED, *headers) if done.failures and not done.applied else headers,
         )
+
+
+def _present(refused: Sequence[Conflict], proposed: int) -> Headers:
+    """Headers with the present record, if the only instance was refused."""
+    return record_headers(refused[0].revision, refused[0].epoch) if proposed == 1 and refused else []

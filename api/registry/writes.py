@@ -13,7 +13,7 @@ of the last one. Both go up by one with each instance.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
 from typing import TypeVar
 
@@ -21,22 +21,22 @@ import msgspec
 
 from artemis.api.access.door import Caller
 from artemis.api.context import HandlerContext
-from artemis.api.dialects import Code, Dialect, FailedInstance, FailedKey
+from artemis.api.dialects import Dialect, Failure
 from artemis.api.dialects.bodies import WriteBody
-from artemis.api.dialects.shapes import SentInstance, SentKey
+from artemis.api.dialects.shapes import Sent, SentInstance
 from artemis.api.faults import Headers, bad_request
-from artemis.api.registry.instances import key_of_sent, other_names, rule_broken
+from artemis.api.registry.instances import other_names, rule_broken
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.commands import Command, Condition, Manage, RequestId
 from artemis.errors import InvalidInput, RequestIdReused, Unavailable
 from artemis.management.plane import SIZE_BYTES_MAX
-from artemis.model import InstanceKey
 from artemis.outcomes import Conflict, Managed, Refused, Registered, Renewed, Unregistered
 
+NOTHING_SENT = "request.instances is null or empty."
+T = TypeVar("T", Registered, Renewed, Unregistered, Managed)
 
-def conditions_of(
-    accepted: Sequence[SentInstance | SentKey], body: WriteBody, expected_revision: int | None
-) -> tuple[Condition, ...]:
+
+def conditions_of(accepted: Sequence[Sent], body: WriteBody, expected_revision: int | None) -> tuple[Condition, ...]:
     """Conditions by position in ``accepted``, the instances and keys that are proposed.
 
     ``expected_revision`` comes from the header. Raises ``HttpFault`` (400) if the header does not fit the request.
@@ -53,7 +53,7 @@ def conditions_of(
     )
 
 
-def _of_header(accepted: Sequence[SentInstance | SentKey], named: int, expected_revision: int) -> tuple[Condition, ...]:
+def _of_header(accepted: Sequence[Sent], named: int, expected_revision: int) -> tuple[Condition, ...]:
     if named != 1:
         raise bad_request(
             f"If-Match, If-None-Match: the request must name one instance, not {named}; set expected_revision in each "
@@ -61,14 +61,25 @@ def _of_header(accepted: Sequence[SentInstance | SentKey], named: int, expected_
         )
     if any(sent.expected_revision is not None or sent.expected_epoch is not None for sent in accepted):
         raise bad_request("If-Match, If-None-Match: cannot be combined with expected_revision or expected_epoch")
-    return tuple(Condition(position, revision=expected_revision) for position in range(len(accepted)))
+    return (Condition(0, revision=expected_revision),) if accepted else ()
 
 
-def refusal_text(conflict: Conflict) -> str:
-    """The error message for a condition that did not hold."""
-    if not conflict.epoch:
-        return "condition failed: the instance does not exist"
-    return f"condition failed: the instance has revision {conflict.revision} and epoch {conflict.epoch}"
+def conflicts(sent: Sequence[Sent], refused: Iterable[Conflict]) -> Iterator[Failure]:
+    """The elements of ``sent`` whose conditions did not hold."""
+    for each in refused:
+        found = f"has revision {each.revision} and epoch {each.epoch}" if each.epoch else "does not exist"
+        yield Failure(sent[each.position], "condition-failed", f"condition failed: the instance {found}", each)
+
+
+class Written(msgspec.Struct, frozen=True):
+    """The result of a write."""
+
+    failures: Sequence[Failure]
+    revision: int
+    applied: int
+    """Number of instances."""
+    ordered: bool = True
+    """True if a log entry confirms the result. Without one the revision is only that of this node."""
 
 
 def record_headers(revision: int, epoch: int) -> Headers:
@@ -78,46 +89,13 @@ def record_headers(revision: int, epoch: int) -> Headers:
     return [(b"etag", b'"%d"' % revision), (b"x-artemis-lease-epoch", b"%d" % epoch)]
 
 
-T = TypeVar("T", Registered, Renewed, Unregistered, Managed)
+def audited(sent: Sequence[Sent], failures: Sequence[Failure]) -> dict[str, object]:
+    """For the audit log: ``sent`` without what failed, and what failed. As region/service/instance."""
+    failed = dict.fromkeys(_path(each.sent) for each in failures)
+    return {"instances": [path for path in map(_path, sent) if path not in failed], "failed": list(failed) or None}
 
 
-class Targets(msgspec.Struct, frozen=True):
-    """The identities that a heartbeat or unregister names, and the elements of the request that name them."""
-
-    keys: list[InstanceKey]
-    sent: list[SentInstance | SentKey]
-
-
-class Failures(msgspec.Struct, frozen=True):
-    """The refused instances and keys of a request, in the order sent."""
-
-    instances: list[FailedInstance] = []
-    keys: list[FailedKey] = []
-
-    def add(self, sent: SentInstance | SentKey, code: Code, message: str, conflict: Conflict | None = None) -> None:
-        """Add one instance or key."""
-        if isinstance(sent, SentKey):
-            self.keys.append(FailedKey(sent, code, message, conflict))
-        else:
-            self.instances.append(FailedInstance(sent, code, message, conflict))
-
-    def add_refused(self, sent: Sequence[SentInstance | SentKey], refused: Iterable[Conflict]) -> None:
-        """Add the elements of ``sent`` whose conditions did not hold."""
-        for conflict in refused:
-            self.add(sent[conflict.position], "condition-failed", refusal_text(conflict), conflict)
-
-    def about(self, sent: Sequence[SentInstance | SentKey]) -> dict[str, object]:
-        """For the audit log: ``sent`` without what failed, and what failed. As region/service/instance."""
-        instances, keys = (each.instance for each in self.instances), (each.key for each in self.keys)
-        failed = dict.fromkeys((*map(_path, instances), *map(_path, keys)))
-        return {"instances": [path for path in map(_path, sent) if path not in failed], "failed": list(failed) or None}
-
-    def any(self) -> bool:
-        """Whether anything failed."""
-        return bool(self.instances or self.keys)
-
-
-def _path(sent: SentInstance | SentKey) -> str:
+def _path(sent: Sent) -> str:
     return f"{sent.region_id or ''}/{sent.service_id}/{sent.instance_id}"
 
 
@@ -131,42 +109,30 @@ class Places:
         self._checks = not (settings.any_region and (settings.any_zone or not zones))
         self._misplaced = context.misplaced if zones else lambda region_id, _: context.misplaced_region(region_id)
 
-    def fault(self, sent: SentInstance, dialect: Dialect, caller: Caller | None) -> tuple[Code, str] | None:
-        """The code and message if ``sent`` is refused, else None."""
+    def failure(self, sent: Sent, dialect: Dialect, caller: Caller | None) -> Failure | None:
+        """None if ``sent`` may be written."""
         misplaced = self._misplaced(sent.region_id, sent.zone_id) if self._checks else None
         if caller is not None and misplaced is None:
-            names = (sent.service_id, *other_names(sent.metadata))
+            names = (sent.service_id, *(other_names(sent.metadata) if isinstance(sent, SentInstance) else ()))
             misplaced = next(filter(None, [self._refusal(caller, name) for name in names]), None)
         if misplaced is not None:
-            return "no-permission", misplaced
-        broken = rule_broken(sent, strict=dialect.strict)
+            return Failure(sent, "no-permission", misplaced)
+        broken = rule_broken(sent, strict=dialect.strict) if isinstance(sent, SentInstance) else None
         # The earlier servers used this code, not bad-request.
-        return None if broken is None else ("internal-service-error", broken)
+        return None if broken is None else Failure(sent, "internal-service-error", broken)
 
-    def targets(self, body: WriteBody, dialect: Dialect, caller: Caller | None) -> tuple[Targets, Failures]:
+    def sort(self, body: WriteBody, dialect: Dialect, caller: Caller | None) -> tuple[list[Sent], list[Failure]]:
         """The instances and keys that may be touched, and those that were refused."""
-        keys: list[InstanceKey] = []
-        accepted: list[SentInstance | SentKey] = []
-        failures = Failures()
-        for sent in body.instances or ():
-            if sent is None:
-                continue
-            fault = self.fault(sent, dialect, caller)
-            if fault is not None:
-                failures.add(sent, *fault)
-                continue
-            keys.append(key_of_sent(sent))
-            accepted.append(sent)
-        for key in body.keys or ():
-            misplaced = self._misplaced(key.region_id, key.zone_id) if self._checks else None
-            if caller is not None and misplaced is None:
-                misplaced = self._refusal(caller, key.service_id)
-            if misplaced is not None:
-                failures.add(key, "no-permission", misplaced)
-                continue
-            keys.append(key_of_sent(key))
-            accepted.append(key)
-        return Targets(keys, accepted), failures
+        accepted: list[Sent] = []
+        failures: list[Failure] = []
+        named: tuple[Sent | None, ...] = (*(body.instances or ()), *(body.keys or ()))
+        for sent in filter(None, named):
+            failure = self.failure(sent, dialect, caller)
+            if failure is None:
+                accepted.append(sent)
+            else:
+                failures.append(failure)
+        return accepted, failures
 
 
 async def propose(
@@ -214,11 +180,11 @@ async def _swept(node: ReplicatedRegistry, deadline: float) -> Managed:
     return Managed(node.registry.revision)
 
 
-def require_leader(node: ReplicatedRegistry) -> None:
-    """Raise ``Unavailable`` without a leader.
+def nothing_accepted(node: ReplicatedRegistry, failures: Sequence[Failure]) -> Written:
+    """The result of a write with nothing to propose.
 
-    For requests with nothing to propose: the missing leader is reported before any error of the request
-    (``java-http.md`` 4.2).
+    Raises ``Unavailable``: a missing leader is reported before any error of the request (``java-http.md`` 4.2).
     """
     if not node.status().known_leader:
         raise Unavailable("no leader is known", definite=True)
+    return Written(failures, node.registry.revision, 0, ordered=False)

@@ -11,13 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.dialects import FailedInstance
+from artemis.api.dialects import Failure
 from artemis.api.dialects.shapes import SentInstance, SentKey
 from artemis.api.push import rust_messages
 from artemis.api.push.java_messages import change_message, heartbeat_answers, read_subscription, reload_message
 from artemis.api.push.sessions import Pace
 from artemis.api.registry.heartbeats import RE_REGISTER
-from artemis.api.registry.writes import Failures
 from artemis.model import Change, ChangeType, Instance
 from tests.support.http import NOW_MS
 from tests.support.replica import change as made_change
@@ -25,7 +24,7 @@ from tests.support.replica import change as made_change
 BYTES_MAX = 7_680
 
 
-def failed(number: int, size: int = 300) -> FailedInstance:
+def failed(number: int, size: int = 300) -> Failure:
     instance = SentInstance(
         service_id="svc1",
         instance_id=f"i{number}",
@@ -34,19 +33,14 @@ def failed(number: int, size: int = 300) -> FailedInstance:
         url="http://10.0.0.1:8080/",
         metadata={"padding": "x" * size},
     )
-    return FailedInstance(instance, "data-not-found", RE_REGISTER)
+    return Failure(instance, "data-not-found", RE_REGISTER)
 
 
-def failures(instances: list[FailedInstance], keys: list[SentKey] | None = None) -> Failures:
-    made = Failures()
-    for one in instances:
-        made.add(*one)
-    for key in keys or ():
-        made.add(key, "data-not-found", RE_REGISTER)
-    return made
+def failures(instances: list[Failure], keys: list[SentKey] | None = None) -> list[Failure]:
+    return [*instances, *(Failure(key, "data-not-found", RE_REGISTER) for key in keys or ())]
 
 
-def answers(made: Failures, *, by_key: bool = False, bytes_max: int = BYTES_MAX) -> list[dict[str, Any]]:
+def answers(made: list[Failure], *, by_key: bool = False, bytes_max: int = BYTES_MAX) -> list[dict[str, Any]]:
     texts = list(heartbeat_answers(made, by_key=by_key, bytes_max=bytes_max))
     return [orjson.loads(text) for text in texts]
 
