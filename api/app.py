@@ -17,7 +17,7 @@ from time import perf_counter
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.process_collector import ProcessCollector
-from starlette.types import Message, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from artemis.access import Right
 from artemis.api.access.browsers import Browsers
@@ -121,7 +121,6 @@ class Application:
         self.open_paths = foreign
         self.sockets = sockets
         self._context = context
-        self._now_ms = context.now_ms
         self._heads = Heads(context.node)
         node = context.node
         self._browsers = Browsers(context.settings, lambda: (each.url for each in node.registry.members.values()))
@@ -145,67 +144,54 @@ class Application:
             scope = {**scope, "path": compared_path(scope["path"], scope.get("raw_path"))}
         try:
             shared = self._browsers.admit(scope["headers"])
+            if self._probe_port is not None and scope["server"][1] == self._probe_port:
+                await self._probe(scope)(scope, receive, send)
+                return
+            if scope["type"] == "websocket":
+                await self.sockets.serve(scope, receive, send)
+                return
+            if shared:
+                send = _sending_also(shared, send)
+            endpoint = self.endpoints.get(scope["path"])
+            names: tuple[str, ...] = ()
+            if endpoint is None:
+                endpoint, names = self.open_paths.find(scope["method"], scope["path"]) or (None, ())
+            if scope["method"] == "OPTIONS":
+                await _respond(send, HTTPStatus.OK, _preflight(scope), b"")
+            elif endpoint is None:
+                await self._other(scope)(scope, receive, send)
+            else:
+                await self._serve(endpoint, names, scope, receive, send)
         except HttpFault as fault:
             await self._refuse(scope, send, fault)
-            return
-        if self._probe_port is not None and scope["server"][1] == self._probe_port:
-            await self._serve_probe(scope, receive, send)
-            return
-        if scope["type"] == "websocket":
-            await self._serve_socket(scope, receive, send)
-            return
-        if shared:
-            send = _sending_also(shared, send)
-        endpoint = self.endpoints.get(scope["path"])
-        names: tuple[str, ...] = ()
-        if endpoint is None:
-            endpoint, names = self.open_paths.find(scope["method"], scope["path"]) or (None, ())
-        if scope["method"] == "OPTIONS":
-            await _respond(send, HTTPStatus.OK, _preflight(scope), b"")
-        elif endpoint is None:
-            await self._serve_other(scope, receive, send)
-        else:
-            await self._serve(endpoint, names, scope, receive, send)
 
-    async def _serve_probe(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve ``probe_listen``, where nobody needs a right."""
+    def _probe(self, scope: Scope) -> ASGIApp:
+        """What serves a request to ``probe_listen``, where nobody needs a right. Raises ``HttpFault``."""
         if scope["type"] == "http" and scope["path"] in self._probes:
-            await self._serve_route(scope, receive, send)
-        else:
-            text = f"{scope['path']}: not found; this port has {', '.join(sorted(self._probes))} only"
-            await self._refuse(scope, send, HttpFault(HTTPStatus.NOT_FOUND, text))
+            return self._route(scope["method"], scope["path"])
+        text = f"{scope['path']}: not found; this port has {', '.join(sorted(self._probes))} only"
+        raise HttpFault(HTTPStatus.NOT_FOUND, text)
 
-    async def _serve_other(self, scope: Scope, receive: Receive, send: Send) -> None:
-        is_page = scope["path"].startswith(CONSOLE) or (scope["method"] == "GET" and scope["path"] in ("/", "/ui"))
-        if self._console is not None and is_page:
-            await self._console(scope, receive, send)  # it asks this application, which checks the rights
-            return
-        try:
-            self.door.admit(scope, self.other_rights.get(scope["path"]))
-        except HttpFault as fault:
-            await self._refuse(scope, send, fault)
-        else:
-            await self._serve_route(scope, receive, send)
-
-    async def _serve_route(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve a path outside the table of endpoints."""
+    def _other(self, scope: Scope) -> ASGIApp:
+        """What serves a path outside the table of endpoints. Raises ``HttpFault``."""
         path, method = scope["path"], scope["method"]
-        route = self._others.get(path)
-        if route is None and path in self.sockets.endpoints:
+        if self._console is not None and (path.startswith(CONSOLE) or (method == "GET" and path in ("/", "/ui"))):
+            return self._console  # it asks this application, which checks the rights
+        if path in self.sockets.endpoints:
             headers = [(b"upgrade", b"websocket"), (b"connection", b"upgrade")]
             text = f"{path}: is a WebSocket; send Upgrade: websocket"
-            fault = HttpFault(HTTPStatus.UPGRADE_REQUIRED, text, headers=headers)
-        elif route is None:
-            text = f"{path}: not found; the API is under /artemis/api/ and /api/"
-            fault = HttpFault(HTTPStatus.NOT_FOUND, text)
-        elif method not in (allowed := sorted(route.methods or ())):
+            raise HttpFault(HTTPStatus.UPGRADE_REQUIRED, text, headers=headers)
+        if path not in self._others:
+            raise HttpFault(HTTPStatus.NOT_FOUND, f"{path}: not found; the API is under /artemis/api/ and /api/")
+        self.door.admit(scope, self.other_rights[path])
+        return self._route(method, path)
+
+    def _route(self, method: str, path: str) -> ASGIApp:
+        route = self._others[path]
+        if method not in (allowed := sorted(route.methods or ())):
             headers = [(b"allow", ", ".join(allowed).encode())]
-            text = f"{method} {path}: method not allowed"
-            fault = HttpFault(HTTPStatus.METHOD_NOT_ALLOWED, text, headers=headers)
-        else:
-            await route.handle(scope, receive, send)
-            return
-        await self._refuse(scope, send, fault)
+            raise HttpFault(HTTPStatus.METHOD_NOT_ALLOWED, f"{method} {path}: method not allowed", headers=headers)
+        return route.handle
 
     def use(self, settings: HttpSettings) -> None:
         """Take over the settings of who may use the API. The others need a restart."""
@@ -288,15 +274,9 @@ class Application:
             if self._audit is not None and endpoint.is_audited and request is not None:
                 self._audit.write(endpoint.operation, outcome, _described(request, revision, said))
 
-    async def _serve_socket(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            await self.sockets.serve(scope, receive, send)
-        except HttpFault as fault:
-            await self._refuse(scope, send, fault)
-
     async def _refuse(self, scope: Scope, send: Send, fault: HttpFault, said: Headers = NOT_APPLIED) -> None:
         """Answer a request or a WebSocket handshake with an error. ``said``: further headers, for requests."""
-        body = fault_body(fault, scope["path"], self._now_ms())
+        body = fault_body(fault, scope["path"], self._context.now_ms())
         if scope["type"] == "http":
             await _respond(send, fault.status, self._heads.of_fault(body, fault.headers + said), body)
             return

@@ -100,12 +100,14 @@ class Budgets:
         return None if peer is None else self._client_at(peer[0])
 
     def _find(self, host: str) -> Client:
-        try:
-            address: IPv4Address | IPv6Address = ip_address(host)
-        except ValueError:  # a name, as in tests
-            return None
-        if isinstance(address, IPv6Address):
-            address = address.ipv4_mapped or address
-        if any(address in network for network in self._exempt):
-            return None
-        return address.packed[:8]
+        address = address_of(host)
+        return None if address is None or any(address in each for each in self._exempt) else address.packed[:8]
+
+
+def address_of(host: str) -> IPv4Address | IPv6Address | None:
+    """The address of a peer, also if IPv6 has wrapped it. None for a name."""
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return None
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address

@@ -26,12 +26,13 @@ from collections.abc import Callable, MutableMapping
 from functools import lru_cache
 from hashlib import sha256
 from http import HTTPStatus
-from ipaddress import IPv6Address, ip_address, ip_network
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
 from artemis.access import RIGHTS, Right, Token, Tokens
 from artemis.api.access.audit import AuditLog
+from artemis.api.budget import address_of
 from artemis.api.faults import HttpFault, shown
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.server.arrivals import CERTIFICATE
@@ -230,12 +231,9 @@ class Door:
         return Caller(host, self._rank_at(host))
 
     def _find_rank(self, host: str) -> int:
-        try:
-            address = ip_address(host)
-        except ValueError:
+        address = address_of(host)
+        if address is None:
             return NOTHING
-        if isinstance(address, IPv6Address):
-            address = address.ipv4_mapped or address
         if any(address in network for network in self._registering):
             return RANKS["register"]
         return RANKS["read"] if any(address in network for network in self._reading) else NOTHING

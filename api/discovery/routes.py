@@ -70,20 +70,14 @@ class DiscoveryRoutes:
         else:
             batches = self._services.many(form, services.values())
             encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
-        fragments: list[bytes] = []
-        named: set[str] = set()
-        repeated_bytes = 0
-        for service_id in asked:
-            service = found[service_id]
-            if service is None:
-                fragments.append(dialect.unknown_service(service_id))
-                continue
-            fragments.append(encoded[service.service_id])
-            if service.service_id in named:
-                repeated_bytes += len(fragments[-1])
-                if repeated_bytes > REPEATED_BYTES_MAX:
-                    raise Refusal("bad-request", REPEATED)
-            named.add(service.service_id)
+        fragments = [
+            dialect.unknown_service(name) if (service := found[name]) is None else encoded[service.service_id]
+            for name in asked
+        ]
+        if len(asked) > len(encoded):
+            size = sum(len(encoded[service.service_id]) for name in asked if (service := found[name]) is not None)
+            if size - sum(map(len, encoded.values())) > REPEATED_BYTES_MAX:
+                raise Refusal("bad-request", REPEATED)
         return Answer(b"".join(dialect.listed(fragments)), "success", status, revision, level)
 
     async def service(self, request: Request) -> Answer:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from http import HTTPStatus
 from types import MappingProxyType
 
@@ -19,12 +19,11 @@ from artemis.api.cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.context import HandlerContext
 from artemis.api.dialects import Code, Kind
 from artemis.api.dialects.bodies import ServiceBody
-from artemis.api.dialects.reading import is_blank
 from artemis.api.dialects.snake import CAMEL_NAMES, Snake
 from artemis.api.options import ReadOptions
 from artemis.api.requests import Request
 from artemis.model import Record, canonical
-from artemis.services import Version
+from artemis.services import ServiceView, Version
 
 ROUND_ROBIN = "round-robin"
 UP_BYTES_MAX = 1024 * 1024
@@ -57,39 +56,31 @@ class SingleLookup:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._turn = itertools.count()
-        self._up: BoundedCache[str, tuple[Version, list[Record]]] = BoundedCache(
+        self._up: BoundedCache[str, tuple[Version, Sequence[Record]]] = BoundedCache(
             UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
-        """The instances of a service that are up, because it takes 1 µs to decode each. Not used with filters."""
+        """The instances of a service that are up, because it takes 1 µs to decode each."""
 
     async def answer(self, request: Request, body: ServiceBody, options: ReadOptions) -> Answer:
         """One instance that is up."""
         form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         status, level = await self._context.consistency.reach(options)
         self._context.check_place(body.region_id, body.zone_id)
-        picked = await self._pick(body.service_id, body.strategy, form)
-        if isinstance(picked, str):
-            raise Refusal("data-not-found", picked, consistency=level)
-        return Answer(picked, "success", status, self._context.node.registry.revision, level)
-
-    async def _pick(self, service_id: str | None, strategy: str | None, form: _Picked) -> bytes | str:
-        """The answer with an instance that is up, or why there is none."""
-        service = (
-            None if service_id is None or is_blank(service_id) else self._context.node.registry.service(service_id)
-        )
+        service = self._context.node.registry.service(body.service_id or "")
         if service is None:
-            return f"Service not found: {canonical(service_id)}"
-        held, kept = service.held, self._up.get(service.service_id)
-        if kept is not None and kept[0] == service.version:
-            up = kept[1]
-        else:
-            version, records = service.version, service.records
-            if self._context.shown is not None:
-                records = await self._context.shown(service.service_id, records)
-            up = [record for record in records if form.is_up(record.instance)]
-            if self._context.shown is None:
-                self._up.keep(service.service_id, (version, up))
+            raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=level)
+        revision = self._context.node.registry.revision
+        held, up = service.held, await self._up_in(service)
         if not up:
-            return f"No instances found for service: {canonical(service_id)}"
-        picked = up[next(self._turn) % len(up)] if strategy == ROUND_ROBIN else random.choice(up)
-        return form.picked(picked, held)
+            text = f"No instances found for service: {canonical(body.service_id)}"
+            raise Refusal("data-not-found", text, consistency=level)
+        picked = up[next(self._turn) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
+        return Answer(form.picked(picked, held), "success", status, revision, level)
+
+    async def _up_in(self, service: ServiceView) -> Sequence[Record]:
+        version, kept = service.version, self._up.get(service.service_id)
+        if kept is not None and kept[0] == version:
+            return kept[1]
+        up = await self._context.services.chosen(service, _SNAKE.is_up)
+        self._up.keep(service.service_id, (version, up))
+        return up
