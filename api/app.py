@@ -38,7 +38,7 @@ from artemis.api.openapi.document import openapi_routes
 from artemis.api.push.sessions import Sessions
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.requests import REQUEST_ID, Request
-from artemis.api.server.http_protocol import ANSWER
+from artemis.api.server.http_cycle import ANSWER
 from artemis.api.settings import HttpSettings
 from artemis.api.sockets import Sockets
 from artemis.api.status.deployment import Deployment, of_http_settings

@@ -26,12 +26,13 @@ from artemis.api.discovery.filters import installed
 from artemis.api.frames import read_frame
 from artemis.api.metrics import HttpMetrics
 from artemis.api.readers.copy import Copy, ForNode, read_snapshot
-from artemis.api.readers.heads import REQUEST_BYTES_MAX, Head, LookupHeads
+from artemis.api.readers.heads import REQUEST_BYTES_MAX, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Batch, Loan, Report, Settings
 from artemis.api.server import logs
 from artemis.api.server.arrivals import CLOCK, Arrivals
-from artemis.api.server.http_protocol import ANSWER
+from artemis.api.server.http_cycle import ANSWER
 from artemis.api.server.interpreter import tune_interpreter
+from artemis.api.server.known_heads import Head
 from artemis.api.server.stalls import StallMonitor
 from artemis.api.server.turns import Turns
 from artemis.api.settings import AccessSettings, HttpSettings

@@ -3,26 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
 
 import httptools
 
 from artemis.api.cache import BoundedCache
 from artemis.api.endpoints import Endpoint
+from artemis.api.server.known_heads import KNOWN_BYTES_MAX, Head, size_of
 
 OPERATIONS = ("lookup", "service", "services", "delta")
 """They change nothing and have no rate limit, so the node can answer one again that a reader has begun. They
 run without a task there (``Share.step``)."""
 REQUEST_BYTES_MAX = 8 * 1024
-KEPT_BYTES_MAX = 4 * 1024 * 1024
-
-
-class Head(NamedTuple):
-    """The part of an ASGI scope that a head gives, and where the body begins and ends."""
-
-    scope: Mapping[str, Any]
-    start: int
-    end: int
 
 
 class _Headers(list[tuple[bytes, bytes]]):
@@ -35,9 +26,7 @@ class LookupHeads:
 
     def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
         self._paths = {path.encode() for path, endpoint in endpoints.items() if endpoint.operation in OPERATIONS}
-        self._kept: BoundedCache[bytes, Head] = BoundedCache(
-            KEPT_BYTES_MAX, lambda sent, head: 2 * len(sent) + 150 * len(head.scope["headers"]) + 1000
-        )
+        self._kept = BoundedCache(KNOWN_BYTES_MAX, size_of)
 
     def find(self, data: bytes) -> Head | None:
         """The head, if ``data`` is a small, ordinary look-up and nothing more. Its body may be incomplete."""

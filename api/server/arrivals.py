@@ -33,14 +33,8 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final
 
-import uvicorn
-
-from artemis.api.budget import Budgets
-from artemis.api.server.admission import Admission
-from artemis.api.server.known_heads import KnownHeads
-from artemis.api.server.turns import Turns
 from artemis.errors import Unavailable
 
 _CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -130,31 +124,6 @@ class Delayed(Arrivals):
 
     def elapsed(self, begun: float) -> Callable[[], float]:
         return self._arrivals.elapsed(begun)
-
-
-@runtime_checkable
-class NodeApplication(Protocol):
-    """What the server asks of the application of a node. Others are served without."""
-
-    budgets: Budgets
-    brief_paths: frozenset[str]
-    """Their handlers end within a time budget, and need no task (``Share.step``)."""
-
-    def has_socket(self, path: str) -> bool:
-        """True if a WebSocket is served at ``path``, which is as it was sent."""
-
-    def drain(self) -> None:
-        """Answer requests that wait for something to happen: the server closes."""
-
-
-class ServerConfig(uvicorn.Config):
-    """uvicorn's configuration, and what the protocols of all connections share."""
-
-    arrivals: Arrivals
-    admission: Admission
-    turns: Turns
-    heads: KnownHeads
-    brief_paths: frozenset[str]
 
 
 def backlog_of(listeners: Iterable[socket.socket]) -> Callable[[], bool]:

@@ -1,10 +1,4 @@
-"""uvicorn's HTTP protocol, with faster answers and more limits.
-
-*Answers in one write.* uvicorn checks each header with two regular expressions and writes head and body separately.
-That costs two system calls and ten microseconds, although most headers are constants here. A scope of this protocol has
-the extension ``artemis.answer``: an application may send one message of this type with ``status``, ``head`` (header
-lines, each ended by CRLF, with content-length), ``body``, and ``rest`` with the further pieces of a long body. Other
-messages are handled by uvicorn.
+"""uvicorn's HTTP protocol, faster and with more limits. A single request and its answer are in ``http_cycle.py``.
 
 *Refusals.* On a refused connection (``admission.py``) requests do not reach the application, and the answer says that
 nothing was applied. Probes are still answered. Otherwise a platform would restart a busy node
@@ -35,32 +29,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
+from typing import Any, Final, NamedTuple, cast
 
 import httptools
-from uvicorn._types import (
-    ASGI3Application,
-    ASGIReceiveEvent,
-    ASGISendEvent,
-    HTTPScope,
-)
-from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
+from uvicorn._types import ASGI3Application, HTTPScope
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from artemis.api.server.admission import ALWAYS_SERVED, refuse
-from artemis.api.server.arrivals import CERTIFICATE, ELAPSED, NodeApplication, ServerConfig
+from artemis.api.server.arrivals import CERTIFICATE, ELAPSED
+from artemis.api.server.http_cycle import ANSWER, Flow, OneWriteCycle, WholeRequest
 from artemis.api.server.known_heads import HEAD_END
-from artemis.api.server.turns import Share
+from artemis.api.server.shared import NodeApplication, ServerConfig
 from artemis.consensus.links.tls import names_of
-
-ANSWER: Final = "artemis.answer"
 
 HEAD_BYTES_MAX: Final = 32 * 1024
 """Limit for the URL and all headers of a request. Web servers usually allow 8 to 64 KiB."""
-COPIED_BYTES_MAX: Final = 64 * 1024
-"""A longer body is written separately: copying it would take longer than a second write."""
 
 PART_BYTES_MIN: Final = 256
 """Parsed together, even if it contains several requests: at most fourteen."""
@@ -80,16 +65,6 @@ _REFUSED_HEAD: Final = (
 )
 
 
-class WholeAnswer(TypedDict):
-    """An ASGI message with a complete answer."""
-
-    type: Literal["artemis.answer"]
-    status: int
-    head: bytes
-    body: bytes
-    rest: Sequence[bytes]
-
-
 class Kept(NamedTuple):
     """Bytes from ``start`` on that were read but not parsed."""
 
@@ -97,106 +72,6 @@ class Kept(NamedTuple):
     start: int
     elapsed: Callable[[], float]
     """Seconds since the client sent them."""
-
-
-class Flow(FlowControl):
-    """Does not read while ``full``, whoever wants more."""
-
-    full = False
-    answer_bytes = 0
-    """Length of the last long answer. uvloop keeps all of it until the client has read its end."""
-
-    def __init__(self, transport: asyncio.Transport, stalled: Callable[[int], None]) -> None:
-        """``stalled`` counts the bytes that wait for a client which does not read."""
-        super().__init__(transport)
-        self.stalled = stalled
-
-    def resume_reading(self) -> None:
-        if not self.full:
-            super().resume_reading()
-
-
-class OneWriteCycle(RequestResponseCycle):
-    """One request. uvicorn creates the object and its class is changed afterwards, so there is no ``__init__``."""
-
-    flow: Flow
-    share: Share
-    half_closed = False
-    """The client sends nothing more. It may read the answer, or be gone."""
-
-    async def run_asgi(self, app: ASGI3Application) -> None:
-        await self.share.steps(super().run_asgi(app))
-
-    async def receive(self) -> ASGIReceiveEvent:
-        if self.half_closed and not self.more_body and not self.message_event.is_set():
-            return {"type": "http.disconnect"}  # the request was read: whoever waits here wants to know
-        return await super().receive()
-
-    async def send(self, message: ASGISendEvent | WholeAnswer) -> None:
-        if self.flow.write_paused and not self.disconnected:
-            if message["type"] == ANSWER and not self.transport.is_closing():
-                self.flow.stalled(self.flow.answer_bytes + len(message["body"]) + sum(map(len, message["rest"])))
-            await self.flow.drain()
-        if self.transport.is_closing():
-            self.disconnected = True  # cut by this node: uvicorn is told in the next turn only, and writing would fail
-        if message["type"] != ANSWER or self.response_started:
-            await super().send(cast(ASGISendEvent, message))
-            return
-        if self.disconnected:
-            return
-        self.response_started = True
-        body, rest = message["body"], message["rest"]
-        parts = [STATUS_LINE[message["status"]]]
-        for name, value in self.default_headers:
-            parts += (name, b": ", value, b"\r\n")
-        parts.append(message["head"])
-        parts.append(b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n")
-        apart = bool(rest) or len(body) > COPIED_BYTES_MAX
-        if not apart and self.scope["method"] != "HEAD":
-            parts.append(body)
-        self.transport.write(b"".join(parts))
-        if apart and self.scope["method"] != "HEAD":
-            self.flow.answer_bytes = len(body) + sum(map(len, rest))
-            self.transport.writelines((body, *rest))
-        self.response_complete = True
-        self.message_event.set()
-        if not self.keep_alive:
-            self.transport.close()
-        self.on_response()
-
-
-class WholeRequest(OneWriteCycle):
-    """A request that was read to its end before it begins. What is the same in each belongs to the class: to set all
-    of uvicorn's attributes takes as long as a look-up of a service."""
-
-    access_log = False
-    disconnected = False
-    keep_alive = True
-    waiting_for_100_continue = False
-    more_body = False
-    response_started = False
-    response_complete = False
-    chunked_encoding: bool | None = None
-    expected_content_length = 0
-    message_event = asyncio.Event()
-    """Nobody waits for this one. ``receive`` replaces it."""
-
-    def __init__(self, connection: OneWriteProtocol, scope: HTTPScope, body: bytes) -> None:
-        self.scope = scope
-        self.transport = connection.transport
-        self.flow = connection.flow
-        self.logger = connection.logger
-        self.default_headers = connection.server_state.default_headers
-        self.on_response = connection.on_response_complete
-        self._unread: bytes | None = body
-
-    async def receive(self) -> ASGIReceiveEvent:
-        if self._unread is not None and not self.disconnected:
-            body, self._unread = self._unread, None
-            return {"type": "http.request", "body": body, "more_body": False}
-        if self.message_event is WholeRequest.message_event:
-            self.message_event, self.body = asyncio.Event(), bytearray()
-        return await super().receive()
 
 
 class OneWriteProtocol(HttpToolsProtocol):
@@ -285,7 +160,7 @@ class OneWriteProtocol(HttpToolsProtocol):
         self._unparsed = 0
         self._begun = self._arrivals.begun(self._accepted_at)
         self.scope = {**parsed, **self._place, ELAPSED: self._elapsed()}
-        self.cycle = WholeRequest(self, cast(HTTPScope, self.scope), body)
+        self.cycle = WholeRequest(self, self.flow, cast(HTTPScope, self.scope), body)
         app = cast(ASGI3Application, self.app)
         if parsed["path"] in self._brief_paths and not self._share.must_wait:
             self._share.step(RequestResponseCycle.run_asgi(self.cycle, app))

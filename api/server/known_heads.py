@@ -34,26 +34,30 @@ _PARSED: Final = (
 """Keys of a scope that depend on nothing but the head."""
 
 
-class KnownHead(NamedTuple):
-    """What the parser made of a head."""
+class Head(NamedTuple):
+    """The part of an ASGI scope that a head gives, and where the body begins and ends."""
 
     scope: Mapping[str, Any]
-    body_bytes: int
+    start: int
+    end: int
+
+
+def size_of(sent: bytes, head: Head) -> int:
+    """The memory that a kept head takes."""
+    return 2 * len(sent) + _HEADER_BYTES * len(head.scope["headers"]) + _SCOPE_BYTES
 
 
 class KnownHeads:
     """The heads that all clients of a server sent."""
 
     def __init__(self, bytes_max: int = KNOWN_BYTES_MAX) -> None:
-        self._kept: BoundedCache[bytes, KnownHead] = BoundedCache(
-            bytes_max, lambda head, known: 2 * len(head) + _HEADER_BYTES * len(known.scope["headers"]) + _SCOPE_BYTES
-        )
+        self._kept = BoundedCache(bytes_max, size_of)
 
     def find(self, data: bytes) -> tuple[Mapping[str, Any], bytes] | None:
         """The parts of a scope, and the body, if ``data`` is one whole request with a known head."""
         end = data.find(HEAD_END, 0, KNOWN_HEAD_BYTES_MAX) + len(HEAD_END)
         known = self._kept.get(data[:end])
-        return None if known is None or len(data) != end + known.body_bytes else (known.scope, data[end:])
+        return None if known is None or len(data) != known.end else (known.scope, data[end:])
 
     def keep(self, data: bytes, scope: Mapping[str, Any], body_bytes: int) -> None:
         """Remember a request that the parser took: ``data`` and nothing else.
@@ -63,4 +67,4 @@ class KnownHeads:
         """
         end = len(data) - body_bytes
         if end <= KNOWN_HEAD_BYTES_MAX and data.find(HEAD_END) + len(HEAD_END) == end:
-            self._kept.keep(data[:end], KnownHead({name: scope[name] for name in _PARSED}, body_bytes))
+            self._kept.keep(data[:end], Head({name: scope[name] for name in _PARSED}, end, len(data)))

@@ -6,6 +6,9 @@ work leaves: after their steps, the loop must be idle for a while before the nex
 needs several turns of the loop, and must not meet a greedy step in each of them.
 
 Without other clients there are no such pauses, and greedy ones get all the time.
+
+Handlers run in one of two ways. ``Share.steps`` runs inside a task, for those that use timeouts or are cancelled.
+``Share.step`` saves the frequent requests that task, and the turn of the loop in which it would begin.
 """
 
 from __future__ import annotations

@@ -12,14 +12,12 @@ from uvicorn.server import ServerState
 from artemis.api.server import slow_clients
 from artemis.api.server.admission import ALWAYS_SERVED
 from artemis.api.server.arrivals import ELAPSED
+from artemis.api.server.http_cycle import ANSWER, COPIED_BYTES_MAX, OneWriteCycle
 from artemis.api.server.http_protocol import (
-    ANSWER,
     CHUNKS_PER_TURN,
-    COPIED_BYTES_MAX,
     HEAD_BYTES_MAX,
     PART_BYTES_MIN,
     SMALL_BYTES,
-    OneWriteCycle,
     OneWriteProtocol,
 )
 from artemis.api.server.lifecycle import uvicorn_config
