@@ -233,14 +233,14 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     def _send(self, data: bytes | bytearray | memoryview) -> None:
         if self._tcp.is_closing():
             return
-        written = self._tls.write(data)
+        written = self._tls.write(data[:RECORD_BYTES])
         if written == len(data):
             self._tcp.write(self._outgoing.read())
             return
         records = [self._outgoing.read()]
         view = memoryview(data)
         while written < len(data):
-            written += self._tls.write(view[written:])  # one record
+            written += self._tls.write(view[written : written + RECORD_BYTES])
             records.append(self._outgoing.read())
         self._tcp.write(b"".join(records))
 
