@@ -44,7 +44,7 @@ class StateLimits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     requests_max: int = 100_000
     request_window_ms: int = 600_000
     evictions_max: int = 5_000
-    """Number of leases that end or are held in one log entry. The next entry continues. Each takes about 5 µs."""
+    """Number of leases that end or are held in one log entry. The next entry continues. Each takes 5 to 10 µs."""
 
     def __post_init__(self) -> None:
         for field in self.__struct_fields__:

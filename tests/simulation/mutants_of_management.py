@@ -21,6 +21,7 @@ from artemis.state import RegistryState
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
 MODEL = Named("property/test_management_model.py::test_look_ups_and_changes_show_what_is_in_traffic")
+SWEPT = Named("property/test_management_model.py::test_a_sweep_ends_where_one_entry_would_whatever_happens_meanwhile")
 OPERATED = faults("kill", "snapshot", "isolate", every=0.5, think=1.0)
 OPERATED.operators = 3
 
@@ -103,6 +104,6 @@ def bring_back_without_looking_at_other_operations(patch: pytest.MonkeyPatch) ->
     patch.setattr(Management, "hiding", careless)
 
 
-@mutant("P8", "sweep.Sweep.copy", Seeds(OPERATED, "is in state|snapshot bytes|differs|calls its state wrong|listed"))
+@mutant("P8", "sweep.Sweep.copy", SWEPT)
 def leave_the_rest_of_a_sweep_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Sweep, "copy", lambda self: Sweep(queued=self.queued))
