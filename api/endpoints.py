@@ -118,8 +118,9 @@ class OpenPaths:
     """Endpoints at paths with variable parts, such as ``/eureka/apps/{app}``. A slash may follow the path."""
 
     def __init__(self, rows: Iterable[tuple[str, str, Endpoint]]) -> None:
-        """``rows``: method, path, endpoint. Of two paths that fit, the first counts."""
+        """``rows``: method, path, endpoint. Of two paths that fit, the first counts. ``{rest}`` may have slashes."""
         self.rows = tuple(rows)
+        self._trees = [path.removesuffix("{rest}") for _, path, _ in self.rows if path.endswith("{rest}")]
         self._by_parts: dict[tuple[int, str], dict[tuple[str, ...], dict[str, Endpoint]]] = {}
         for method, path, endpoint in self.rows:
             parts = tuple(path.split("/"))
@@ -127,7 +128,8 @@ class OpenPaths:
 
     def find(self, method: str, path: str) -> tuple[Endpoint, tuple[str, ...]] | None:
         """The endpoint, and the variable parts of ``path``, decoded. If none has this method, one that has others."""
-        sent = path.removesuffix("/").split("/")
+        tree = next(filter(path.startswith, self._trees), None)
+        sent = path.split("/", tree.count("/")) if tree else path.removesuffix("/").split("/")
         for parts, endpoints in self._by_parts.get((len(sent), sent[1]) if len(sent) > 1 else (0, ""), {}).items():
             if all(part == other or part[:1] == "{" for part, other in zip(parts, sent, strict=True)):
                 endpoint = endpoints.get(method) or next(iter(endpoints.values()))
@@ -393,7 +395,7 @@ def _consul(context: HandlerContext, views: Views) -> Sequence[Row]:
         ("GET", "agent/self", "consul", "services", routes.agent),
         ("GET", "status/leader", "consul", "services", routes.leader),
         ("GET", "status/peers", "consul", "services", routes.peers),
-        ("GET", "kv/{folder}/{key}", "consul", "services", routes.key),
+        ("GET", "kv/{rest}", "consul", "services", routes.key),
         ("PUT", "agent/service/register", "consul-register", "register", agent.register),
         ("PUT", "agent/service/deregister/{id}", "consul-unregister", "unregister", agent.deregister),
         ("PUT", "agent/service/maintenance/{id}", "consul-operate", "operate", agent.maintain),

@@ -105,8 +105,9 @@ def test_lists_and_the_cluster(api: Api) -> None:
     assert api.get("/v1/agent/self").json()["Config"].items() >= {"Datacenter": "dc1", "NodeName": "n1"}.items()
     assert api.get("/v1/status/leader").json() == "n1.test:8080"
     assert api.get("/v1/status/peers").json() == ["n1.test:8080"]
-    answer = api.get("/v1/kv/fabio/config")
-    assert (answer.status_code, answer.content, answer.headers["x-consul-index"]) == (404, b"", "1")
+    for key in ("", "a", "fabio/config", "a/b/c/?recurse"):
+        answer = api.get(f"/v1/kv/{key}")
+        assert (answer.status_code, answer.content, answer.headers["x-consul-index"]) == (404, b"", "1")
 
 
 @pytest.mark.parametrize(
