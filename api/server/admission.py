@@ -113,7 +113,7 @@ class Admission:
             transport.abort()
 
     def caught_up(self, transport: Transport) -> None:
-        """The client has read nearly everything."""
+        """The client has read everything."""
         taken = self._unread.pop(transport, None)
         if taken is not None:
             self.memory.give(*taken)

@@ -351,6 +351,7 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
+        self.transport.set_write_buffer_limits(high=64 * 1024, low=0)  # the answer is in memory until its last byte
         self.flow.stalled(self.flow.answer_bytes)
 
     def resume_writing(self) -> None:

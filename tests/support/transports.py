@@ -26,6 +26,9 @@ class ToldTransport(asyncio.Transport):
             raise RuntimeError("the handler is closed")  # as uvloop says
         self.written += bytes(data)
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self.resumes_at = low
+
     def get_write_buffer_size(self) -> int:
         return self.unread
 

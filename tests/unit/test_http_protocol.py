@@ -362,6 +362,7 @@ def test_an_answer_that_waits_behind_an_unread_one_takes_memory_too() -> None:
         scene.protocol.pause_writing()
         scene.protocol.data_received(b"GET /long HTTP/1.1" + END)
         await until(lambda: len(scene.requests) == 2)
+        assert scene.transport.resumes_at == 0
         stalled = scene.admission.memory.used
         scene.protocol.resume_writing()
         await until(lambda: scene.answered == 2)
