@@ -205,6 +205,13 @@ class Cluster:
             self._end(machine.name, power=False)
             self.members = tuple(name for name in self.members if name != machine.name)
 
+    def end_stranded(self, removed: tuple[str, ...]) -> None:
+        """An operator ends the removed members that nobody can tell: all whom they know were removed too."""
+        for engine in list(self.engines()):
+            if {engine.node_id, *engine.membership._connected_to} <= set(removed):
+                self._end(engine.node_id, power=False)
+                self.members = tuple(name for name in self.members if name != engine.node_id)
+
     def add_machine(self, name: str) -> None:
         """A machine whose settings name the present members and itself. It is off."""
         self.members = (*self.members, name)

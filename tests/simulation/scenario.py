@@ -196,6 +196,7 @@ class Run:
         if engine is None or not engine.core.leader_ready:
             return False
         known = engine.core.members
+        self.cluster.end_stranded(engine.core.configurations_in_doubt()[0].removed)
         unknown = [name for name in self.cluster.members if known.find(name) is None and name not in known.removed]
         if unknown and engine.changes.idle:
             self.cluster.change_members("add", unknown[0])
