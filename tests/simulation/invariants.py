@@ -186,7 +186,9 @@ class Invariants:
         elif isinstance(message, VoteRequest):
             self._voted(engine, node, message.term, engine.node_id)
         elif isinstance(message, StateDigest) and message.index > engine.journal.synced_index:
-            self._violate(engine.node_id, f"reports entry {message.index}, which is not on its disk")
+            stored = engine.snapshots.store.latest  # after an install it is on disk before the journal is reset
+            if stored is None or message.index > stored.index:
+                self._violate(engine.node_id, f"reports entry {message.index}, which is not on its disk")
 
     def _has_what_it_had(self, engine: ObservedEngine, peer: str) -> None:
         """Nobody promises anything to a member that knows of entries which it had and has not any more."""
