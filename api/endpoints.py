@@ -27,7 +27,7 @@ from artemis.api.integrations.envoy import serve_envoy
 from artemis.api.integrations.eureka.routes import EurekaRoutes
 from artemis.api.integrations.views import LISTS, Views, serve_list, serve_members
 from artemis.api.management.routes import ManagementRoutes
-from artemis.api.members.routes import MemberRoutes
+from artemis.api.members.routes import change_members
 from artemis.api.push.java_changes import AllChanges, ChangeMessages, ServiceChanges
 from artemis.api.push.java_heartbeat import HeartbeatSocket
 from artemis.api.push.rust_socket import RustSocket
@@ -46,7 +46,7 @@ from artemis.api.traffic.history import history
 from artemis.api.traffic.listing import ListingRoutes
 from artemis.api.traffic.operations import TrafficRoutes
 from artemis.api.traffic.why import why
-from artemis.api.watch.listeners import ListenersRoute
+from artemis.api.watch.listeners import listeners
 from artemis.api.watch.poll import WatchPoll
 from artemis.api.watch.shared import Watches
 from artemis.api.watch.stream import WatchSocket
@@ -80,7 +80,6 @@ RIGHTS: Mapping[Kind, Right | None] = {
     "debug": "operate",
     "snapshot": "admin",
     "reload": "admin",
-    "members": "read",
     "change-members": "admin",
 }
 """Who may do what: the right that each kind of endpoint needs. None: everybody may."""
@@ -299,7 +298,7 @@ def _management(routes: ManagementRoutes) -> Iterator[_Operation]:
 def _new(context: HandlerContext, status: StatusRoutes, cluster: str) -> Iterator[_Operation]:
     """What the earlier servers did not have, most of it for operators."""
     traffic, listing = TrafficRoutes(context), ListingRoutes(context)
-    members, tokens = MemberRoutes(context), TokenRoutes(context)
+    tokens = TokenRoutes(context)
     rows: tuple[tuple[str, str, Kind, Handler, tuple[str, ...]], ...] = (
         ("pull-out", "pull-out", "operate", traffic.pull_out, POST),
         ("bring-back", "bring-back", "operate", traffic.bring_back, POST),
@@ -309,10 +308,9 @@ def _new(context: HandlerContext, status: StatusRoutes, cluster: str) -> Iterato
         ("services", "list-services", "history", listing.services, GET),
         ("instances", "list-instances", "history", listing.instances, GET),
         ("traffic", "traffic", "history", traffic.traffic, GET),
-        ("members", "members", "members", members.members, GET),
-        ("members/change", "change-members", "change-members", members.change, POST),
+        ("members/change", "change-members", "change-members", partial(change_members, context), POST),
         ("snapshot", "snapshot", "snapshot", BackupRoute(context, cluster).get, GET),
-        ("status/listeners", "status", "cluster-status", ListenersRoute(context).get, GET),
+        ("status/listeners", "status", "cluster-status", partial(listeners, context), GET),
         ("status/report", "status", "cluster-status", status.report, GET),
         ("status/debug", "status", "debug", status.debug, GET),
         ("status/reload", "reload", "reload", status.reload, POST),

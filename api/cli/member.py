@@ -28,19 +28,20 @@ def list_members() -> None:
 
     Example: artemis member list
     """
-    found = read("members")
+    found = read("status/report")
     rows = [
         (
-            each["id"],
+            each["node_id"],
             _role(each),
             "up" if each["connected"] else "away",
             each.get("behind"),
             each.get("address"),
-            each.get("url"),
+            each["url"],
         )
         for each in found["members"]
     ]
-    show(found, table(("ID", "ROLE", "LINK", "BEHIND", "ADDRESS", "URL"), *rows))
+    listed = {"members": found["members"], "removed": found["removed"]}
+    show(listed, table(("ID", "ROLE", "LINK", "BEHIND", "ADDRESS", "URL"), *rows))
 
 
 def _role(each: Mapping[str, Any]) -> str:
@@ -63,7 +64,7 @@ def add(node_id: str, address: str, read_replica: bool) -> None:
 
 def _add(node_id: str, address: str, more: str = "") -> None:
     found = write("members/change", {"id": node_id, "change": "add", "address": address}).content
-    peers = ",".join(f"{each['id']}={each['address']}" for each in found["members"] if each.get("address"))
+    peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
     start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {more}".rstrip()
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
     show({**found, "start": start}, [start])
@@ -100,7 +101,7 @@ def replace(old: str, new: str, address: str) -> None:
 
     Example: artemis member replace n2 n5 10.0.0.5:9080
     """
-    known = {each["id"]: each for each in read("members")["members"]}
+    known = {each["node_id"]: each for each in read("status/report")["members"]}
     if old in known and known[old]["connected"]:
         raise Failure(f"{old} runs: add {new} first, and remove {old} when {new} has its vote")
     write("members/change", {"id": old, "change": "remove"})
@@ -136,8 +137,8 @@ def move_lead(node_id: str) -> None:
     Example: artemis leader move n3
     """
     if not node_id:
-        members = read("members")["members"]
-        others = [each["id"] for each in members if each["votes"] and each["connected"] and not each["leads"]]
+        members = read("status/report")["members"]
+        others = [each["node_id"] for each in members if each["votes"] and each["connected"] and not each["leads"]]
         if not others:
             raise Failure("no other member is connected")
         node_id = others[0]

@@ -93,7 +93,7 @@ def _own(report: Report | None) -> dict[str, Any]:
     """The part of a report that is about its member alone."""
     if report is None:
         return {"ready": False}
-    return {name: value for name, value in report.items() if name not in ("members", "leader_id")}
+    return {name: value for name, value in report.items() if name not in ("members", "removed", "leader_id")}
 
 
 def _lines(found: Report, newest: Report) -> Iterator[str]:

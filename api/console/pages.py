@@ -196,9 +196,9 @@ async def traffic(api: Api, query: Query) -> Shown:
     return Shown({"out": out, "found": found}, ("traffic", service), path)
 
 
-async def members(api: Api, _: Query) -> Shown:
-    """Who belongs to the cluster, and who leads it."""
-    return Shown({"found": await api.read("members")}, ("member", "list"), "members")
+async def members(_api: Api, _: Query) -> Shown:
+    """Who belongs to the cluster, and who leads it. Every page is given that report."""
+    return Shown({}, ("member", "list"), "status/report")
 
 
 async def tokens(api: Api, _: Query) -> Shown:

@@ -46,7 +46,6 @@ AS_JSON: Final = frozenset(
         "why",
         "history",
         "traffic",
-        "members",
         "tokens",
         "status/report",
         "status/listeners",

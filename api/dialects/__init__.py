@@ -39,7 +39,6 @@ Kind = Literal[
     "debug",
     "snapshot",
     "reload",
-    "members",
     "change-members",
 ]
 

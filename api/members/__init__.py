@@ -1,1 +1,1 @@
-"""``/api/members``: who belongs to the cluster, and who leads it."""
+"""``/api/members/change``: who belongs to the cluster, and who leads it."""

@@ -1,4 +1,4 @@
-"""``/api/members``: who belongs to the cluster, and changes of that.
+"""``POST …/api/members/change``: who belongs to the cluster. ``/api/status/report`` lists the members.
 
 Each change is a state: asking for it again changes nothing more. So a request whose outcome is unknown can be repeated.
 """
@@ -15,6 +15,7 @@ from artemis.api.addresses import Address
 from artemis.api.answers import NOT_APPLIED, Answer
 from artemis.api.context import HandlerContext, not_acknowledged
 from artemis.api.faults import HttpFault, bad_request
+from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.requests import Request
 from artemis.api.server.arrivals import budget_left
 from artemis.consensus.members import Change, Verb
@@ -38,42 +39,40 @@ class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     )
 
 
-class MemberRoutes:
-    """Handlers. They raise ``HttpFault``."""
-
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
-
-    async def members(self, request: Request) -> Answer:
-        """All members, as this node knows them."""
-        node = self._context.node
-        status, found, announced = node.status(), node.members(), node.registry.members
-        rows = [
+def members_of(node: ReplicatedRegistry) -> dict[str, object]:
+    """All members as ``node`` knows them, in order of their ids, and the ids of former ones."""
+    status, found, announced = node.status(), node.members(), node.registry.members
+    rows = []
+    for member in found.members:
+        place = announced.get(member.node_id)
+        rows.append(
             {
-                "id": member.node_id,
+                "nodeId": member.node_id,
                 "votes": member.votes,
                 "leads": status.known_leader and member.node_id == status.leader_id,
                 "connected": member.connected,
                 "behind": member.behind,
                 "address": member.address,
-                "url": announced[member.node_id].url if member.node_id in announced else None,
+                "url": place.url if place else "",
+                "regionId": place.region_id if place else "",
+                "zoneId": place.zone_id if place else "",
             }
-            for member in found.members
-        ]
-        return self._context.told(request, {"members": rows, "removed": list(found.removed)})
+        )
+    return {"members": rows, "removed": list(found.removed)}
 
-    async def change(self, request: Request) -> Answer:
-        """Answers with the members when the change is committed."""
-        change = _change_of(await self._context.sent(request, ChangeMember))
-        request.about = lambda: {"member": change.node_id, "change": change.verb}
-        timeout_ms = self._context.options.write(request).timeout_ms
-        try:
-            await self._context.node.change_members(change, timeout_ms=budget_left(request.scope, timeout_ms))
-        except InvalidInput as exc:
-            raise HttpFault(HTTPStatus.BAD_REQUEST, exc.message, headers=NOT_APPLIED) from exc
-        except Unavailable as exc:
-            raise not_acknowledged(exc) from exc
-        return await self.members(request)
+
+async def change_members(context: HandlerContext, request: Request) -> Answer:
+    """Answers with the members when the change is committed. Raises ``HttpFault``."""
+    change = _change_of(await context.sent(request, ChangeMember))
+    request.about = lambda: {"member": change.node_id, "change": change.verb}
+    timeout_ms = context.options.write(request).timeout_ms
+    try:
+        await context.node.change_members(change, timeout_ms=budget_left(request.scope, timeout_ms))
+    except InvalidInput as exc:
+        raise HttpFault(HTTPStatus.BAD_REQUEST, exc.message, headers=NOT_APPLIED) from exc
+    except Unavailable as exc:
+        raise not_acknowledged(exc) from exc
+    return context.told(request, members_of(context.node))
 
 
 def _change_of(wanted: ChangeMember) -> Change:

@@ -37,9 +37,10 @@ _INSTANCE = {**_NAMED, "ip": "", "port": 0, "status": "up"}
 _SERVICE = {"service_id": "orders", "instances": [_INSTANCE]}
 _ORDER = {"instance": _KEY, "reason": "its disk fails", "by": "ann"}
 _COVERED = {"service_id": "orders", "instances": 1, "registered": 1}
-_NODE = {"url": "http://n1.test:8080", "zone": {"region_id": "lab", "zone_id": "zone1"}}
+_ZONE = {"region_id": "lab", "zone_id": "zone1"}
+_NODE = {"url": "http://n1.test:8080", "zone": _ZONE}
 _MEMBER = {"votes": True, "leads": True, "connected": True, "behind": 0, "address": "n1.test:9080"}
-_MEMBERS = {"members": [{"id": "n1", **_MEMBER, "url": "http://n1.test:8080"}], "removed": []}
+_MEMBERS = {"members": [{"node_id": "n1", **_MEMBER, "url": _NODE["url"], **_ZONE}], "removed": []}
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
@@ -305,14 +306,6 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
     ),
     "cluster": (
         Operation(
-            "listMembers",
-            "GET /api/members",
-            "List the members of the cluster",
-            "As the node that answers knows them.",
-            types.Members,
-            _MEMBERS,
-        ),
-        Operation(
             "changeMembers",
             "POST /api/members/change",
             "Add, promote, move or remove a member, or let it lead",
@@ -326,7 +319,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         Operation(
             "getReport",
             "GET /api/status/report",
-            "Is the cluster well?",
+            "Is the cluster well, and who are its members?",
             "What the node that answers knows. It needs no leader.",
             types.Report,
             {
@@ -346,7 +339,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
                 "services": 1,
                 "instances": 1,
                 "differing": [],
-                "members": [{"node_id": "n1", "url": "http://n1.test:8080", "region_id": "lab", "zone_id": "zone1"}],
+                **_MEMBERS,
             },
         ),
         Operation(

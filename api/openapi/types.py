@@ -353,13 +353,15 @@ class Listeners(Done):
 
 
 class ClusterMember(TypedDict):
-    id: str
+    node_id: str
     votes: Annotated[bool, Meta(description="A new member has no vote until it is promoted.")]
     leads: bool
     connected: Annotated[bool, Meta(description="Whether the node that answers reaches it.")]
     behind: NotRequired[Behind]
-    address: Annotated[str, Meta(description="For the other members.")]
-    url: NotRequired[Annotated[str, Meta(description="For clients.")]]
+    address: NotRequired[Annotated[str, Meta(description="For the other members.")]]
+    url: Annotated[str, Meta(description="For clients. Empty until it has started.")]
+    region_id: str
+    zone_id: str
 
 
 class Members(Done):
@@ -387,16 +389,7 @@ class Tokens(Done):
     tokens: list[AccessToken]
 
 
-class MemberReport(TypedDict):
-    node_id: str
-    url: str
-    region_id: str
-    zone_id: str
-    connected: NotRequired[Annotated[bool, Meta(description="Absent for the node that answers.")]]
-    behind: NotRequired[Behind]
-
-
-class Report(Done):
+class Report(Members):
     """What a node knows of itself and of the cluster."""
 
     node_id: str
@@ -418,7 +411,6 @@ class Report(Done):
     protection: NotRequired[
         Annotated[str, Meta(description="`registry` or `services`, while it keeps silent instances.")]
     ]
-    members: list[MemberReport]
 
 
 class Fault(TypedDict):

@@ -25,6 +25,7 @@ from artemis.api.dialects import Data, Dialect
 from artemis.api.dialects.bodies import LeasesBody, read_leases, read_leases_query
 from artemis.api.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.faults import HttpFault, bad_request
+from artemis.api.members.routes import members_of
 from artemis.api.requests import Request
 from artemis.api.server.logs import recent
 from artemis.api.sockets import Sockets
@@ -74,10 +75,6 @@ class StatusRoutes:
         """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
         registry, status = self._context.node.registry, self._context.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
-        connected = {peer.node_id: peer.connected for peer in status.peers}
-        behind = {
-            peer.node_id: max(0, status.commit_index - peer.match_index) for peer in status.peers if peer.match_index
-        }
         answer: dict[str, object] = {
             "nodeId": status.node_id,
             "version": self._version,
@@ -96,17 +93,7 @@ class StatusRoutes:
             "instances": registry.instance_count,
             "differing": status.differing,
             "protection": registry.protected_scope,
-            "members": [
-                {
-                    "nodeId": member.node_id,
-                    "url": member.url,
-                    "regionId": member.region_id,
-                    "zoneId": member.zone_id,
-                    "connected": connected.get(member.node_id),
-                    "behind": behind.get(member.node_id),
-                }
-                for member in self._members(status).values()
-            ],
+            **members_of(self._context.node),
         }
         return self._context.told(request, answer, "stale")
 

@@ -16,31 +16,25 @@ ROWS_MAX = 1_000
 SERVICES_SHOWN = 20
 
 
-class ListenersRoute:
-    """Handler of the list."""
-
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
-
-    async def get(self, request: Request) -> Answer:
-        """The first listeners to ``service``, or of all. Raises ``HttpFault`` for unknown parameters."""
-        wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
-        revision, count, rows = self._context.node.registry.revision, 0, []
-        for reader in self._context.feed.readers:
-            if reader.services is not None and (wanted not in reader.services if wanted else not reader.services):
-                continue
-            count += 1
-            if count <= ROWS_MAX:
-                services = None if reader.services is None else sorted(islice(reader.services, SERVICES_SHOWN))
-                rows.append(
-                    {
-                        "address": _address(reader.client),
-                        "services": services,
-                        "serviceCount": None if reader.services is None else len(reader.services),
-                        "behind": max(0, revision - reader.revision),
-                    }
-                )
-        return self._context.told(request, {"count": count, "listeners": rows, "truncated": count > len(rows)})
+async def listeners(context: HandlerContext, request: Request) -> Answer:
+    """The first listeners to ``service``, or of all. Raises ``HttpFault`` for unknown parameters."""
+    wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
+    revision, count, rows = context.node.registry.revision, 0, []
+    for reader in context.feed.readers:
+        if reader.services is not None and (wanted not in reader.services if wanted else not reader.services):
+            continue
+        count += 1
+        if count <= ROWS_MAX:
+            services = None if reader.services is None else sorted(islice(reader.services, SERVICES_SHOWN))
+            rows.append(
+                {
+                    "address": _address(reader.client),
+                    "services": services,
+                    "serviceCount": None if reader.services is None else len(reader.services),
+                    "behind": max(0, revision - reader.revision),
+                }
+            )
+    return context.told(request, {"count": count, "listeners": rows, "truncated": count > len(rows)})
 
 
 def _address(client: Client) -> str | None:
