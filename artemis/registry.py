@@ -39,7 +39,8 @@ from artemis.commands import (
     UseTokens,
 )
 from artemis.ended import Ended, EndedInstances
-from artemis.leases import LeaseLists, LeaseTable, list_of_machine, term_of, was_renewed
+from artemis.lease_queues import LeaseLists
+from artemis.leases import LeaseTable, list_of_machine, term_of, was_renewed
 from artemis.management import sweep
 from artemis.management.edits import REMOVING
 from artemis.management.model import Target

@@ -22,7 +22,8 @@ from artemis.access import Token, Tokens
 from artemis.commands import LOG_FORMAT_0_1, Quota
 from artemis.ended import Ended
 from artemis.errors import DataDamaged
-from artemis.leases import LeaseLists, list_of_machine
+from artemis.lease_queues import LeaseLists
+from artemis.leases import list_of_machine
 from artemis.management.model import Group, LogicalInstance, LogRow, Operations, RouteRule
 from artemis.management.operation_log import LogState
 from artemis.management.plane import FrozenManagement
@@ -145,11 +146,6 @@ class RequestRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 _encoder = msgspec.msgpack.Encoder()
-
-
-def freeze(registry: Registry) -> FrozenState:
-    """Copy the state for ``encode``. Must run on the thread that applies entries."""
-    return registry.freeze()
 
 
 def encode(frozen: FrozenState) -> Iterator[bytes]:

@@ -160,8 +160,8 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
                 dialect.changed_instance(change, 0)
 
     yield "100,000 changes", timed(delta)[0]
-    yield "freeze", timed(lambda: snapshot.freeze(registry))[0]
-    ms, encoded = timed(lambda: b"".join(snapshot.encode(snapshot.freeze(registry))))
+    yield "freeze", timed(lambda: registry.freeze())[0]
+    ms, encoded = timed(lambda: b"".join(snapshot.encode(registry.freeze())))
     yield "freeze and encode", ms
     ms, again = timed(lambda: snapshot.decode(encoded))
     yield "decode", ms

@@ -125,7 +125,7 @@ class Snapshotting:
         previous, last = self.core.journal[position - 1], self.core.journal[position]
         members = self.core.journal.configurations.since(index)[0]
         header = SnapshotHeader(self.store.cluster, index, last[2], previous, last, members)
-        self.store.write(header, snapshot.encode(snapshot.freeze(self.state.registry)), self.queue, self._taken)
+        self.store.write(header, snapshot.encode(self.state.registry.freeze()), self.queue, self._taken)
 
     def _taken(self, result: SnapshotHeader | BaseException) -> None:
         if isinstance(result, BaseException):

@@ -13,7 +13,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TypeVar
 
-from artemis import backup, snapshot
+from artemis import backup
 from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.settings import BackupSettings
 from artemis.errors import DataDamaged
@@ -110,7 +110,7 @@ class BackupSchedule:
     async def save(self) -> bool:
         """Write a backup now. False if that failed."""
         now_ms = self._now_ms()
-        label, frozen = label_of(self._node, self._cluster, now_ms), snapshot.freeze(self._node.registry)
+        label, frozen = label_of(self._node, self._cluster, now_ms), self._node.registry.freeze()
         time = datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
         path = self._directory / f"{self._name}{time}.backup"
         try:

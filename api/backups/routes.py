@@ -6,7 +6,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from weakref import ref
 
-from artemis import backup, snapshot
+from artemis import backup
 from artemis.api.answers import Answer
 from artemis.api.backups.files import label_of
 from artemis.api.context import HandlerContext
@@ -34,7 +34,7 @@ class BackupRoute:
             raise _unavailable("this node is sending a backup to another client; try again later, or ask another node")
         status, revision = node.status(), node.registry.revision
         label = label_of(node, self._cluster, self._context.now_ms())
-        stream = backup.encode(label, snapshot.freeze(node.registry))
+        stream = backup.encode(label, node.registry.freeze())
         self._sent = ref(stream)  # it dies with the answer, however that ends
         return Answer(b"", "success", status, revision, level, media_type=b"application/octet-stream", stream=stream)
 

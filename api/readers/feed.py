@@ -33,7 +33,7 @@ class Feed:
         self.changes = changes
         """One number in memory that the reader shares: how often state or settings have changed. A request waits there
         until the copy has as many. So it sees whatever any process of this node has shown or acknowledged before."""
-        self._chunks = snapshot.encode(snapshot.freeze(node.registry))
+        self._chunks = snapshot.encode(node.registry.freeze())
         self._after_snapshot: bytearray | None = bytearray()
         self._news: list[Applied | Reply | Loan | Settings] = []
         self._tick, self._reached = 0, -CURRENT_TICKS - 1

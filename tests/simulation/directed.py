@@ -80,7 +80,7 @@ def converge(cluster: Cluster, *names: str) -> None:
     settle(cluster)
     for node in cluster.members:
         assert names_on(cluster, node) == set(names), node
-    states = {b"".join(snapshot.encode(snapshot.freeze(engine.state.registry))) for engine in cluster.engines()}
+    states = {b"".join(snapshot.encode(engine.state.registry.freeze())) for engine in cluster.engines()}
     assert len(states) == 1
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from artemis import backup, snapshot
+from artemis import backup
 from artemis.backup import Label
 from artemis.consensus.storage.restore import read_survivor, restore
 from tests.simulation.cluster import CLUSTER_NAME, Cluster
@@ -20,7 +20,7 @@ from tests.simulation.world import Violation
 def saved(cluster: Cluster, name: str = "n1") -> bytes:
     engine = engine_of(cluster, name)
     label = Label(CLUSTER_NAME, name, "", 0)
-    return b"".join(backup.encode(label, snapshot.freeze(engine.state.registry)))
+    return b"".join(backup.encode(label, engine.state.registry.freeze()))
 
 
 def restore_all(cluster: Cluster, data: bytes, *nodes: str) -> None:
@@ -188,7 +188,7 @@ def test_a_survivor_begins_a_new_cluster_that_others_join(snapshots: str) -> Non
     disk = former.machines["n1"].disk
     found = read_survivor(disk, node_id="n1", cluster=CLUSTER_NAME, rng=random.Random(1), wall_ms=0)
     label = Label(CLUSTER_NAME, "n1", "", 0)
-    beginning = backup.beginning(backup.decode(b"".join(backup.encode(label, snapshot.freeze(found)))))
+    beginning = backup.beginning(backup.decode(b"".join(backup.encode(label, found.freeze()))))
     cluster = new_cluster("survivor", members=1)
     disk = cluster.machines["n1"].disk
     restore(disk, beginning, node_id="n1", cluster=CLUSTER_NAME, rng=random.Random(2), wall_ms=0)

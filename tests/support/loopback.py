@@ -175,7 +175,7 @@ class LoopbackNode:
 
     def install_snapshot(self, source: LoopbackNode) -> None:
         """Take over the state of ``source``, as a node does that was away for longer than the log reaches back."""
-        self._registry = snapshot.decode(b"".join(snapshot.encode(snapshot.freeze(source.registry))))
+        self._registry = snapshot.decode(b"".join(snapshot.encode(source.registry.freeze())))
         for listener in self._listeners:
             listener(self._registry.applied_index)
 

@@ -75,7 +75,7 @@ def through_bytes(clock_ms: int, *proposals: Proposal, log_format: int = LOG_FOR
 
 
 def frozen_bytes(registry: Registry) -> bytes:
-    return b"".join(snapshot.encode(snapshot.freeze(registry)))
+    return b"".join(snapshot.encode(registry.freeze()))
 
 
 class Replica:

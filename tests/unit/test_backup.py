@@ -44,7 +44,7 @@ def busy(instances: int = 2) -> Replica:
 
 
 def saved(registry: Registry, label: Label = LABEL) -> bytes:
-    return b"".join(backup.encode(label, snapshot.freeze(registry)))
+    return b"".join(backup.encode(label, registry.freeze()))
 
 
 def begun(found: Backup) -> Registry:

@@ -66,7 +66,7 @@ LAYERS = {
         "management",
         "changes ended outcomes",
         "model",
-        "access errors fields lower_case",
+        "access errors fields lease_queues lower_case",
     ),
     CONSENSUS: (
         "node",

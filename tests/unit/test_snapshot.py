@@ -76,7 +76,7 @@ def test_limits_travel_with_the_state() -> None:
 def test_what_is_frozen_stays_while_the_registry_goes_on() -> None:
     replica = busy()
     data = frozen_bytes(replica.registry)
-    frozen = snapshot.freeze(replica.registry)
+    frozen = replica.registry.freeze()
     replica.register(instance("Zeta", "0", port=77), instance("new"))
     replica.propose(Renew(lease_ids=(3,)), request=RequestId("z", b""))
     replica.propose(Announce(Member(node_id="n3", url="", region_id="", zone_id="")), origin="n3")
@@ -90,13 +90,13 @@ def test_each_of_several_freezes_stays_as_it_was() -> None:
     kept: list[tuple[FrozenState, bytes]] = []
     for number in range(3):
         for _ in range(2):  # the second freezes what the first has frozen already
-            kept.append((snapshot.freeze(replica.registry), frozen_bytes(replica.registry)))
+            kept.append((replica.registry.freeze(), frozen_bytes(replica.registry)))
         replica.register(instance("Zeta", "0", port=number), instance("Zeta", f"new{number}"), instance(f"s{number}"))
         replica.propose(unregister(instance("Zeta", "2"), instance(f"s{number - 1}")))
         views = [*replica.registry.services(), *replica.registry.frozen_services()]
         assert views[: len(views) // 2] == views[len(views) // 2 :]
     restored = snapshot.decode(kept[3][1])
-    again = snapshot.freeze(restored)
+    again = restored.freeze()
     restored.apply(restored.applied_index + 1, Entry(10**9))
     assert restored.instance_count == 0
     assert b"".join(snapshot.encode(again)) == kept[3][1]
@@ -107,7 +107,7 @@ def test_each_of_several_freezes_stays_as_it_was() -> None:
 def test_what_is_taken_apart_stays_whole_for_those_who_hold_a_part_of_it() -> None:
     replica = busy()
     data = frozen_bytes(replica.registry)
-    frozen = snapshot.freeze(replica.registry)
+    frozen = replica.registry.freeze()
     views = replica.registry.frozen_services()
     listed = [view.records for view in views]
     assert sum(1 for _ in snapshot.take_apart(replica.registry)) > 10
@@ -139,7 +139,7 @@ def test_another_thread_writes_while_this_one_applies() -> None:
     replica = Replica()
     replica.register(*(instance(f"s{number % 50}", str(number)) for number in range(2_000)))
     data = frozen_bytes(replica.registry)
-    frozen = snapshot.freeze(replica.registry)
+    frozen = replica.registry.freeze()
     written: list[bytes] = []
     writer = threading.Thread(target=lambda: written.extend(snapshot.encode(frozen)))
     writer.start()
@@ -154,7 +154,7 @@ def test_another_thread_writes_while_this_one_applies() -> None:
 def test_chunks_are_bounded() -> None:
     replica = Replica()
     replica.register(*(instance("s", str(number), url="u" * 500) for number in range(1_000)))
-    chunks = list(snapshot.encode(snapshot.freeze(replica.registry)))
+    chunks = list(snapshot.encode(replica.registry.freeze()))
     assert len(chunks) > 10
     assert max(map(len, chunks)) < snapshot.CHUNK_BYTES + 1_000
 
