@@ -6,6 +6,10 @@ import re
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
+NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
+"""Of members, clusters and tokens. Also a directory name, hence no slash and no leading dot."""
+NAME_RULE = "1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit"
+
 _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|[A-Za-z0-9._-]+):([0-9]{1,5})")
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from artemis.api.addresses import Address, IpAddress, IpNetwork, Url
+from artemis.api.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
 from artemis.api.budget import BYTES_MAX
 from artemis.api.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
 from artemis.commands import Quota
@@ -42,14 +42,7 @@ def _like(metavar: str, allowed: str, pattern: str | None = None) -> Meta:
     return Meta(pattern=pattern and rf"^(?:{pattern})\Z", extra={"metavar": metavar, "allowed": allowed})
 
 
-Name = Annotated[
-    str,
-    _like(
-        "NAME",
-        "1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit",
-        "[A-Za-z0-9][A-Za-z0-9._-]{0,63}",  # also a directory name, hence no slash and no leading dot
-    ),
-]
+Name = Annotated[str, _like("NAME", NAME_RULE, NAME)]
 Text = Annotated[
     str,
     _like(

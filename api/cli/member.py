@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
 import click
 
+from artemis.api.addresses import NAME, NAME_RULE, Address
 from artemis.api.cli.cluster import read, write
 from artemis.api.cli.options import Group
-from artemis.api.cli.output import Failure, hint, show, table
+from artemis.api.cli.output import EXIT_UNKNOWN, Failure, hint, show, table
+from artemis.errors import ArtemisError, InvalidInput
 
 
 @click.group("member", cls=Group, short_help="Add, replace and remove members.")
@@ -101,12 +104,33 @@ def replace(old: str, new: str, address: str) -> None:
 
     Example: artemis member replace n2 n5 10.0.0.5:9080
     """
-    known = {each["node_id"]: each for each in read("status/report")["members"]}
-    if old in known and known[old]["connected"]:
-        raise Failure(f"{old} runs: add {new} first, and remove {old} when {new} has its vote")
+    _check_replacement(old, new, address)
     write("members/change", {"id": old, "change": "remove"})
     hint(f"{old} is removed.")
-    _add(new, address)
+    try:
+        _add(new, address)
+    except ArtemisError as exc:
+        raise Failure(f"{old} is removed, but {new} is not added: {exc}; repeat the command", EXIT_UNKNOWN) from exc
+
+
+def _check_replacement(old: str, new: str, address: str) -> None:
+    """Raise what the cluster would say only after the removal, which cannot be undone."""
+    if not re.fullmatch(NAME, new):
+        raise InvalidInput("NEW_ID", f"must be {NAME_RULE}")
+    try:
+        wanted = Address(address)
+    except ValueError as exc:
+        raise InvalidInput("address", str(exc)) from exc
+    found = read("status/report")
+    if new in (old, *found["removed"]):
+        raise InvalidInput("NEW_ID", f"{new} cannot be used again; take another id")
+    for each in found["members"]:
+        name, there = each["node_id"], each.get("address")
+        if name == old:
+            if each["connected"]:
+                raise Failure(f"{old} runs: add {new} first, and remove {old} when {new} has its vote")
+        elif (name == new) != (there == wanted):  # both: the command is repeated
+            raise InvalidInput("NEW_ID" if name == new else "address", f"{name} is a member already, at {there}")
 
 
 @member.command()

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from artemis.api.addresses import Address
+from artemis.api.addresses import NAME, Address
 from artemis.api.answers import NOT_APPLIED, Answer
 from artemis.api.context import HandlerContext, not_acknowledged
 from artemis.api.faults import HttpFault, bad_request
@@ -25,7 +25,7 @@ from artemis.errors import InvalidInput, Unavailable
 class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What shall become of one member. `add` needs an address."""
 
-    id: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z", description="Its `node_id`.")]
+    id: Annotated[str, Meta(pattern=rf"^{NAME}\Z", description="Its `node_id`.")]
     change: Annotated[
         Verb,
         Meta(

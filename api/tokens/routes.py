@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from artemis.access import TOKENS_MAX, Right, Token
 from artemis.api.access.door import DAY_MS, digest_of, new_secret
+from artemis.api.addresses import NAME
 from artemis.api.answers import Answer
 from artemis.api.context import HandlerContext, not_acknowledged
 from artemis.api.faults import HttpFault, bad_request
@@ -25,7 +26,7 @@ from artemis.outcomes import Refused
 
 
 class TokenName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    id: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]
+    id: Annotated[str, Meta(pattern=rf"^{NAME}\Z")]
 
 
 class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):

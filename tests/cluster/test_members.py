@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from artemis.api.cli import tools
 from artemis.api.server.lifecycle import EXIT_REMOVED
+from artemis.errors import Unavailable
 from jepsen_lite import members
 from jepsen_lite.cluster import HOST, Cluster, node_command
 from jepsen_lite.registry import outcome_of
@@ -98,6 +101,31 @@ async def test_members_come_and_go_under_load(calls: Calls) -> None:
         assert acknowledged <= await calls.eventual_ids(node, "orders")
     survivor = await asyncio.to_thread(only_one_survives, cluster)
     assert acknowledged <= await calls.eventual_ids(survivor, "orders")
+
+
+def test_a_replacement_changes_nothing_or_says_what_it_changed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Cluster(tmp_path) as cluster:
+        leader, (dead, other) = cluster.leader(), cluster.followers()
+        token = str(cluster.data_dir(leader) / "admin-token")
+        options = ["--json", "--server", cluster.addresses[leader].url, "--token-file", token]
+
+        def members() -> dict[str, dict[str, str]]:
+            capsys.readouterr()
+            tools.main(["member", "list", *options])
+            return {each["node_id"]: each for each in json.loads(capsys.readouterr().out)["members"]}
+
+        cluster.kill(dead)
+        wait_until(lambda: not members()[dead]["connected"])
+        free, taken = members()[dead]["address"], members()[other]["address"]
+        for wrong in (("n4", HOST), ("n4", taken), ("n/4", free), (dead, free), (other, free)):
+            assert (tools.main(["member", "replace", dead, *wrong, *options]), dead in members()) == (2, True), wrong
+        right = ["member", "replace", dead, "n4", free, *options]
+        with monkeypatch.context() as patch:
+            patch.setattr("artemis.api.cli.member._add", Mock(side_effect=Unavailable("no leader", definite=True)))
+            assert (tools.main(right), dead in members()) == (5, False)
+        assert (tools.main(right), tools.main(right), set(members())) == (0, 0, {leader, other, "n4"})
 
 
 def test_with_tls_a_member_follows_a_leader_that_joined_while_it_was_away(tmp_path: Path) -> None:
