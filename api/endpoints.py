@@ -18,7 +18,7 @@ from artemis.access import Right
 from artemis.api.answers import Answer, Refusal
 from artemis.api.backups.routes import BackupRoute
 from artemis.api.context import JAVA, RUST, SNAKE, Handler, HandlerContext
-from artemis.api.dialects import WRITES, Kind, Spoken
+from artemis.api.dialects import Kind, Spoken
 from artemis.api.discovery.routes import DiscoveryRoutes
 from artemis.api.faults import HttpFault
 from artemis.api.integrations.consul.agent import AgentRoutes
@@ -152,8 +152,6 @@ class _Operation(NamedTuple):
     """None: all."""
     spoken: Spoken | None = None
     """Without a prefix, where it differs from ``spoken_at``."""
-    refuse: Handler | None = None
-    """None: ``rate_limited``."""
 
 
 def http_endpoints(
@@ -177,7 +175,7 @@ def http_endpoints(
     found: dict[str, Endpoint] = {}
     for operation in operations:
         limit = context.limits.of(operation.limited_as)
-        refuse = operation.refuse or rate_limited(context, operation.kind)
+        refuse = rate_limited(context, operation.kind)
         handlers = dict.fromkeys(operation.methods, operation.handler)
         for prefix in operation.prefixes or _prefixes(context):
             for suffix in operation.suffixes:
@@ -285,14 +283,9 @@ def _replication(context: HandlerContext) -> Iterator[_Operation]:
 
 
 def _management(routes: ManagementRoutes) -> Iterator[_Operation]:
-    async def refuse(_: Request) -> Answer:
-        raise Refusal("rate-limited", LIMITED)
-
     for path, kind, handler, get, limited_as, dialect in routes.served():
         name, methods, spoken = f"management-{path.rpartition('/')[2]}", BOTH if get else POST, Spoken(dialect, dialect)
-        yield _Operation(
-            f"management/{path}", name, kind, handler, methods, limited_as, (JSON,), spoken=spoken, refuse=refuse
-        )
+        yield _Operation(f"management/{path}", name, kind, handler, methods, limited_as, (JSON,), spoken=spoken)
 
 
 def _new(context: HandlerContext, status: StatusRoutes, cluster: str) -> Iterator[_Operation]:
@@ -319,7 +312,9 @@ def _new(context: HandlerContext, status: StatusRoutes, cluster: str) -> Iterato
         ("tokens/delete", "delete-token", "tokens", tokens.delete, POST),
     )
     for path, name, kind, handler, methods in rows:
-        yield _Operation(path, name, kind, handler, methods, suffixes=(BARE,), spoken=NEW)
+        yield _Operation(
+            path, name, kind, handler, methods, "manage" if kind == "operate" else None, (BARE,), spoken=NEW
+        )
 
 
 def _views(context: HandlerContext, views: Views) -> Iterator[_Operation]:
@@ -415,9 +410,9 @@ def rate_limited(context: HandlerContext, kind: Kind) -> Handler:
     """The handler that replaces others beyond their rate limit. Raises ``Refusal``, in the spelling of the request."""
 
     async def refuse(request: Request) -> Answer:
-        if kind in WRITES:
+        if RIGHTS[kind] == "register":
             await context.written(request)
-        else:
+        elif kind not in ("operate", "management"):  # these answer in one spelling
             await context.place(request)
         raise Refusal("rate-limited", LIMITED)
 

@@ -103,6 +103,14 @@ def test_an_operation_is_limited_over_all_its_paths_and_methods() -> None:
         assert api.call("/artemis/api/cluster/up-discovery-nodes.json").json()["responseStatus"]["status"] == "success"
 
 
+def test_orders_share_the_limit_of_the_management_plane() -> None:
+    with OneLoop(manage=1) as api:
+        api.call("/artemis/api/management/operate-server.json")
+        for order in ("pull-out", "bring-back", "release"):
+            answer = api.call(f"/api/{order}")
+            assert (answer.status_code, answer.json()["response_status"]["error_code"]) == (429, "rate-limited")
+
+
 def test_room_comes_back_as_requests_leave_the_window() -> None:
     with OneLoop(heartbeat=1) as api:
         body = body_of(camel_instance())
