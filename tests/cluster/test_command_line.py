@@ -20,6 +20,7 @@ import pytest
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster, free_ports
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -90,7 +91,7 @@ def test_each_verb_has_the_documented_exit_code(
                 assert artemis(f"register {service} {name} --ip 10.0.0.7 --port 80").code == 0
         if state == 1:
             cluster.kill(*cluster.followers())
-            wait_until(lambda: re.match("down: [01] of 3 members are ready, there is no leader", artemis("status").out))
+            until(lambda: re.match("down: [01] of 3 members are ready, there is no leader", artemis("status").out))
         if state == 2:
             cluster.kill(*cluster.ids)
         for verb, codes in VERBS.items():
@@ -170,7 +171,7 @@ def test_the_documentation_shows_what_is_printed(artemis: Artemis) -> None:
 
     examples = EXAMPLE.findall((ROOT / "docs/command-line.md").read_text("utf-8"))
     assert len(examples) > 10
-    wait_until(lambda: artemis("status").out.count("http://") == 3)
+    until(lambda: artemis("status").out.count("http://") == 3)
     for command, output in examples:
         done = artemis(command)
         assert shape(done.out + done.err) == shape(output), done
@@ -202,13 +203,6 @@ class Silent:
         self._socket.close()
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 # -- real processes ---------------------------------------------------------------------------------------------------
 
 
@@ -234,7 +228,7 @@ class Process:
         return self.path.read_text("utf-8")
 
     def heard(self, text: str) -> None:
-        wait_until(lambda: text in self.text or self.child.poll() is not None)
+        until(lambda: text in self.text or self.child.poll() is not None)
         assert text in self.text
 
     def end(self, number: int | None = None) -> int:
@@ -318,9 +312,9 @@ def test_exit_codes_are_those_of_real_processes(start: Start, tmp_path: Path) ->
 def test_a_command_gets_each_batch_of_changes(artemis: Artemis, start: Start, service: str, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     start("watch", service, "--exec", f"cat >> {seen}")
-    wait_until(seen.exists)
+    until(seen.exists)
     assert artemis(f"register {service} a --port 80 --ip 10.0.0.7").code == 0
-    wait_until(lambda: len(seen.read_text().splitlines()) == 2)
+    until(lambda: len(seen.read_text().splitlines()) == 2)
     state, change = map(json.loads, seen.read_text().splitlines())
     assert state["instances"] == []
     assert (change["change_type"], change["instance"]["instance_id"]) == ("new", "a")

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from artemis.client import ArtemisClient, Instance, ServiceView
 from jepsen_lite.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-DEADLINE_S = 30.0
 
 
 def one(service: str, name: str) -> Instance:
@@ -27,13 +25,6 @@ def client_of(cluster: Cluster, cache_dir: Path | None = None) -> ArtemisClient:
 
 def ids(view: ServiceView) -> set[str]:
     return {instance.instance_id for instance in view.instances}
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition never held"
-        time.sleep(0.01)
 
 
 def test_applications_go_on_without_any_node_and_after_it(cluster: Cluster, service: str, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from jepsen_lite import members
 from jepsen_lite.cluster import HOST, Cluster, node_command
 from jepsen_lite.registry import outcome_of
 from tests.cluster.calls import Calls, attempt, calls_on, eventually
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
 
@@ -117,7 +118,7 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
             return {each["node_id"]: each for each in json.loads(capsys.readouterr().out)["members"]}
 
         cluster.kill(dead)
-        wait_until(lambda: not members()[dead]["connected"])
+        until(lambda: not members()[dead]["connected"])
         free, taken = members()[dead]["address"], members()[other]["address"]
         for wrong in (("n4", HOST), ("n4", taken), ("n/4", free), (dead, free), (other, free)):
             assert (tools.main(["member", "replace", dead, *wrong, *options]), dead in members()) == (2, True), wrong

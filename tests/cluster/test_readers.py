@@ -9,7 +9,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from artemis.api.readers.lending import LOOKUPS_IN_A_ROW
 from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.registry import REGISTER, SERVICE, instance, instances_body, service_body
 from tests.cluster.calls import HOUR_MS, SETTLE_S, checked
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -55,13 +56,6 @@ def lookup(service: str, *headers: str) -> bytes:
 
 def register(service: str, one: str, *headers: str) -> bytes:
     return post(REGISTER, instances_body([instance(service, one, ttl_ms=HOUR_MS)]), *headers)
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + SETTLE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def metric(cluster: Cluster, name: str) -> float:

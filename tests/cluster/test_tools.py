@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import pytest
 
 from artemis.client import RetryPolicy
 from jepsen_lite.cluster import free_ports
+from tests.support.waiting import until
 from tools.local_cluster import ClusterError
 from tools.secure import Applications
 
@@ -47,19 +47,12 @@ class Terminal:
         return self._path.read_text(encoding="utf-8")
 
     def wait_for(self, text: str) -> None:
-        wait_until(lambda: text in self.text or self.process.poll() is not None, text)
+        until(lambda: text in self.text or self.process.poll() is not None, text)
         assert text in self.text, self.text
 
     def interrupt(self) -> int:
         self.process.send_signal(signal.SIGINT)
         return self.process.wait(DEADLINE_S)
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S:.0f} s: {what}"
-        time.sleep(0.02)
 
 
 def processes_of(directory: Path) -> list[str]:

@@ -7,8 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from artemis.client import AsyncArtemisClient, Instance, InvalidInput
 from artemis.client.asgi import lifespan
 from tests.support.fake_cluster import FakeCluster
 from tests.support.socket_cluster import serving
+from tests.support.waiting import until
 
 DEADLINE_S = 30.0
 
@@ -37,13 +37,6 @@ app = Starlette(
     lifespan=lifespan(client, instance, drain_s=float(os.environ["DRAIN_S"])),
 )
 """
-
-
-def until(condition: Callable[[], object]) -> None:
-    ends_at = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < ends_at, "the condition never held"
-        time.sleep(0.01)
 
 
 def accepts(port: int) -> bool:

@@ -37,6 +37,7 @@ from artemis.client.errors import Attempt
 from artemis.client.names import Names
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.socket_cluster import serving
+from tests.support.waiting import until
 
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
 DEADLINE_S = 10.0
@@ -49,15 +50,6 @@ def open_sockets() -> int:
         with suppress(OSError):
             count += os.readlink(f"/proc/self/fd/{entry}").startswith("socket:")
     return count
-
-
-def until(condition: object) -> None:
-    """Wait until ``condition()`` holds."""
-    assert callable(condition)
-    ends_at = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < ends_at, "the condition never held"
-        time.sleep(0.005)
 
 
 # --- exceptions from signal handlers

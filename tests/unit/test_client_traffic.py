@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -22,9 +21,9 @@ from artemis.commands import Manage
 from artemis.management.edits import Edit, PutGroup, PutLink, PutRule, ReleaseLink
 from artemis.management.model import Author, GroupKey
 from artemis.model import key_of
+from tests.support.waiting import until
 
 ANN: dict[str, Any] = {"by": "ann", "reason": "its disk fails"}
-DEADLINE_S = 10.0
 
 
 def one(name: str, **fields: Any) -> Instance:
@@ -96,13 +95,6 @@ def test_wrong_orders_name_the_field(memory: MemoryRegistry) -> None:
             client.pull_out(Machine("10.0.0.7"), until=datetime(2020, 1, 1, tzinfo=UTC), **ANN)
         with pytest.raises(InvalidInput, match="must have either service and instance, or ip"):
             client.why("orders")
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition never held"
-        time.sleep(0.01)
 
 
 def manage(memory: MemoryRegistry, *edits: Edit) -> None:

@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from importlib.metadata import version
 from pathlib import Path
@@ -22,6 +21,7 @@ import httpx
 import pytest
 
 from jepsen_lite.cluster import free_ports
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -36,13 +36,6 @@ INSTANCE = {
     "url": "http://127.0.0.1:9000/",
     "status": "up",
 }
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S:.0f} s: {what}"
-        time.sleep(0.01)
 
 
 class Start(Protocol):
@@ -95,7 +88,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     def start_and_wait(before: Callable[[], None] | None = None, *flags: str) -> NodeProcess:
         node = NodeProcess(tmp_path, port, before, *flags)
         started.append(node)
-        wait_until(node.is_ready, "the node is ready")
+        until(node.is_ready, "the node is ready")
         return node
 
     yield start_and_wait
@@ -141,7 +134,7 @@ def test_a_second_signal_ends_the_node_at_once(start: Start) -> None:
         )
         assert client.recv(100).startswith(b"HTTP/1.1 100"), "the node waits for the body"
         node.process.send_signal(signal.SIGTERM)
-        wait_until(lambda: node.logged("stopping on SIGTERM"), "the first signal is seen")
+        until(lambda: node.logged("stopping on SIGTERM"), "the first signal is seen")
         node.process.send_signal(signal.SIGTERM)
         assert node.process.wait(DEADLINE_S) == -signal.SIGTERM
 
