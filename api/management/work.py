@@ -2,7 +2,8 @@
 
 Each edit writes its whole row again, and a copy of who asked for it and why. So a small request could make every node
 write gigabytes in one turn: a thousand operations on one zone, with a long reason. The routes of each service in it
-are made again too, with a copy of a group for each rule that uses it.
+are made again too, with a copy of a group for each rule that uses it. A later pull-out of a machine makes those of all
+services with a logical instance there. It must not be refused, so they count when any of them changes.
 """
 
 from __future__ import annotations
@@ -42,6 +43,8 @@ from artemis.model import canonical
 WRITTEN_BYTES_MAX = 2 * 1024 * 1024
 ROUTED_BYTES = 400
 """Counted for each rule, link and logical instance in routes, beside its size."""
+LOGICAL_MAX = 50_000
+"""Logical instances of all services. An operation on a machine looks at each."""
 
 
 @asynccontextmanager
@@ -60,10 +63,16 @@ async def in_turn(lock: asyncio.Lock, timeout_ms: int) -> AsyncIterator[None]:
 
 def check_work(command: Manage, management: Management) -> None:
     """Raise ``Refused`` if ``command`` would write too much in this state. Nothing is too large to shrink."""
+    logical = management.routing.logical
+    put = [edit for edit in command.edits if isinstance(edit, PutLogical)]
+    added = sum(_row_of(edit, management)[0] not in logical for edit in put)
+    if added and len(logical) + added > LOGICAL_MAX:
+        raise Refused(f"serviceInstances: the registry has room for {LOGICAL_MAX} logical instances")
     if any(written > WRITTEN_BYTES_MAX for written in accumulate(_written(command, management))):
         raise Refused(
             f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason, its "
-            "whole group, rule or list of operations, and the routes of its service; send fewer at once"
+            "whole group, rule or list of operations, and the routes of its service and of all that have logical "
+            "instances at the same addresses; send fewer at once"
         )
 
 
@@ -89,6 +98,9 @@ def _written(command: Manage, management: Management) -> Iterator[int]:
         return ROUTED_BYTES + (sizes.get(group) or len(encode(routing.groups.get(group))))
 
     yield from (linked(edit.group.canonical) for edit in command.edits if isinstance(edit, PutLink))
+    hosted = [edit.instance for edit in command.edits if isinstance(edit, PutLogical)]
+    hosted += (row.instance for service_id in services for row in routing.logical.of_service(service_id))
+    services.update(routing.services_at({canonical(each.ip) for each in hosted} - {""}))
     for service_id in services:
         yield from (ROUTED_BYTES + len(encode(row)) for row in routing.logical.of_service(service_id))
         for rule in routing.rules.of_service(service_id):

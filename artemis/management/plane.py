@@ -167,11 +167,9 @@ class Management:
 
     def _touch(self, target: Target, effects: Effects) -> None:
         effects.targets[target] = None
-        logical = self.routing.logical
         if target.kind == "server":
-            hosted = [key.service_id for key, row in logical.items() if canonical(row.instance.ip) == target.name]
-            effects.services.update(dict.fromkeys(hosted))
-        elif target.service_id in logical.services:
+            effects.services.update(dict.fromkeys(self.routing.services_at({target.name})))
+        elif target.service_id in self.routing.logical.services:
             effects.services[target.service_id] = None
 
     def _group(self, target: Target) -> Group | None:

@@ -6,7 +6,7 @@ it is created again, as in the earlier servers.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -84,6 +84,10 @@ class Routing:
     def services(self) -> list[str]:
         """Canonical ids of all services that have or had a row, each once."""
         return list(dict.fromkeys((*self.groups.services, *self.rules.services, *self.logical.services)))
+
+    def services_at(self, ips: Set[str]) -> list[str]:
+        """The service of each logical instance at one of these addresses. All in canonical form."""
+        return [key.service_id for key, row in self.logical.items() if canonical(row.instance.ip) in ips] if ips else []
 
     def edit(self, edit: RoutingEdit, by: Author) -> str:
         """Make one edit and log it. Returns the canonical id of its service."""

@@ -14,7 +14,7 @@ import pytest
 from artemis.api.management.bodies import Refused
 from artemis.api.management.work import check_work
 from artemis.commands import Manage
-from artemis.management.edits import PutGroup, PutLink, PutRule, PutTags
+from artemis.management.edits import DeleteLogical, Edit, PutGroup, PutLink, PutLogical, PutRule, PutTags
 from artemis.management.model import Author, GroupKey
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
@@ -154,6 +154,28 @@ def test_a_group_counts_once_for_each_rule_that_uses_it() -> None:
     replica.propose(Manage(tuple(links), Author()))
     with pytest.raises(Refused):
         check_work(Manage((tags,), Author()), replica.registry.management)
+
+
+def test_what_a_pull_out_of_a_machine_makes_again_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    def logical(service: str, number: int) -> PutLogical:
+        return PutLogical(instance(service, str(number), ip=f"host-{number}"), None)
+
+    def check(edit: Edit) -> None:
+        check_work(Manage((edit,), Author()), replica.registry.management)
+
+    replica = Replica()
+    replica.propose(Manage(tuple(logical("ab"[number % 2], number) for number in range(6_000)), Author()))
+    check(logical("a", 6_000))
+    with pytest.raises(Refused, match="same addresses"):
+        check(logical("a", 1))  # a machine of b
+    replica.propose(Manage((logical("a", 1),), Author()))
+    for edit in (logical("b", 6_000), PutRule("b", "r", None, "active", "s")):
+        with pytest.raises(Refused, match="same addresses"):
+            check(edit)
+    monkeypatch.setattr("artemis.api.management.work.LOGICAL_MAX", 6_001)
+    with pytest.raises(Refused, match="room for 6001"):
+        check(logical("c", 6_000))
+    check(DeleteLogical("a", "1"))
 
 
 def test_concurrent_changes_do_not_pass_the_bound_together() -> None:
