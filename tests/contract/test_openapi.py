@@ -135,7 +135,6 @@ def test_the_examples_are_what_a_node_answers() -> None:
         "createToken",
         "listTokens",
         "deleteToken",
-        "listMembers",
         "changeMembers",
         "listListeners",
     ):

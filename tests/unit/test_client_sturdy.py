@@ -261,7 +261,7 @@ def test_a_client_with_registrations_learns_the_nodes_by_itself() -> None:
     cluster = FakeCluster()
     with ArtemisClient(NODES[:1], transport=httpx.MockTransport(cluster.handle)) as client:
         client.register(ORDERS)
-        until(lambda: len(client._core.nodes.nodes) == 3)
+        until(lambda: len(client._core.nodes.nodes) == 3, seconds=10)
 
 
 # --- event loops

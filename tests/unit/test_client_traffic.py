@@ -112,10 +112,10 @@ def test_a_followed_service_follows_its_route_rules(memory: MemoryRegistry) -> N
             edits += [PutGroup(group, "1", None, "active"), PutLink("canary", group, weight)]
             edits.append(ReleaseLink("canary", group))
         manage(memory, *edits)
-        until(lambda: {orders.pick(rule="canary").instance_id for _ in range(20)} == {"x"})
+        until(lambda: {orders.pick(rule="canary").instance_id for _ in range(20)} == {"x"}, seconds=10)
         assert {orders.pick().instance_id for _ in range(4)} == {"x", "y"}
         client.pull_out(Group("orders", "a", "blue", "lab"), **ANN)
-        until(lambda: orders.pick(rule="canary").instance_id == "y")
+        until(lambda: orders.pick(rule="canary").instance_id == "y", seconds=10)
 
 
 def test_a_group_that_names_no_instances_has_an_empty_tuple() -> None:

@@ -132,6 +132,15 @@ def test_bytes_arrive_in_order_whatever_the_pieces(files: Files, version: ssl.TL
     assert not talk.tcp.closing
 
 
+def test_openssl_buffers_one_record_at_a_time(files: Files) -> None:
+    """Its buffer never shrinks, and no memory budget counts it."""
+    talk = Talk(Certificates(files.node), files.client_context())
+    talk.shake_hands()
+    talk.server._tls = tls = Mock(wraps=talk.server._tls)
+    talk.server.write(bytes(3 * RECORD_BYTES))
+    assert [len(call.args[0]) for call in tls.write.call_args_list] == [RECORD_BYTES] * 3
+
+
 def test_tls_1_1_is_refused(files: Files) -> None:
     certificates = Certificates(files.node)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
