@@ -8,6 +8,7 @@ new look-up contains all changes up to now, and later changes are pushed.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import NoReturn
 
@@ -41,6 +42,22 @@ class ChangeMessages:
         """``service_id`` is canonical."""
         self._reloads[cause] += 1
         return reload_message(service_id, self._context.now_ms(), self._context.node.registry.revision)
+
+    def lost_canaries(self, changes: Iterable[Change]) -> Iterator[str]:
+        """The services whose canary groups lose a member by ``changes``.
+
+        They need a reload: the client applies ``delete`` to its list of instances only, and goes on routing to the
+        copy in the group. The present routes suffice, because a change of routes is a reload by itself.
+        """
+        deleted: dict[str, list[Change]] = {}
+        for change in changes:
+            if change.type == "delete":
+                deleted.setdefault(change.key.service_id, []).append(change)
+        for service_id, gone in deleted.items():
+            view = self._context.node.registry.service(service_id)
+            is_member = None if view is None or view.routes is None else view.routes.member_test()
+            if is_member is not None and any(is_member(change.instance) for change in gone):
+                yield service_id
 
     def _encode(self, change: Change) -> bytes:
         return change_message(change, self._context.epoch_offset_ms(), self._bytes_max) or b""
@@ -94,6 +111,8 @@ class ServiceChanges:
                         await session.send(message)
                     else:
                         reloads.add(change.key.service_id, "too-large")
+                for service_id in self._messages.lost_canaries(found.changes):
+                    reloads.add(service_id, "canary")
 
 
 class AllChanges:
@@ -124,3 +143,5 @@ class AllChanges:
             for change in found.changes:
                 message = self._messages.of(change)
                 await session.send(message or self._messages.reload(change.key.service_id, "too-large"))
+            for service_id in self._messages.lost_canaries(found.changes):
+                await session.send(self._messages.reload(service_id, "canary"))

@@ -19,7 +19,7 @@ from typing import Literal, NoReturn
 from artemis.api.push.sessions import Session
 from artemis.registry import Registry
 
-Cause = Literal["subscribed", "behind", "too-large"]
+Cause = Literal["subscribed", "behind", "too-large", "canary"]
 
 TOLD_AT_ONCE = 16
 """Even with look-ups of 60 ms, the client reads the next pong within a second."""

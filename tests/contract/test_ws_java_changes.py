@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
+import httpx
 import orjson
 import pytest
 from websockets.frames import CloseCode
@@ -82,6 +83,33 @@ def test_without_reloads_a_subscription_is_not_answered() -> None:
             await (await talk.connection.ping())  # the subscription has been read
             await registered(cluster["n1"], "i1")
             assert brief(await talk.hear()) == ("new", "svc1", "i1")
+
+    play(story)
+
+
+@pytest.mark.parametrize("path", [CHANGES, ALL_CHANGES])
+def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
+    async def story() -> None:
+        node = LoopbackCluster("n1")["n1"]
+        await registered(node, "plain", "pulled", "gone")
+        async with serving(node) as site, httpx.AsyncClient(trust_env=False) as http:
+
+            async def manage(name: str, **fields: object) -> None:
+                body = {"operation": "x", "operatorId": "u", "token": "t", **fields}
+                answer = await http.post(f"http://127.0.0.1:{site.port}/api/management/{name}.json", json=body)
+                assert answer.json()["responseStatus"]["status"] == "success", answer.text
+
+            await manage("canary/update-canary-ips", serviceId="svc1", appId="1", canaryIps=["pulled", "gone"])
+            async with site.open(path) as talk:
+                if path == CHANGES:
+                    await talk.subscribe("svc1")
+                await unregistered(node, "plain")
+                plain = (await talk.hear())["instance"]
+                await manage("operate-instance", instanceKey=plain | {"instanceId": "pulled"})
+                assert [brief(await talk.hear())[2] for _ in range(2)] == ["pulled", "reload"]
+                await unregistered(node, "gone")
+                assert [brief(await talk.hear())[2] for _ in range(2)] == ["gone", "reload"]
+                assert site.metric("artemis_push_reloads_total", cause="canary") == 2
 
     play(story)
 
