@@ -99,8 +99,8 @@ class Java(Dialect):
             }
         return _dump(answer)
 
-    def unknown_service(self, service_id: str) -> bytes:
-        return _service(service_id, None, None)
+    def unknown_service(self, service_id: str, routes: Routes | None = None) -> bytes:
+        return _service(service_id, None, routes)
 
     def changed(self, delta: Data, version: int) -> bytes:
         return b'{"delta":%b,%b,"version":%d}' % (_dump(delta), _SUCCESS, version)

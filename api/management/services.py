@@ -34,6 +34,9 @@ async def encoded_services(
 
 async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms: int) -> bytes:
     """The JSON of a service. ``epoch_offset_ms`` turns lease clock times into wall clock times."""
+    routes = await with_members(view.routes, view.records)
+    if not (all_records := view.all_records):
+        return JAVA.unknown_service(view.service_id, routes)
     hidden = frozenset(view.hidden)
 
     def rows(records: Iterable[Record], held: Set[int]) -> bytes:
@@ -41,9 +44,7 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
         return JAVA.service.rows(shown, held)
 
     form = Form(rows, JAVA.service.frame)
-    return await form.in_turns(
-        view.service_id, view.all_records, view.held, await with_members(view.routes, view.records)
-    )
+    return await form.in_turns(view.service_id, all_records, view.held, routes)
 
 
 def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offset_ms: int) -> Record:
