@@ -19,7 +19,9 @@ from jepsen_lite.commands import (
     fsync_audit_command,
     leases_command,
     new_directory,
+    nodes_option,
     powercut_command,
+    secure_option,
     store_option,
     strangers_command,
     watch_command,
@@ -52,10 +54,10 @@ def main() -> None:
 @main.command("run")
 @click.option("--seed", type=int, default=None, help="Repeats the plan of faults and loads.  [default: drawn]")
 @click.option("--time", "seconds", type=float, default=60.0, show_default=True, help="Seconds of faults under load.")
-@click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Cluster size.")
+@nodes_option
 @click.option("--faults", default="kill,pause", show_default=True, help=f"all, or some of {','.join(NEMESES)}.")
 @click.option("--upgrade-from", metavar="COMMIT", help="The older version. It must read today's log format.")
-@click.option("--secure", is_flag=True, help="TLS for clients and between members, and tokens.")
+@secure_option
 @click.option("--keep", is_flag=True, help="Keep the data directories too, unless they are images for disk faults.")
 @store_option
 def run_command(

@@ -31,6 +31,7 @@ from typing import Self, TypeVar
 import orjson
 
 from artemis.api.cli.authority import Authority
+from jepsen_lite.http1 import Connection
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.registry import REGION, SERVICE, ZONE, service_body
@@ -230,6 +231,8 @@ class Cluster:
             if self.tls is not None:
                 created = self.manage("/api/tokens/create", {"id": "jepsen", "right": "register"})
                 self.credentials["authorization"] = f"Bearer {orjson.loads(created)['token']}"
+                for node in self.ids:
+                    self._await(node, functools.partial(self._ok, node, "/api/services"), "knows the token", READY_S)
         except BaseException:
             self.close()
             raise
@@ -263,14 +266,14 @@ class Cluster:
     def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
         """Wait until ``/readyz`` answers 200 on each. Raises ``ClusterError`` at the deadline or when one ends."""
         for node in self.ids if nodes is None else nodes:
-            self._await(node, functools.partial(self._ready, node), "is ready", timeout_s)
+            self._await(node, functools.partial(self._ok, node, "/readyz"), "is ready", timeout_s)
 
     def is_ready(self, node: str) -> bool:
-        answer = self.probe(node, "GET", "/readyz")
-        return answer is not None and answer[0] == 200
+        return bool(self._ok(node, "/readyz"))
 
-    def _ready(self, node: str) -> bool | None:
-        return self.is_ready(node) or None
+    def _ok(self, node: str, path: str) -> bool | None:
+        answer = self.probe(node, "GET", path)
+        return True if answer is not None and answer[0] == 200 else None
 
     def leader(self, timeout_s: float = READY_S) -> str:
         """The leader that the running nodes agree on, itself running. Waits for one."""
@@ -290,6 +293,12 @@ class Cluster:
     def followers(self) -> list[str]:
         leader = self.leader()
         return [node for node in self.running() if node != leader]
+
+    def connection(self, node: str) -> Connection:
+        """A client's connection to a node, with TLS and a token if the cluster is secure."""
+        connection = Connection(HOST, self.addresses[node].http_port, tls=self.tls)
+        connection.credentials = self.credentials
+        return connection
 
     def probe(
         self, node: str, method: str, path: str, body: bytes | None = None, timeout_s: float = 1.0

@@ -35,6 +35,8 @@ STORE = Path(__file__).resolve().parent.parent / "store"
 store_option = click.option(
     "--store", type=click.Path(path_type=Path), default=STORE, help="Where logs and images are kept meanwhile."
 )
+nodes_option = click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Cluster size.")
+secure_option = click.option("--secure", is_flag=True, help="TLS for clients and between members, and tokens.")
 namespaces_option = click.option(
     "--namespaces", is_flag=True, help="Lose packets in network namespaces instead of holding bytes in proxies (root)."
 )
@@ -45,7 +47,7 @@ CANNOT = "cannot mount images: "
 @click.command("powercut")
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True, help="Power cuts.")
 @click.option("--seed", type=int, default=None, help="Repeats how much is written before each cut.  [default: drawn]")
-@click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Cluster size.")
+@nodes_option
 @click.option("--program", default="", help="A Python file to run in place of artemis-node.")
 @store_option
 def powercut_command(rounds: int, seed: int | None, nodes: int, program: str, store: Path) -> None:
@@ -98,13 +100,19 @@ def fsync_audit_command(seconds: float, program: str, store: Path) -> None:
 @click.command("strangers")
 @click.option("--time", "seconds", type=click.FloatRange(3), default=60.0, show_default=True, help="Seconds of attack.")
 @click.option("--seed", type=int, default=None, help="Repeats what each stranger draws.  [default: drawn]")
+@nodes_option
+@secure_option
 @store_option
-def strangers_command(seconds: float, seed: int | None, store: Path) -> None:
+def strangers_command(seconds: float, seed: int | None, nodes: int, secure: bool, store: Path) -> None:
     """Strangers on the Raft ports: garbage, recorded handshakes, slow bytes, floods; the cluster must not notice."""
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     print(f"seed {seed}", flush=True)
     directory = new_directory(store, f"strangers-{seed}")
-    judge(directory, lambda: SecretCluster(directory), lambda cluster: strangers(cluster, seconds, seed))
+    judge(
+        directory,
+        lambda: SecretCluster(directory, size=nodes, secure=secure),
+        lambda cluster: strangers(cluster, seconds, seed),
+    )
 
 
 @click.command("leases")
@@ -114,10 +122,20 @@ def strangers_command(seconds: float, seed: int | None, store: Path) -> None:
 @click.option(
     "--kills", type=click.IntRange(1), default=None, help="Only kill the leader, so often; TTL 6 s, no owner stops."
 )
+@nodes_option
+@secure_option
 @namespaces_option
 @store_option
 def leases_command(
-    seconds: float, seed: int | None, owners: int, kills: int | None, namespaces: bool, store: Path
+    *,
+    seconds: float,
+    seed: int | None,
+    owners: int,
+    kills: int | None,
+    nodes: int,
+    secure: bool,
+    namespaces: bool,
+    store: Path,
 ) -> None:
     """Owners stop and resume while leaders are killed, stopped and cut off: how early and how late do leases end?"""
     seed = secrets.randbelow(1_000_000) if seed is None else seed
@@ -134,15 +152,19 @@ def leases_command(
             habits=Habits(ttls_ms=(6000,), beats_per_ttl=6, steadfast=True),
             least=Least(ended=owners, leaderships=kills),
         )
-    judge(directory, lambda: _severable(directory, namespaces), lambda cluster: leases(cluster, settings))
+    judge(
+        directory, lambda: _severable(directory, nodes, secure, namespaces), lambda cluster: leases(cluster, settings)
+    )
 
 
 @click.command("watch")
 @click.option("--time", "seconds", type=click.FloatRange(5), default=120.0, show_default=True, help="How long.")
 @click.option("--seed", type=int, default=None, help="Repeats the plan of faults.  [default: drawn]")
+@nodes_option
+@secure_option
 @namespaces_option
 @store_option
-def watch_command(seconds: float, seed: int | None, namespaces: bool, store: Path) -> None:
+def watch_command(seconds: float, seed: int | None, nodes: int, secure: bool, namespaces: bool, store: Path) -> None:
     """Watchers go from node to node under faults: does what they are told add up to what linearizable reads give?"""
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     print(f"seed {seed}", flush=True)
@@ -150,18 +172,20 @@ def watch_command(seconds: float, seed: int | None, namespaces: bool, store: Pat
     settings = WatchSettings(seed=seed, plan=nemesis.plan(seed, seconds, nemesis.ALL_FAULTS), seconds=seconds)
     judge(
         directory,
-        lambda: _severable(directory, namespaces, SOON_A_BOOKMARK),
+        lambda: _severable(directory, nodes, secure, namespaces, SOON_A_BOOKMARK),
         lambda cluster: hopping(cluster, settings),
     )
 
 
-def _severable(directory: Path, namespaces: bool, arguments: Sequence[str] = ()) -> SeverableCluster:
+def _severable(
+    directory: Path, nodes: int, secure: bool, namespaces: bool, arguments: Sequence[str] = ()
+) -> SeverableCluster:
     """Ends the command where there can be no namespaces."""
     if not namespaces:
-        return ProxiedCluster(directory, arguments=arguments)
+        return ProxiedCluster(directory, size=nodes, secure=secure, arguments=arguments)
     if reason := obstacle_to_namespaces():
         finish("inconclusive", f"no network namespaces: {reason}")
-    return NamespaceCluster(directory, arguments=arguments)
+    return NamespaceCluster(directory, size=nodes, secure=secure, arguments=arguments)
 
 
 def _command(program: str) -> list[str] | None:

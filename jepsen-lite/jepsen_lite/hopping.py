@@ -90,7 +90,7 @@ class _Run:
         self._cluster = cluster
         self._settings = settings
         self._nodes = cluster.ids
-        self._pool = Pool(cluster.addresses, TIMEOUT_S)
+        self._pool = Pool(cluster, TIMEOUT_S)
         self._rng = random.Random(settings.seed)
         self._writing = asyncio.Event()
         """Set while writers may write."""
@@ -105,7 +105,7 @@ class _Run:
 
     async def play(self) -> None:
         watchers = [
-            watch(stream, self._nodes, self._pool, self._cluster.addresses, self.journal, self._rng)
+            watch(stream, self._nodes, self._pool, self.journal, self._rng)
             for stream, watch in zip(self.streams, (Poller, Poller, Listener, Listener), strict=True)
         ]
         for watcher in watchers:

@@ -51,6 +51,8 @@ class Connection:
         """``source``: the client's own address."""
         self.host = host
         self.port = port
+        self.credentials: Mapping[str, str] = {}
+        """Headers of every request."""
         self._tls = tls
         self._local = None if source is None else (source, 0)
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
@@ -64,7 +66,7 @@ class Connection:
             async with asyncio.timeout(timeout_s):
                 reader, writer = await self._open()
                 sent = True  # from here on bytes may have left, whatever the next line raises
-                writer.write(self._encode(method, path, body, headers or {}))
+                writer.write(self._encode(method, path, body, {**self.credentials, **(headers or {})}))
                 await writer.drain()
                 answer, keep_alive = await _read_answer(reader)
         except (TimeoutError, OSError, EOFError, ValueError) as exc:

@@ -8,8 +8,8 @@ import itertools
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 
-from jepsen_lite.cluster import HOST, Cluster
-from jepsen_lite.http1 import Connection, Lost, NotSent
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.registry import (
     REGISTER,
     SERVICE,
@@ -83,7 +83,7 @@ async def writing(
 
 
 async def _write(cluster: Cluster, node: str, writes: Writes, pause_s: float) -> None:
-    connection = Connection(HOST, cluster.addresses[node].http_port)
+    connection = cluster.connection(node)
     try:
         while not writes.stopped:
             element = writes.next_element()
@@ -104,7 +104,7 @@ async def _write(cluster: Cluster, node: str, writes: Writes, pause_s: float) ->
 
 async def read_all(cluster: Cluster, node: str, service: str) -> set[str] | None:
     """A linearizable read of ``service`` from ``node``. None when it answers none within ``READ_S``."""
-    connection = Connection(HOST, cluster.addresses[node].http_port)
+    connection = cluster.connection(node)
     deadline = asyncio.get_running_loop().time() + READ_S
     body, headers = service_body(service), read_headers("linearizable")
     try:

@@ -60,14 +60,14 @@ def obstacle() -> str:
 class NamespaceCluster(SeverableCluster):
     """A cluster whose nodes have nothing in common but a bridge."""
 
-    def __init__(self, directory: Path, *, size: int = 3, arguments: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, *, size: int = 3, secure: bool = False, arguments: Sequence[str] = ()) -> None:
         prefix = f"artemis-{os.getpid()}-{next(_numbers)}"
         self._switch = f"{prefix}-switch"
         self._namespaces = {f"n{number}": f"{prefix}-n{number}" for number in range(1, size + 1)}
         self._ips = {node: f"{NETWORK}.{number}" for number, node in enumerate(self._namespaces, 1)}
         self._doors: list[_Door] = []
         self._made: list[str] = []
-        super().__init__(directory, size=size, arguments=["--insecure", *arguments])
+        super().__init__(directory, size=size, secure=secure, arguments=["--insecure", *arguments])
         self.links = _Neighbours(self._namespaces, self._ips)
 
     def command_of(self, node: str) -> list[str]:

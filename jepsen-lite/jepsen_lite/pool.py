@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from jepsen_lite.cluster import HOST, Address
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer, Connection
 
 
@@ -13,7 +13,7 @@ from jepsen_lite.http1 import Answer, Connection
 class Pool:
     """As many connections as requests are open at once. A call never retries."""
 
-    addresses: Mapping[str, Address]
+    cluster: Cluster
     timeout_s: float
     _idle: dict[str, list[Connection]] = field(default_factory=dict)
 
@@ -22,7 +22,7 @@ class Pool:
     ) -> Answer:
         """Raises ``NotSent`` or ``Lost``."""
         idle = self._idle.setdefault(node, [])
-        connection = idle.pop() if idle else Connection(HOST, self.addresses[node].http_port)
+        connection = idle.pop() if idle else self.cluster.connection(node)
         try:
             return await connection.request(method, path, body, headers, timeout_s=self.timeout_s)
         finally:

@@ -48,12 +48,13 @@ MAGIC = b"ARTMLINK"
 class SecretCluster(ProxiedCluster):
     """A proxied cluster whose members share a secret, so that strangers cannot prove themselves."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, size: int = 3, secure: bool = False) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / "secret"
         path.touch(mode=0o600)
         path.write_text(secrets.token_hex(32))
-        super().__init__(directory, arguments=["--secret-file", str(path), "--election-timeout-ms", str(ELECTION_MS)])
+        arguments = ["--secret-file", str(path), "--election-timeout-ms", str(ELECTION_MS)]
+        super().__init__(directory, size=size, secure=secure, arguments=arguments)
 
 
 @dataclass(slots=True)
@@ -99,7 +100,7 @@ class _Attack:
         """Raises ``TimeoutError`` or ``ClusterError`` when the cluster does not work."""
         cluster, writes = self._cluster, self._writes
         leader = await asyncio.to_thread(cluster.leader)
-        victim, other = (node for node in cluster.ids if node != leader)
+        victim, other, *_ = (node for node in cluster.ids if node != leader)
         async with writing(cluster, writes, [leader, leader, other], pause_s=WRITER_PAUSE_S):
             await writes.more(WARM_UP_WRITES)
             terms = {node: self._metric(node, "artemis_raft_term") for node in cluster.ids}

@@ -12,7 +12,7 @@ import orjson
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidHandshake, WebSocketException
 
-from jepsen_lite.cluster import HOST, Address
+from jepsen_lite.cluster import HOST
 from jepsen_lite.http1 import Answer, Lost, NotSent
 from jepsen_lite.pool import Pool
 from jepsen_lite.registry import evidence_of, number, read_headers
@@ -68,14 +68,12 @@ class Watcher:
         stream: Stream,
         nodes: Sequence[str],
         pool: Pool,
-        addresses: Mapping[str, Address],
         journal: Journal,
         rng: random.Random,
     ) -> None:
         self._stream = stream
         self._nodes = nodes
         self._pool = pool
-        self._addresses = addresses
         self._journal = journal
         self._rng = random.Random(rng.random())
         self._node = nodes[0]
@@ -161,10 +159,17 @@ class Listener(Watcher):
             self._hop()
 
     async def _listen(self, end: float) -> None:
-        address = self._addresses[self._node]
-        uri = f"ws://{HOST}:{address.http_port}{WATCH}?naming=camel"
+        cluster = self._pool.cluster
+        uri = f"{'wss' if cluster.tls else 'ws'}://{HOST}:{cluster.addresses[self._node].http_port}{WATCH}?naming=camel"
         async with asyncio.timeout(max(0.01, end - time.monotonic())):
-            async with connect(uri, open_timeout=TIMEOUT_S, close_timeout=0.2, ping_interval=None) as socket:
+            async with connect(
+                uri,
+                ssl=cluster.tls,
+                additional_headers=cluster.credentials,
+                open_timeout=TIMEOUT_S,
+                close_timeout=0.2,
+                ping_interval=None,
+            ) as socket:
                 asked: dict[str, object] = {"type": "subscribe", "since": self._stream.revision}
                 if self._stream.services is not None:
                     asked["services"] = sorted(self._stream.services)

@@ -11,9 +11,9 @@ import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.cluster import Cluster
 from jepsen_lite.history import Event, EventType, Recorder
-from jepsen_lite.http1 import Answer, Connection, Lost, NotSent
+from jepsen_lite.http1 import Answer, Lost, NotSent
 from jepsen_lite.registry import (
     REGISTER,
     SERVICE,
@@ -74,10 +74,7 @@ class Worker:
     ) -> None:
         self.process = process
         self._concurrency = concurrency
-        self._connections = {
-            node: Connection(HOST, address.http_port, tls=cluster.tls) for node, address in cluster.addresses.items()
-        }
-        self._credentials = cluster.credentials
+        self._connections = {node: cluster.connection(node) for node in cluster.ids}
         self._recorder = recorder
         self._counters = counters
 
@@ -124,9 +121,7 @@ class Worker:
         self, node: str, path: str, body: bytes, headers: Mapping[str, str]
     ) -> tuple[Answer | None, Evidence, str | None]:
         try:
-            answer = await self._connections[node].request(
-                "POST", path, body, {**headers, **self._credentials}, timeout_s=TIMEOUT_S
-            )
+            answer = await self._connections[node].request("POST", path, body, headers, timeout_s=TIMEOUT_S)
         except NotSent as exc:
             return None, Evidence(sent=False), str(exc)
         except Lost as exc:

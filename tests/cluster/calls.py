@@ -66,8 +66,7 @@ class Calls(Pool):
     """Close it by leaving ``calls_on``."""
 
     def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster.addresses, TIMEOUT_S)
-        self.cluster = cluster
+        super().__init__(cluster, TIMEOUT_S)
 
     async def register(
         self,
