@@ -115,7 +115,8 @@ class MemberChanges:
             elif core.role == "leader":
                 question.asked = True
                 self.on_reply(self.decide(number, question.change))
-            elif core.leader_id is not None:
+            elif core.leader_id is not None and (question.asked or core.elections.hears_leader):
+                # While the leader is silent, a new question stays here, so that it can fail as not applied.
                 question.asked = True
                 self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, question.change))
 

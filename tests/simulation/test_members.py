@@ -271,6 +271,17 @@ def test_a_change_that_would_leave_no_majority_is_refused(verb: Verb) -> None:
     assert changed(cluster, leader, verb, away) is None
 
 
+def test_a_change_is_not_sent_to_a_silent_leader_and_fails_for_certain() -> None:
+    cluster = cluster_of("silent leader")
+    asked, other = followers_of(cluster)
+    cluster.kill(leader_of(cluster))
+    cluster.kill(other)
+    cluster.world.run_for(3)
+    refused = changed(cluster, asked, "add", "n4", 1_000)
+    assert isinstance(refused, Unavailable)
+    assert refused.definite
+
+
 def test_a_member_that_was_never_added_waits() -> None:
     cluster = cluster_of("uninvited")
     cluster.add_machine("n4")
