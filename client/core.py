@@ -215,11 +215,11 @@ class Core:
     def ask(self, path: str, parameters: Mapping[str, str | int | None], interpret: Interpret[T]) -> Call[T]:
         """A GET request with those ``parameters`` that have a value."""
         given = {name: value for name, value in parameters.items() if value is not None}
-        return self._call(path.rpartition("/")[2], f"{path}?{urlencode(given)}", interpret)
+        return self._call(f"request for {path}", f"{path}?{urlencode(given)}", interpret)
 
     def post(self, path: str, body: Mapping[str, object], *, changes: bool, request_id: str | None) -> Call[Reply]:
         """A POST request. ``request_id``: None for another one."""
-        what, content = path.rpartition("/")[2], msgspec.json.encode(body)
+        what, content = f"request to {path}", msgspec.json.encode(body)
         headers = {} if request_id is None else {"x-artemis-request-id": request_id}
         return self._call(what, path, answers.REPLY, content, changes=changes, headers=headers)
 

@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import dataclass
 
@@ -62,7 +63,8 @@ def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
     if not attempts:
         return ""
     nodes = {attempt.node for attempt in attempts}
-    reasons = Counter(attempt.reason for attempt in attempts).most_common(3)
+    # The age differs each time, so that one reason would count as many.
+    reasons = Counter(re.sub(r"; state is up to \d+ ms old", "", attempt.reason) for attempt in attempts).most_common(3)
     why = reasons[0][0] if len(reasons) == 1 else ", ".join(f"{count} x {reason}" for reason, count in reasons)
     who = f"none of {len(nodes)} nodes" if len(nodes) > 1 else attempts[0].node
     if any(attempt.reached for attempt in attempts):

@@ -91,10 +91,13 @@ def read(path: str, **query: str | int | None) -> dict[str, Any]:
     """
     meta = click.get_current_context().meta
     query["consistency"] = meta.get(_CONSISTENCY)
-    with connect(budget_s=timeout_s() / 2) as client:
+    strict = query["consistency"] == "linearizable"
+    with connect(budget_s=timeout_s() if strict else timeout_s() / 2) as client:
         try:
             reply = client.request(f"/api/{path}", query)
         except Unavailable as exc:
+            if strict:
+                raise Unavailable(f"nothing was changed: {exc.message}", definite=True) from exc
             query["consistency"] = "stale"
             try:
                 reply = client.request(f"/api/{path}", query)
@@ -112,6 +115,11 @@ def read(path: str, **query: str | int | None) -> dict[str, Any]:
                     content[name].extend(rows)
             after = page.get("next")
     return content
+
+
+def need_leader() -> None:
+    """From now on ``read`` fails without a leader. A command that changes something must not go by an old state."""
+    click.get_current_context().meta[_CONSISTENCY] = "linearizable"
 
 
 def write(path: str, body: Mapping[str, object], request_id: str | None = None) -> Reply:

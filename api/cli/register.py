@@ -6,16 +6,18 @@ import re
 import socket
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
 import click
 
-from artemis.api.cli.cluster import REQUEST_ID, TIMEOUT_S, connect, read, servers, write
+from artemis.api.cli.cluster import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import Command, options, seconds, together
 from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_NO, EXIT_UNAVAILABLE, Failure, counted, duration, show, time_of
 from artemis.api.cli.services import say_why
+from artemis.errors import Unavailable
 
 WAIT_S = 60.0
 POLL_S = 0.05
@@ -107,6 +109,7 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
 
     Example: artemis unregister database db-1
     """
+    need_leader()
     rows = read("instances", service=service, instance=instance)["instances"]
     if not rows:
         say_why(service, instance)
@@ -141,6 +144,9 @@ def wait(service: str, count: int) -> None:
     deadline = time.monotonic() + (options().timeout or WAIT_S)
     with connect(budget_s=min(TIMEOUT_S, options().timeout or WAIT_S)) as client:
         view = client.follow(service)
+        if view.revision is None:  # a view bears every error, but waiting does not mend a refused token
+            with connect(budget_s=min(1.0, timeout_s())) as once, suppress(Unavailable):
+                once.lookup(service)
         while (up := len(view.instances)) < count or view.stale:
             if time.monotonic() >= deadline:
                 raise _late(service, up, count, known=not view.stale and view.revision is not None)
@@ -151,4 +157,4 @@ def wait(service: str, count: int) -> None:
 def _late(service: str, up: int, count: int, *, known: bool) -> Failure:
     if known:
         return Failure(f"{counted(up, 'instance')} of {service} up, not {count}", code="not-in-time")
-    return Failure(f"no member could tell how many instances of {service} are up", EXIT_UNAVAILABLE)
+    return Failure(f"no member could tell how many instances of {service} are up; see artemis status", EXIT_UNAVAILABLE)

@@ -10,7 +10,17 @@ import click
 
 from artemis.api.cli.cluster import connect, servers, timeout_s
 from artemis.api.cli.options import Command
-from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_NO, counted, duration, failure_of, show, table
+from artemis.api.cli.output import (
+    EXIT_FORBIDDEN,
+    EXIT_NO,
+    EXIT_UNAVAILABLE,
+    Failure,
+    counted,
+    duration,
+    failure_of,
+    show,
+    table,
+)
 from artemis.errors import ArtemisError
 
 PATIENCE_S = 2.0
@@ -31,7 +41,11 @@ def status() -> int:
     """
     reports, errors = reports_of(servers())
     if not reports:
-        raise next(iter(errors.values()))
+        for error in errors.values():
+            if failure_of(error).exit_code != EXIT_UNAVAILABLE:
+                raise error
+        reasons = "; ".join(f"{url}: {_reason(error)}" for url, error in errors.items())
+        raise Failure(f"no member answers: {reasons}", EXIT_UNAVAILABLE)
     newest = max(reports.values(), key=lambda report: (report["term"], report["committed_index"]))
     members = [*newest["members"]]
     others = [member["url"] for member in members if member["node_id"] not in reports and member["url"] not in errors]
@@ -50,6 +64,11 @@ def status() -> int:
     }
     show(found, _lines(found, newest))
     return EXIT_NO if leader_id is None or health == "degraded" else EXIT_FORBIDDEN if refusing else 0
+
+
+def _reason(error: ArtemisError) -> str:
+    attempts = getattr(error, "attempts", ())
+    return attempts[0].reason if attempts else str(error)
 
 
 def _forbids(error: ArtemisError | None) -> bool:
@@ -83,8 +102,7 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
     elif _forbids(errors.get(url)):
         yield f"{node_id} refuses to tell: {errors[url]}"
     elif url in errors:
-        attempts = getattr(errors[url], "attempts", ())
-        yield f"{node_id} does not answer at {url}: {attempts[0].reason if attempts else errors[url]}"
+        yield f"{node_id} does not answer at {url}: {_reason(errors[url])}"
     else:
         yield f"{node_id} has never been heard of"
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.cluster import REQUEST_ID, connect, read, write
+from artemis.api.cli.cluster import REQUEST_ID, connect, need_leader, read, write
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import Command, seconds, together
 from artemis.api.cli.output import hint, show, table, time_of
@@ -110,6 +110,7 @@ def _target(order: Mapping[str, Any]) -> dict[str, object]:
     region = order["region"]
     if region is None:
         asked = {"text": ip} if ip else {"service": service, "instance": instance or None}
+        need_leader()
         rows = read("instances", limit=1000, **asked)["instances"]
         own = {"ip": ip} if ip else {"zone_id": zone} if zone else {}
         regions = {

@@ -71,6 +71,7 @@ VERBS = {
     "traffic {service}": (0, 0, 3),
     "release {service} nothing --reason test": (2, 3, 3),
     "unregister {service} a": (0, 3, 3),
+    "unregister {service} nobody": (1, 3, 3),
     "listeners {service}": (0, 0, 3),
     "member list": (0, 0, 3),
     "leader move n1": (4, 4, 3),
@@ -105,6 +106,8 @@ def test_each_verb_has_the_documented_exit_code(
                 continue
             assert bool(done.out) == (done.code == 0), (state, line, done)
             assert bool(done.err) == (done.code > 0 or state == 1), (state, line, done)
+            assert "; state is up to" not in done.err
+    assert artemis("status").err.count(": refused") == 3
 
 
 def test_the_admin_token_of_one_member_works_among_several_servers(artemis: Artemis, cluster: Cluster) -> None:
