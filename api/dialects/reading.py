@@ -62,15 +62,14 @@ def whole_number(text: str) -> int | None:
 
 
 def _recognise(sent: str) -> Known | None:
-    folded = sent.replace("_", "").lower()
-    name = _KNOWN.get(folded)
+    name = _KNOWN.get(sent.replace("_", "").lower())
     if name is None:
         return None
     if name in _ALIKE:
         return Known(name, None)
     if "_" in sent:
         return Known(name, "snake")
-    return Known(name, None if sent == folded else "camel")
+    return Known(name, None if sent == name else "camel")
 
 
 _USUAL = {name: _recognise(name) for shape in shapes.ALL for name in shape.__struct_encode_fields__}

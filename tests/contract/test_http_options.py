@@ -351,6 +351,7 @@ def test_without_a_hint_the_path_decides_the_naming_and_a_hint_wins(prefix: str,
     assert ("response_status" in bare) is snake
     hints: list[tuple[object, str]] = [
         ({"instances": [camel_instance()]}, "responseStatus"),
+        ({"instances": [{name.lower(): value for name, value in camel_instance().items()}]}, "responseStatus"),
         ({"instances": [snake_instance()]}, "response_status"),
     ]
     for body, expected in hints:
