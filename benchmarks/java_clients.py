@@ -119,7 +119,8 @@ async def _run(cluster: Cluster, options: Options, about: str) -> Figures:
         seen.pongs_s.clear()
         seen.heartbeats_s.clear()
         events_before = dict(seen.counts)
-        helpers = [asyncio.create_task(witness.follow())]
+        following = asyncio.create_task(witness.follow())
+        helpers = [following]
         began, before_us = clock(), _processor_us(cluster)
         await asyncio.sleep(options.seconds / 2)
         leader = await asyncio.to_thread(cluster.leader)
@@ -138,6 +139,9 @@ async def _run(cluster: Cluster, options: Options, about: str) -> Figures:
         pongs, heartbeats = list(seen.pongs_s), list(seen.heartbeats_s)
         with contextlib.suppress(BenchmarkError):
             await _all_renewed(fleet, ended, RENEWED_S)
+        following.cancel()  # its connections serve one request at a time
+        with contextlib.suppress(asyncio.CancelledError):
+            await following
         await witness.look()
         missing = {node: len(fleet.owners.keys() - await witness.listed(node)) for node in cluster.running()}
         return Figures(
