@@ -120,7 +120,7 @@ def test_every_hazard_and_promise_cited_is_explained() -> None:
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ('"""``java-http.md`` 4.2, 6.1 and ``rust-http.md`` section 3.1 to 3.3."""', []),
+        ('"""``java-http.md`` 4.2, 6.1 and ``rust-http.md`` section 3.1 to 3.2."""', []),
         ('"""``java-http.md`` 4.2, 99.1 and 98."""', ["java-http.md 99.1", "java-http.md 98"]),
         ("# java-http.md 99: as in golden files\n# java-http.md 1", ["java-http.md 99"]),
         ("x = 1  # see ``java-http.md``\n    # 4.99", ["java-http.md 4.99"]),
