@@ -264,16 +264,16 @@ class Cluster:
         self.wait_ready()
 
     def wait_ready(self, nodes: Iterable[str] | None = None, timeout_s: float = READY_S) -> None:
-        """Wait until ``/readyz`` answers 200 on each. Raises ``ClusterError`` at the deadline or when one ends."""
+        """Wait until each one ``is_ready``. Raises ``ClusterError`` at the deadline or when one ends."""
         for node in self.ids if nodes is None else nodes:
-            self._await(node, functools.partial(self._ok, node, "/readyz"), "is ready", timeout_s)
+            self._await(node, functools.partial(self.is_ready, node), "is ready", timeout_s)
 
     def is_ready(self, node: str) -> bool:
-        return bool(self._ok(node, "/readyz"))
+        return self._ok(node, "/readyz")
 
-    def _ok(self, node: str, path: str) -> bool | None:
+    def _ok(self, node: str, path: str) -> bool:
         answer = self.probe(node, "GET", path)
-        return True if answer is not None and answer[0] == 200 else None
+        return answer is not None and answer[0] == 200
 
     def leader(self, timeout_s: float = READY_S) -> str:
         """The leader that the running nodes agree on, itself running. Waits for one."""
@@ -361,7 +361,7 @@ class Cluster:
         deadline = time.monotonic() + timeout_s
         while True:
             found = condition()
-            if found is not None:
+            if found is not None and found is not False:  # 0 is an exit code
                 return found
             if node is not None and self.nodes[node].state == "dead":
                 code = self.nodes[node].exit_code

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from benchmarks.peers import Comparison
+from jepsen_lite.cluster import Cluster
 from tests.support.benchmark import figures_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.tools]
@@ -21,3 +24,16 @@ def test_one_row_of_one_system() -> None:
         "heartbeat of one: p99 ms, 32 connections",
     ]
     assert all(value > 0 for row in rows for value in row.values["Artemis"])
+
+
+def test_a_system_says_itself_when_it_is_ready(tmp_path: Path) -> None:
+    """Consul has no ``/readyz``."""
+    asked = set[str]()
+
+    class Other(Cluster):
+        def is_ready(self, node: str) -> bool:
+            asked.add(node)
+            return True
+
+    with Other(tmp_path) as cluster:
+        assert asked == set(cluster.ids)
