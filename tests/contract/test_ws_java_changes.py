@@ -90,8 +90,9 @@ def test_without_reloads_a_subscription_is_not_answered() -> None:
 @pytest.mark.parametrize("path", [CHANGES, ALL_CHANGES])
 def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
     async def story() -> None:
-        node = LoopbackCluster("n1")["n1"]
-        await registered(node, "plain", "pulled", "gone")
+        cluster, canaries = LoopbackCluster("n1"), ["pulled", "gone", "expired"]
+        node = cluster["n1"]
+        await registered(node, "plain", *canaries)
         async with serving(node) as site, httpx.AsyncClient(trust_env=False) as http:
 
             async def manage(name: str, **fields: object) -> None:
@@ -99,7 +100,7 @@ def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
                 answer = await http.post(f"http://127.0.0.1:{site.port}/api/management/{name}.json", json=body)
                 assert answer.json()["responseStatus"]["status"] == "success", answer.text
 
-            await manage("canary/update-canary-ips", serviceId="svc1", appId="1", canaryIps=["pulled", "gone"])
+            await manage("canary/update-canary-ips", serviceId="svc1", appId="1", canaryIps=canaries)
             async with site.open(path) as talk:
                 if path == CHANGES:
                     await talk.subscribe("svc1")
@@ -109,7 +110,9 @@ def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
                 assert [brief(await talk.hear())[2] for _ in range(2)] == ["pulled", "reload"]
                 await unregistered(node, "gone")
                 assert [brief(await talk.hear())[2] for _ in range(2)] == ["gone", "reload"]
-                assert site.metric("artemis_push_reloads_total", cause="canary") == 2
+                cluster.advance(60_000)
+                assert [brief(await talk.hear())[2] for _ in range(2)] == ["expired", "reload"]
+                assert site.metric("artemis_push_reloads_total", cause="canary") == 3
 
     play(story)
 
