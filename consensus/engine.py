@@ -221,10 +221,10 @@ class Engine:
 
     def _due_at(self) -> float:
         """The next time at which a part must act although nothing arrives, in monotonic seconds."""
+        requests = min(self.proposals.session.due_at, self.reads.due_at, self.changes.due_at)
         if not self.admission.done:
-            return self.admission.due_at
-        parts = (self.leadership, self.proposals.session, self.reads, self.durability, self.changes)
-        return min(self.core.due_at(self._clock()), *[part.due_at for part in parts])
+            return min(requests, self.admission.due_at)
+        return min(requests, self.core.due_at(self._clock()), self.leadership.due_at, self.durability.due_at)
 
     @property
     def _settled(self) -> bool:
@@ -245,6 +245,8 @@ class Engine:
     def _advance(self) -> None:
         if self.admission.done:
             self._take_part()
+        else:
+            self.changes.expire(self._clock())
         self.durability.sync()
 
     def _take_part(self) -> None:

@@ -106,11 +106,9 @@ class MemberChanges:
         if not self._open or (now := self.clock()) < self.due_at:
             return
         self._asked_at = now
+        self.expire(now)
         for number, question in list(self._open.items()):
-            if question.deadline <= now:
-                del self._open[number]
-                question.done(Unavailable(question.reason, definite=not question.asked))
-            elif not self.membership.understood:
+            if not self.membership.understood:
                 question.reason = "not all members are known to understand this: one is away or runs an older version"
             elif core.role == "leader":
                 question.asked = True
@@ -119,6 +117,13 @@ class MemberChanges:
                 # While the leader is silent, a new question stays here, so that it can fail as not applied.
                 question.asked = True
                 self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, question.change))
+
+    def expire(self, now: float) -> None:
+        """Give up questions whose deadline has passed."""
+        for number, question in list(self._open.items()):
+            if question.deadline <= now:
+                del self._open[number]
+                question.done(Unavailable(question.reason, definite=not question.asked))
 
     def _seek_vote(self, wait_ms: int) -> None:
         """Ask for a vote when this member has kept up for ``wait_ms``."""

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 import pytest
 
 from artemis.consensus.admission import Admission
+from artemis.consensus.members import Change
 from artemis.consensus.messages import IntroductionReply
+from artemis.errors import Unavailable
+from tests.simulation.clients import FOREVER_MS, register
 from tests.simulation.directed import (
     engine_of,
     followers_of,
@@ -29,6 +35,26 @@ def test_a_cluster_begins_when_all_its_members_run() -> None:
     assert any("waits for n3" in reason for reason in engine_of(cluster, "n1").readiness.status().reasons)
     cluster.start("n3")
     settle(cluster)
+
+
+@pytest.mark.parametrize("kind", ["write", "barrier", "revision", "members"])
+def test_a_member_that_waits_for_admission_refuses_within_the_time_budget(kind: str) -> None:
+    cluster = new_cluster("not admitted")
+    cluster.start("n1")
+    engine, answers = engine_of(cluster, "n1"), list[object]()
+    ask: dict[str, Callable[[int, Callable[[object], None]], None]] = {
+        "write": partial(engine.proposals.propose, register("s", ("x",), FOREVER_MS), None),
+        "barrier": engine.reads.barrier,
+        "revision": partial(engine.reads.applied, 1),
+        "members": partial(engine.changes.ask, Change("remove", "n2")),
+    }
+    for budget_ms in range(10, 500, 35):
+        ask[kind](budget_ms, answers.append)
+        cluster.world.run_for(budget_ms / 1000 + 0.03)
+        assert answers, f"no answer within {budget_ms} ms"
+        refusal = answers.pop()
+        assert isinstance(refusal, Unavailable)
+        assert refusal.definite
 
 
 def test_a_founder_that_was_slow_is_admitted_by_the_others() -> None:
