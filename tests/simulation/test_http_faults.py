@@ -24,7 +24,7 @@ from tests.simulation.settings import Settings
 from tests.simulation.world import Violation
 
 SECONDS = 15.0
-SEEDS = range(1, 11)
+SEEDS = range(1, 15)
 
 REPLAY = """
 from tests.simulation.http_scenario import drawn
