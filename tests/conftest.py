@@ -3,6 +3,7 @@ And ``--golden-update``, which rewrites the golden files from what the applicati
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import subprocess
@@ -14,6 +15,11 @@ import pytest
 from hypothesis import Phase, settings
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
+
+from artemis.api.server.interpreter import GC_THRESHOLDS
+
+# As in a node. With Python's own thresholds, collections take a tenth of the time of all tests.
+gc.set_threshold(*GC_THRESHOLDS)
 
 # Nodes that tests start would compile the whole project each time: 1.5 s of processor time apiece.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -77,6 +83,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     repeated = [nodeid for nodeid, count in Counter(item.nodeid for item in items).items() if count > 1]
     if repeated:
         raise pytest.UsageError(f"tests share an id: {', '.join(repeated)}")
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduling:

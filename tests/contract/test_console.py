@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from hashlib import sha256
 from html.parser import HTMLParser
 from pathlib import Path
@@ -12,6 +13,7 @@ from unittest.mock import AsyncMock
 from urllib.parse import urlencode
 
 import httpx
+import jinja2
 import pytest
 from starlette.types import Receive, Scope, Send
 
@@ -29,6 +31,13 @@ from tests.support.loopback import LoopbackCluster
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>{{7*7}}"
 ADDRESSES = {"service": "service?id=orders", "find": "find?text=10.0.0", "why": "why?service=orders&instance=a"}
 """Of pages that show nothing without a question."""
+
+
+@pytest.fixture(autouse=True)
+def templates_compiled_once(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Each node would compile them, which takes longer than most tests."""
+    kept = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.getbasetemp()))
+    monkeypatch.setattr(jinja2, "Environment", partial(jinja2.Environment, bytecode_cache=kept))
 
 
 class Elements(HTMLParser):

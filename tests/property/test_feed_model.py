@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -213,6 +214,7 @@ def keeping_up() -> list[Step]:
     return steps
 
 
+@pytest.mark.tools
 def test_random_histories_reach_every_situation_that_matters() -> None:
     seen: set[str] = set()
 

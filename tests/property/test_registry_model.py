@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -60,6 +61,7 @@ def rare_situations() -> Log:
     return log
 
 
+@pytest.mark.tools
 def test_random_logs_reach_every_situation_that_matters() -> None:
     seen: set[str] = set()
 

@@ -57,6 +57,7 @@ def test_no_write_takes_effect_after_its_time_budget() -> None:
     assert run_long_pauses((4, 5)) > 100
 
 
+@pytest.mark.tools
 def test_a_node_that_acts_on_old_requests_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "budget_left", lambda received, timeout_ms: timeout_ms)
     with pytest.raises(Violation, match="overdue after"):

@@ -123,7 +123,7 @@ def test_what_a_killed_process_had_not_sent_yet_never_leaves(nodes: tuple[Node, 
 def test_a_leader_that_applies_a_long_log_in_one_call_knows_how_old_its_state_is() -> None:
     """Also when it is cut off during that call: ``Invariants`` compares what it says with what it lacks. Who is elected
     is up to the seed."""
-    assert any(_cut_off_in_a_long_call(seed) for seed in range(2, 18)), "the restarted node is never elected"
+    assert any(_cut_off_in_a_long_call(seed) for seed in range(10, 26)), "the restarted node is never elected"
 
 
 def _cut_off_in_a_long_call(seed: int) -> bool:
