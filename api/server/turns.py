@@ -5,7 +5,8 @@ that take more than ``MODEST_PART`` of the time are greedy. Together they get ``
 work leaves: after their steps, the loop must be idle for a while before the next ones. For a request of another client
 needs several turns of the loop, and must not meet a greedy step in each of them.
 
-Without other clients there are no such pauses, and greedy ones get all the time.
+Without other clients there are no such pauses, and greedy ones get all the time. Only a turn of the loop that takes
+longer than ``ALONE_TURN_SECONDS`` is interrupted then, to see whether another client has come.
 
 Handlers run in one of two ways. ``Share.steps`` runs inside a task, for those that use timeouts or are cancelled.
 ``Share.step`` saves the frequent requests that task, and the turn of the loop in which it would begin.
@@ -36,6 +37,8 @@ DEBT_SECONDS_MAX: Final = 0.02
 """On a busy machine a step may take long without much work. The next pause is one second at most."""
 ALONE_SECONDS: Final = 0.02
 """Greedy clients are alone if no other one used the loop when it was free for so long."""
+ALONE_TURN_SECONDS: Final = 0.016
+"""In place of ``GREEDY_SECONDS`` while they are alone. In shorter turns fewer writes would share a commit."""
 RESUMED_MAX: Final = 16
 """Waiting steps that are resumed together. Those for which no time is left wait again."""
 PAUSE_SECONDS: Final = 0.0005
@@ -193,7 +196,7 @@ class Turns:
 
     def are_of_others(self, now: float) -> bool:
         """Whether greedy clients must wait."""
-        return self._debt(now) >= GREEDY_SECONDS
+        return self._debt(now) >= (ALONE_TURN_SECONDS if now - self._modest_at >= ALONE_SECONDS else GREEDY_SECONDS)
 
     def _debt(self, now: float) -> float:
         if now - self._looked_at >= PAUSE_SECONDS:
@@ -210,6 +213,8 @@ class Turns:
             debt_s = self._debt(now) + now - began
             self._greedy_s = debt_s if debt_s < DEBT_SECONDS_MAX else DEBT_SECONDS_MAX
             self._modest_at += now - began  # in this time no other could have a step
+            if debt_s >= GREEDY_SECONDS and not self._resumes:
+                self._resume_soon()  # if they are still alone in the next turn, that ends the debt
         else:
             if share is not self._modest:
                 self._modest, self._modest_before = share, self._modest_at

@@ -13,6 +13,7 @@ import pytest
 from artemis.api.budget import Budgets
 from artemis.api.server.turns import (
     ALONE_SECONDS,
+    ALONE_TURN_SECONDS,
     GREEDY_PART,
     GREEDY_SECONDS,
     LEAST_PART,
@@ -145,13 +146,29 @@ def test_a_client_that_is_alone_loses_no_time(seconds: float) -> None:
     play(story)
 
 
-def test_a_client_does_not_wait_for_its_own_modest_steps() -> None:
-    """Each pause would make it modest again, and so cause the next one."""
+@pytest.mark.parametrize("connections", [10, 40, 128, 500])
+def test_a_client_that_is_alone_is_interrupted_only_in_long_turns(connections: int) -> None:
+    """Nor does it wait for its own modest steps: each pause would make it modest again, and so cause the next one."""
 
     async def story(scene: Scene) -> None:
         await asyncio.sleep(1.0)
-        await asyncio.gather(*(scene.task(GREEDY, SHORT_S, 50) for _ in range(40)))
+        await asyncio.gather(*(scene.task(GREEDY, SHORT_S, 50) for _ in range(connections)))
         assert scene.loop.now == pytest.approx(1.0 + scene.loop.worked)
+        assert bool(scene.turns.budgets.waits) == (connections * SHORT_S > ALONE_TURN_SECONDS)
+
+    play(story)
+
+
+@pytest.mark.parametrize("connections", [40, 128, 500])
+@pytest.mark.parametrize("after_s", [0.1, 0.103, 0.107, 0.111])
+def test_a_newcomer_waits_for_one_turn_of_a_client_that_was_alone(connections: int, after_s: float) -> None:
+    async def story(scene: Scene) -> None:
+        await asyncio.sleep(1.0)
+        greedy = [scene.task(GREEDY, SHORT_S, 1000) for _ in range(connections)]
+        await asyncio.sleep(after_s)
+        assert await scene.slowest(1) <= ALONE_TURN_SECONDS + GREEDY_SECONDS + 2 * STEPS * SHORT_S
+        assert await scene.slowest(50) <= GREEDY_SECONDS + 2 * STEPS * SHORT_S
+        assert not any(task.done() for task in greedy)
 
     play(story)
 
