@@ -14,6 +14,7 @@ Rules:
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -63,11 +64,11 @@ class Session:
         """Lowered when a node rejects a budget: its operator may allow as little as a millisecond."""
         self.outage_of: str | None = None
         """The call whose failure began an outage; None if the cluster serves."""
-        self._outage_began = 0.0
+        self._outage_began = self._outage_ended = -math.inf
 
-    def failed(self, what: str, error: ArtemisError, now: float) -> None:
-        """A call got no usable answer. The first one is logged."""
-        if self.outage_of is None:
+    def failed(self, what: str, error: ArtemisError, started_at: float, now: float) -> None:
+        """A call got no usable answer. The first one is logged, unless it belongs to an outage that has ended."""
+        if self.outage_of is None and started_at >= self._outage_ended:
             self.outage_of, self._outage_began = what, now
             logger.warning("the registry does not answer; the client keeps trying: %s", error)
 
@@ -75,7 +76,7 @@ class Session:
         """A call succeeded. That ends an outage, unless it needed less: without a majority, nodes still answer stale
         reads."""
         if self.outage_of == what or (self.outage_of is not None and consistency in ("linearizable", None)):
-            self.outage_of = None
+            self.outage_of, self._outage_ended = None, now
             logger.warning("the registry answers again after %.1f s", now - self._outage_began)
 
     def saw(self, provenance: Provenance, *, floor: int, current: bool) -> None:
@@ -236,7 +237,7 @@ class Call(Generic[T_co]):
 
     def _give_up(self, stopped_by: str, now: float) -> NoReturn:
         error = self.error(stopped_by, now)
-        self._session.failed(self._operation.what, error, now)
+        self._session.failed(self._operation.what, error, self.started_at, now)
         raise error
 
     def error(self, stopped_by: str, now: float) -> ClusterUnavailable:

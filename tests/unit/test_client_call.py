@@ -38,7 +38,9 @@ def failed(code: str, message: str = "", **headers: str) -> Answer:
     return answer({"status": "fail", "errorCode": code, "message": message}, http=200, **headers)
 
 
-def new_call(*, changes: bool = True, policy: RetryPolicy | None = None, seed: int = 1) -> Call[str]:
+def new_call(
+    *, changes: bool = True, policy: RetryPolicy | None = None, seed: int = 1, session: Session | None = None
+) -> Call[str]:
     rng = random.Random(seed)
     operation = Operation(
         what="x",
@@ -53,7 +55,7 @@ def new_call(*, changes: bool = True, policy: RetryPolicy | None = None, seed: i
         policy=policy or RetryPolicy(),
         nodes=NodeChooser(NODES, rng),
         retries=RetryBudget(),
-        session=Session(),
+        session=session or Session(),
         rng=rng,
     )
 
@@ -383,6 +385,21 @@ def test_a_failure_beside_an_old_revision_is_no_lost_history() -> None:
     assert isinstance(done, Done)
     assert [failed.code for failed in done.value.failed] == ["no-permission"]
     assert core.session.revision == 9
+
+
+def test_a_call_that_began_in_an_outage_and_fails_after_it_begins_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    session, silence = Session(), Failure("no answer", definite=False)
+    first, late, good, later = (new_call(policy=RetryPolicy(attempts_max=1), session=session) for _ in range(4))
+    first.step(None, 0.0)
+    error_of(first, silence, 1.0)
+    late.step(None, 2.0)
+    good.step(None, 2.0)
+    good.step(answer(), 3.0)
+    error_of(late, silence, 4.0)
+    assert len(caplog.messages) == 2
+    later.step(None, 4.0)
+    error_of(later, silence, 5.0)
+    assert len(caplog.messages) == 3
 
 
 def test_lookups_that_retry_through_an_outage_leave_the_heartbeats_their_retries() -> None:
