@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from artemis.api.consistency import is_current
+from artemis.api.consistency import LAG_MS_MAX, is_current
 from artemis.consensus.status import NodeStatus
 
 
@@ -33,5 +33,7 @@ def health_of(status: NodeStatus) -> dict[str, Health]:
         status.ready,
     )
     told = {True: Health("up", True, True), False: Health("down", False, False), None: UNKNOWN}
-    others = {peer.node_id: told[peer.serves] if peer.connected else UNKNOWN for peer in status.peers}
+    # The others are compared with this node. If it is cut off, those that are cut off with it would look current.
+    can_tell = status.known_leader or status.apply_lag_ms <= LAG_MS_MAX
+    others = {peer.node_id: told[peer.serves] if peer.connected and can_tell else UNKNOWN for peer in status.peers}
     return {status.node_id: own, **others}

@@ -122,6 +122,17 @@ def test_a_node_that_is_cut_off_names_nobody_so_that_its_clients_keep_the_list_t
     assert "status: down, canServiceRegistry: false, " in refused["responseStatus"]["message"]
 
 
+def test_a_node_in_a_minority_does_not_name_those_that_are_cut_off_with_it() -> None:
+    cluster = LoopbackCluster("n1", "n2", "n3", "n4", "n5")
+    api = Api(cluster["n1"])
+    cluster["n1"].disconnected = {"n3", "n4", "n5"}
+    cluster["n1"].apply_lag_ms = LAG_MS_MAX + 1
+    nodes = "/artemis/api/cluster/up-registry-nodes.json"
+    assert len(api.post(nodes, {}).json()["nodes"]) == 1  # with a leader it only lags, and sends its clients to n2
+    cluster.leader_id = None
+    assert api.post(nodes, {}).json()["nodes"] is None
+
+
 def test_the_rust_form_names_nodes_by_id_and_leaves_nulls_out() -> None:
     cluster = LoopbackCluster("n1", "n2")
     cluster["n1"].disconnected = {"n2"}
