@@ -142,6 +142,8 @@ class Sockets:
         if endpoint is None:
             raise HttpFault(HTTPStatus.NOT_FOUND, f"{scope['path']}: no WebSocket at this path")
         self._admit(scope, endpoint.right)
+        if SOCKET not in scope["extensions"]:
+            return  # the client left before its turn
         socket = Socket(scope, receive, send, self._budgets.client_of(scope))
         self.budget.take(socket.client)
         self.open[endpoint.kind] += 1

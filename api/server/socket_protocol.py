@@ -105,7 +105,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def data_received(self, data: bytes) -> None:
         if not self._rest and self.queue.empty():
             self._begun = self._arrivals.begun(self._accepted_at)
-        if not self._rest and len(data) <= TURN_BYTES and not self._share.must_wait:
+        if not self._rest and len(data) <= TURN_BYTES and not self._share.must_wait and not self._is_unanswered:
             self._share.run(self._parse, data)
         elif not self.transport.is_closing():
             self._rest += data
@@ -128,7 +128,12 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     @property
     def _may_read(self) -> bool:
         """The handler has taken every message, and the client what was written."""
-        return not self.read_paused and self.writable.is_set()
+        return not self.read_paused and self.writable.is_set() and not self._is_unanswered
+
+    @property
+    def _is_unanswered(self) -> bool:
+        """The handshake has no answer yet. Frames wait for it: until then the parser can neither answer nor close."""
+        return self.handshake_initiated and not self.handshake_complete
 
     def _parse_some(self) -> None:
         self._reads_on = False
@@ -185,11 +190,17 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         if self.curr_msg_data_type == "text" and not self.close_sent and not _is_utf8(self.frames[0]):
             # uvicorn would log a traceback for each.
             self.frames = []
-            self.conn.send_close(CloseCode.INVALID_DATA)
+            self.conn.fail(CloseCode.INVALID_DATA)
             self.handle_parser_exception()
         else:
             self._message_bytes = len(self.frames[0])
             super().send_receive_event_to_app()
+
+    def handle_parser_exception(self) -> None:
+        if self.conn.close_sent is None:  # a bad frame that was parsed together with the handshake
+            self.transport.abort()
+        else:
+            super().handle_parser_exception()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._rest = b""
@@ -200,7 +211,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._abort_timer = None
         super().connection_lost(exc)
         self._admission.leave(self.transport)
-        if self.handshake_complete:
+        if hasattr(self, "scope"):  # not before the handshake has had its turn
             # The scope refers to this object. Both would stay in memory until a full garbage collection.
             self.scope["extensions"].pop(SOCKET, None)
 

@@ -99,6 +99,28 @@ def test_a_message_for_which_there_is_no_memory_closes_its_socket() -> None:
     play(story)
 
 
+@pytest.mark.parametrize("early", [frame(0x83, b""), frame(0x80, b"a"), frame(0x81, b"\xff"), b"\x81\x00"])
+def test_a_bad_frame_before_the_answer_to_the_handshake_waits_for_it(early: bytes) -> None:
+    async def story() -> None:
+        scene = Scene()
+        scene.protocol.data_received(early)
+        await until(lambda: scene.ended)
+        assert scene.transport.written.startswith(b"HTTP/1.1 101")
+        assert b"\r\n\r\n\x88" in scene.transport.written
+        scene.protocol.connection_lost(None)
+
+    asyncio.run(story())
+
+
+def test_a_client_may_leave_before_its_handshake_is_parsed() -> None:
+    async def story(scene: Scene) -> None:
+        early = SocketProtocol(config=scene.protocol.config, server_state=ServerState(), app_state={})
+        early.connection_made(Transport())
+        early.connection_lost(None)
+
+    play(story)
+
+
 def test_messages_of_a_greedy_client_wait_for_its_turn() -> None:
     async def story(scene: Scene) -> None:
         scene.clock.exhaust(scene.turns)
