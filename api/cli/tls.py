@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -59,13 +60,17 @@ def init(directory: Path, members: tuple[str, ...]) -> None:
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """
-    from artemis.api.addresses import Address
+    from artemis.api.addresses import NAME, NAME_RULE, Address
     from artemis.api.cli.authority import Authority
 
     clients: dict[str, Address] = {}
     links: dict[str, Address] = {}
     for member in members:
         node_id, _, address = member.partition("=")
+        if not re.fullmatch(NAME, node_id):
+            raise click.UsageError(f"{member}: must be ID=HOST:PORT, with an ID of {NAME_RULE}")
+        if node_id in clients:
+            raise click.UsageError(f"{member}: another member has this ID")
         try:
             clients[node_id] = Address(address)
             links[node_id] = clients[node_id].with_port(clients[node_id].port + RAFT_PORT_OFFSET)

@@ -116,6 +116,12 @@ async def test_certificates_and_their_authority_are_replaced_under_a_client(tls_
         await put(3, issued, authority.issued.certificate)
 
 
+@pytest.mark.parametrize("node_id", ["n1", "", "n 2", ".."])
+def test_nothing_is_written_for_an_id_that_no_member_can_have(tmp_path: Path, node_id: str) -> None:
+    assert tools.main(["tls", "init", str(tmp_path / "cluster"), "n1=10.0.0.1:8443", f"{node_id}=10.0.0.2:8443"]) == 2
+    assert not list(tmp_path.iterdir())
+
+
 def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ids, home = ("n1", "n2", "n3"), tmp_path / "cluster"
     addresses = {node_id: f"{HOST}:{port}" for node_id, port in zip(ids, free_ports(3), strict=True)}
