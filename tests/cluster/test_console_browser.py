@@ -130,6 +130,18 @@ def test_who_may_not_hand_over_the_lead_logs_in_again(refused: Page, here: str, 
 
 
 @further
+def test_an_open_page_asks_for_a_token_when_its_own_has_ended(refused: Page, cluster: Cluster, service: str) -> None:
+    url, admin = cluster.addresses["n1"].url, (cluster.data_dir("n1") / "admin-token").read_text().strip()
+    refused.goto(f"{url}/ui/tokens")
+    refused.get_by_label("Token").fill(admin)
+    refused.keyboard.press("Enter")
+    expect(refused.locator("h1")).to_have_text("Tokens")
+    refused.context.clear_cookies()  # as after twelve hours
+    register(url, service, a="10.6.0.1")
+    expect(refused.locator("h1")).to_have_text("Log in")
+
+
+@further
 def test_somebody_asks_why_an_instance_is_not_there(page: Page, here: str, service: str) -> None:
     register(here, service, a="10.2.0.1", b="10.2.0.2")
     post(here, "pull-out", {"machine": {"ip": "10.2.0.2", "region_id": "eu"}, **ANN})

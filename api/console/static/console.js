@@ -41,6 +41,8 @@
       listen();
     }
   });
+  // The token has ended: the page must not go on to show an old state as the present one.
+  document.addEventListener("htmx:responseError", (event) => event.detail.xhr.status === 401 && location.reload());
   for (const event of ["focusout", "toggle"]) {
     document.addEventListener(event, () => setTimeout(() => missed && refresh()), true);
   }
