@@ -32,6 +32,7 @@ from artemis.consensus.links.outbound import PeerLink
 from artemis.consensus.links.settings import LinkContext, LinkCounters, LinkSettings, PacedLog
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.members import Roster
+from artemis.consensus.tls.connection import TlsConnection
 from artemis.errors import InvalidInput
 
 _log = logging.getLogger(__name__)
@@ -113,15 +114,17 @@ class TcpLinks:
     async def _refusal(self, peer: str) -> Reason | None:
         """Why ``peer`` refuses this node, if it answers at once."""
         handshake = DialerHandshake(self._identity, peer, self._nonce())
+        reader = asyncio.StreamReader()
+        plain = asyncio.StreamReaderProtocol(reader)
+        protocol = plain if self._tls is None else self._tls.dialed(plain, reader.set_exception)
         try:
             async with asyncio.timeout(self.settings.first_answer_s):
-                context = None if self._tls is None else self._tls.dialing
-                reader, writer = await asyncio.open_connection(*self._addresses[peer], ssl=context)
+                tcp, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, *self._addresses[peer])
                 try:
-                    writer.write(handshake.hello())
+                    (protocol if isinstance(protocol, TlsConnection) else tcp).write(handshake.hello())
                     handshake.receive(await reader.read(NONCE_BYTES + 1))
                 finally:
-                    writer.transport.abort()
+                    tcp.abort()
         except HandshakeRefused as refused:
             return refused.reason
         except OSError:

@@ -29,11 +29,6 @@ class LinkTls:
     mode: Literal["off", "accept", "send", "require"]
     """For connections that begin now."""
 
-    @property
-    def dialing(self) -> ssl.SSLContext | None:
-        """For connections that this node opens. None: without TLS."""
-        return self.certificates.now.dialer if self.mode in ("send", "require") else None
-
     def accepted(
         self, protocol: asyncio.BufferedProtocol, failed: Callable[[ssl.SSLError], None], opened: Callable[[], None]
     ) -> asyncio.BaseProtocol:
@@ -47,12 +42,11 @@ class LinkTls:
         connection.opened = opened
         return connection
 
-    def dialed(
-        self, protocol: asyncio.BufferedProtocol, failed: Callable[[ssl.SSLError], None]
-    ) -> asyncio.BaseProtocol:
+    def dialed(self, protocol: asyncio.BaseProtocol, failed: Callable[[ssl.SSLError], None]) -> asyncio.BaseProtocol:
         """The protocol of a connection that this node opens."""
-        context = self.dialing
-        return protocol if context is None else TlsConnection(context, protocol, failed, server_side=False)
+        if self.mode in ("off", "accept"):
+            return protocol
+        return TlsConnection(self.certificates.now.dialer, protocol, failed, server_side=False)
 
 
 class _EitherConnection(TlsConnection):

@@ -16,10 +16,12 @@ import pytest
 
 from artemis.api.cli.authority import Authority
 from artemis.consensus import messages
+from artemis.consensus.links.handshake import NONCE_BYTES, PROCESS_MARK
 from artemis.consensus.links.inbound import InboundConnection
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.members import Roster
 from artemis.consensus.tls.certificates import Certificates, TlsFiles
+from artemis.errors import InvalidInput
 from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, eventually, hint, run_clean
 
 Mode = Literal["off", "accept", "send", "require"]
@@ -70,6 +72,22 @@ def test_each_step_of_a_rolling_change_works_with_the_next(member: Member, one: 
                 assert links.connected(listener) == works
 
     run_clean(RUNNERS[1], scenario)
+
+
+def test_a_second_process_is_refused_through_tls(member: Member, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with Nodes("n1", "n2", tls={"n1": member("n1"), "n2": member("n2")}) as nodes:
+            await nodes.all_up()
+            first = nodes.links["n1"]
+            await first.refuse_second_process()
+            monkeypatch.setattr(first, "_nonce", lambda: PROCESS_MARK.ljust(NONCE_BYTES, b"\0"))
+            with pytest.raises(InvalidInput, match="another process runs with this id"):
+                await first.refuse_second_process()
+            monkeypatch.setattr(first, "_tls", member("n1", days=-1))
+            await first.refuse_second_process()  # the link will say why it fails
+
+    monkeypatch.setattr("artemis.consensus.links.tcp.SECOND_PROCESS_SECONDS", 0.0)
+    run(scenario)
 
 
 @pytest.mark.parametrize("secret", [SECRET, None], ids=["secret", "certificates"])
@@ -131,10 +149,11 @@ def test_much_garbage_at_once_is_refused_and_leaves_nothing(
         return room
 
     async def scenario() -> None:
-        tls = member("n2", "send" if encrypted else "accept")
+        tls = member("n2")
         assert tls is not None
+        context = tls.certificates.now.dialer if encrypted else None
         async with Nodes("n1", "n2", started=("n1",), tls={"n1": member("n1")}) as nodes:
-            reader, writer = await asyncio.open_connection(*nodes.members["n1"], ssl=tls.dialing)
+            reader, writer = await asyncio.open_connection(*nodes.members["n1"], ssl=context)
             writer.write(b"x" * 10_000)
             await closed_by_peer(reader, writer)
             assert nodes.links["n1"].counters.refused.total() == 1
