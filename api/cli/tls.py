@@ -123,8 +123,8 @@ def revoke(directory: Path, name: str) -> None:
 
 
 def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None:
-    if Path(name).name != name:
-        raise click.UsageError(f"{name}: must be a name without a slash")
+    if Path(name).name != name or name in ("", ".."):
+        raise click.UsageError(f"{name!r}: must be a name for a directory in {directory}, without a slash")
     with _authority(directory) as authority:
         issued = authority.issue(name, hosts, days)
         trusted = (directory / "ca.pem").read_bytes()  # perhaps another authority too

@@ -122,6 +122,13 @@ def test_nothing_is_written_for_an_id_that_no_member_can_have(tmp_path: Path, no
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("name", ["", ".", "..", "../n1"])
+def test_no_certificate_is_written_outside_a_directory_of_its_own(tmp_path: Path, name: str) -> None:
+    assert tools.main(["tls", "init", str(tmp_path / "cluster"), "n1=10.0.0.1:8443"]) == 0
+    assert tools.main(["tls", "issue", str(tmp_path / "cluster"), name]) == 2
+    assert len(list(tmp_path.rglob("cert.pem"))) == 1
+
+
 def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ids, home = ("n1", "n2", "n3"), tmp_path / "cluster"
     addresses = {node_id: f"{HOST}:{port}" for node_id, port in zip(ids, free_ports(3), strict=True)}
