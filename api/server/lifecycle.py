@@ -115,7 +115,7 @@ class _Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
         loop = asyncio.get_running_loop()
-        handshakes = Handshakes(loop.call_soon)
+        handshakes = Handshakes(loop.call_soon, loop.time)
         for listener in self._listeners:
             connect = partial(self._connect, listener.certificates, handshakes)
             self.servers.append(await loop.create_server(connect, sock=listener.socket, backlog=BACKLOG))

@@ -19,6 +19,8 @@ RECORD_BYTES: Final = 16 * 1024
 """Largest content of a TLS record. OpenSSL's buffers keep the size of the largest piece that they held."""
 TURN_BYTES: Final = 512 * 1024
 """Bytes of a long answer that are encrypted in one turn of the event loop."""
+ACCEPT_SECONDS: Final = 0.005
+"""Longest pause between two handshakes, while further connections keep coming."""
 
 _NOBODY: Final = asyncio.Protocol()
 
@@ -29,28 +31,50 @@ def explained(error: ssl.SSLError) -> str:
 
 
 class Handshakes:
-    """Begins one handshake in each turn of the event loop. It takes a millisecond.
+    """Begins at most one handshake in each turn of the event loop. It takes one to five milliseconds.
 
     When a member stops, thousands of clients connect to the others at the same time. Together, their handshakes would
     keep the event loop from its other work for longer than an election timeout.
+
+    Three of four are the newest. In the order of arrival, each would begin as its client gives up and connects again,
+    and none would be completed. The fourth is the oldest, so that none waits for ever. The loop accepts one connection
+    in a turn, so it gets time to reach the newest.
     """
 
-    def __init__(self, call_soon: Callable[[Callable[[], None]], object]) -> None:
-        """``call_soon``: that of the event loop."""
+    def __init__(self, call_soon: Callable[[Callable[[], None]], object], clock: Callable[[], float]) -> None:
+        """``call_soon``, ``clock``: those of the event loop."""
         self._call_soon = call_soon
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._clock = clock
+        self._waiting: dict[Callable[[], None], None] = {}
+        self._goes_on = False
+        self._has_grown = False
+        self._accepts_until = 0.0
+        self._begun = 0
 
     def add(self, begin: Callable[[], None]) -> None:
-        """Call ``begin`` when all earlier ones have been called."""
-        self._waiting.append(begin)
-        if len(self._waiting) == 1:
+        """Call ``begin`` in a later turn."""
+        self._waiting[begin] = None
+        self._has_grown = True
+        if not self._goes_on:
+            self._goes_on = True
             self._call_soon(self._next)
 
+    def discard(self, begin: Callable[[], None]) -> None:
+        """Do not call ``begin``: its connection has ended."""
+        self._waiting.pop(begin, None)
+
     def _next(self) -> None:
-        begin = self._waiting.popleft()
-        if self._waiting:
-            self._call_soon(self._next)
-        begin()
+        self._goes_on = bool(self._waiting)
+        if not self._goes_on:
+            return
+        self._call_soon(self._next)
+        has_grown, self._has_grown = self._has_grown, False
+        if not has_grown or self._clock() >= self._accepts_until:
+            self._begun += 1
+            begin = next(reversed(self._waiting) if self._begun % 4 else iter(self._waiting))
+            del self._waiting[begin]
+            begin()
+            self._accepts_until = self._clock() + ACCEPT_SECONDS
 
 
 class TlsConnection(asyncio.Protocol, asyncio.Transport):
@@ -78,6 +102,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self.set_protocol(protocol)
         self._failed = failed
         self._handshakes = handshakes
+        """None once the handshake has begun."""
+        self._hello = b""
         self._early: list[bytes] = []
         self._unsent: deque[memoryview] = deque()
         """The rest of a long answer, and what was written after it. The protocol is paused while there is some."""
@@ -102,13 +128,17 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     def data_received(self, data: bytes) -> None:
         if self._handshakes is not None:
             # Only the first bytes wait. A request may come with the last ones of the handshake, and must not grow old.
-            self._handshakes.add(partial(self._begin, data))
-            self._handshakes = None
-            self._tcp.pause_reading()
+            # Reading goes on, to notice a client that leaves meanwhile.
+            if not self._hello:
+                self._handshakes.add(self._begin)
+            self._hello += data
+            if len(self._hello) > RECORD_BYTES:
+                self._tcp.pause_reading()
         elif not self._at_end:
             self._receive(data)
 
-    def _begin(self, data: bytes) -> None:
+    def _begin(self) -> None:
+        data, self._hello, self._handshakes = self._hello, b"", None
         if not self._tcp.is_closing():
             self._tcp.resume_reading()
             self._receive(data)
@@ -163,7 +193,9 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             data = data[len(part) :]
 
     def eof_received(self) -> bool:
-        if not self._at_end:
+        if self._handshakes is not None:
+            self._tcp.close()
+        elif not self._at_end:
             self._end()
         return True
 
@@ -177,6 +209,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         protocol = self._protocol
         self.set_protocol(_NOBODY)
         self._unsent.clear()
+        if self._handshakes is not None:
+            self._handshakes.discard(self._begin)
         protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:

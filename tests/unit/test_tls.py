@@ -17,7 +17,7 @@ from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, Authority
 from artemis.client.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles
-from artemis.consensus.tls.connection import RECORD_BYTES, TURN_BYTES, Handshakes, TlsConnection
+from artemis.consensus.tls.connection import ACCEPT_SECONDS, RECORD_BYTES, TURN_BYTES, Handshakes, TlsConnection
 from artemis.errors import InvalidInput
 from tests.support.transports import ToldTransport
 
@@ -183,24 +183,39 @@ def test_a_client_may_end_without_saying_so(files: Files) -> None:
     assert talk.hear() == b"bye"
 
 
-def test_one_handshake_begins_in_each_turn(files: Files) -> None:
+def test_one_handshake_begins_in_a_turn_the_newest_first_and_none_for_a_client_that_has_left(files: Files) -> None:
     soon: list[Callable[[], None]] = []
-    certificates, client = Certificates(files.node), files.client_context()
-    handshakes = Handshakes(soon.append)
-    talks = [Talk(certificates, client, handshakes=handshakes) for _ in range(3)]
-    for talk in talks:
-        talk.shake_hands()
-        assert not talk.tcp.reading
-    talks[1].tcp.closing = True
-    for number in (0, 1, 2):
-        assert [talk.tcp.reading for talk in talks] == [number > 0, False, False]
-        (turn,) = soon
-        soon.clear()
-        turn()
+    certificates, client, clock = Certificates(files.node), files.client_context(), Mock(return_value=0.0)
+    handshakes, talks = Handshakes(soon.append, clock), list[Talk]()
+
+    def answered_after_a_turn(arrivals: int = 0) -> list[int]:
+        for _ in range(arrivals):
+            talks.append(Talk(certificates, client, 100, handshakes))
+            talks[-1].shake_hands()
+        soon.pop()()
+        return [number for number, talk in enumerate(talks) if talk.tcp.written]
+
+    assert answered_after_a_turn(3) == [2]
+    assert talks[1].tcp.reading
+    talks[1].server.eof_received()
+    assert talks[1].tcp.closing
+    talks[1].server.connection_lost(None)
+    assert answered_after_a_turn(1) == [2]  # more may wait to be accepted
+    clock.return_value = ACCEPT_SECONDS
+    assert answered_after_a_turn(1) == [2, 4]
+    assert answered_after_a_turn(2) == [2, 4]
+    assert [answered_after_a_turn() for _ in range(2)] == [[2, 4, 6], [0, 2, 4, 6]]  # the fourth is the oldest
+    assert [answered_after_a_turn() for _ in range(3)][-1] == [0, 2, 3, 4, 5, 6]
     assert not soon
-    for talk in (talks[0], talks[2]):
-        talk.shake_hands()
-        assert talk.ask(b"x") == b"x"
+    talks[0].shake_hands()
+    assert talks[0].ask(b"x") == b"x"
+
+
+def test_little_is_read_while_a_handshake_waits(files: Files) -> None:
+    talk = Talk(Certificates(files.node), files.client_context(), handshakes=Handshakes(Mock(), Mock()))
+    talk.server.data_received(bytes(RECORD_BYTES))
+    talk.server.data_received(b"x")
+    assert not talk.tcp.reading
 
 
 @pytest.mark.parametrize(
