@@ -62,9 +62,8 @@ class Address:
 
 
 def node_command() -> list[str]:
-    """The installed ``artemis-node`` beside this interpreter, else the module."""
-    script = Path(sys.executable).with_name("artemis-node")
-    return [str(script)] if script.exists() else [sys.executable, "-m", "artemis.api.cli.node"]
+    """The installed ``artemis-node`` beside this interpreter."""
+    return [str(Path(sys.executable).with_name("artemis-node"))]
 
 
 _given = set[int]()
