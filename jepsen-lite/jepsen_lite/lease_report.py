@@ -80,6 +80,8 @@ def judge(run: Run, least: Least) -> tuple[Result, list[str]]:
     thin: list[str] = []
     if ended < least.ended:
         thin.append(f"{ended} leases ended, {least.ended} needed")
+    if run.renewals < len(run.leases):
+        thin.append(f"{run.renewals} renewals for {len(run.leases)} leases: too many owners for this machine?")
     if run.leaderships < least.leaderships:
         thin.append(f"{run.leaderships} leaderships seen, {least.leaderships} needed")
     return ("inconclusive" if thin else "valid"), thin

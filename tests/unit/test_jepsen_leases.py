@@ -101,6 +101,10 @@ def test_too_little_proves_nothing(least_ended: int, leaderships: int) -> None:
     assert verdict(run(lease(12.3), leaderships=leaderships), least_ended) == "inconclusive"
 
 
+def test_a_run_in_which_hardly_a_renewal_came_through_proves_nothing() -> None:
+    assert verdict(replace(run(lease(12.3), lease(12.4)), renewals=1)) == "inconclusive"
+
+
 def test_a_lease_that_is_renewed_all_the_time_may_not_end() -> None:
     ended = lease(gone_at=None)
     ended.gone(15.0, 3)
