@@ -17,7 +17,7 @@ PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stab
 QUIET = ("--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync")
 """Without these, Chromium asks servers of its makers."""
 
-REFUSED = re.compile(r"the server responded with a status of 4\d\d")
+REFUSED = re.compile(r"the server responded with a status of 4\d\d|Status Error Code 401")
 
 Theme = Literal["light", "dark"]
 
