@@ -104,3 +104,8 @@ def make_way() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if "PYTEST_XDIST_WORKER" in os.environ and not item.nodeid.startswith(CLUSTERS):
         make_way()
+
+
+def pytest_runtest_teardown() -> None:
+    """An unclosed socket warns when it is collected: in the test that left it, and not in any later one."""
+    gc.collect(1)
