@@ -7,6 +7,7 @@ counted. So the bytes are counted first, which takes a few milliseconds for the 
 from __future__ import annotations
 
 import re
+from itertools import accumulate
 
 import msgspec
 
@@ -53,7 +54,8 @@ def too_many_values(most: int) -> HttpFault:
 
 def _has_more_values(content: bytes, most: int) -> bool:
     """As counted outside strings. Text may have any number of commas. Reads no further than it must."""
-    if len(content.translate(None, _ALL_BUT_SEPARATORS)) <= most:
+    parts = (content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES))
+    if all(found <= most for found in accumulate(len(part.translate(None, _ALL_BUT_SEPARATORS)) for part in parts)):
         return False  # as in most requests: the strings need not be found
     found = start = 0
     quote = b""
