@@ -28,7 +28,7 @@ ENCODED_AT_ONCE = 2_000
 """Instances encoded before other work gets its turn: about 4 ms."""
 
 LINES_AT_ONCE = 100
-"""The same for forms of plain lines (``integrations/``), which cost up to ten times as much."""
+"""The same where each is written anew, as in plain lines (``integrations/``): that costs up to ten times as much."""
 INSTANCE_BYTES = 256
 """An instance counts once more for each so many bytes: one with 5,000 entries of metadata costs as much as hundreds."""
 
@@ -144,7 +144,7 @@ class Form:
         self, service_id: str, records: Iterable[Record], held: Set[int] = NONE_HELD, routes: Routes | None = None
     ) -> bytes:
         """The fragment of a service."""
-        return trimmed(self._framed(service_id, self.rows(records, held), routes))
+        return trimmed(self.framed(service_id, self.rows(records, held), routes))
 
     async def in_turns(
         self, service_id: str, records: Sequence[Record], held: Set[int], routes: Routes | None = None
@@ -152,9 +152,10 @@ class Form:
         """The same. A large service takes several turns of the event loop."""
         parts = [self.rows(some, held) async for some in parts_of(records, self.at_once)]
         separator = b"" if self.frame is None else b","
-        return self._framed(service_id, separator.join(filter(None, parts)), routes)
+        return self.framed(service_id, separator.join(filter(None, parts)), routes)
 
-    def _framed(self, service_id: str, rows: bytes, routes: Routes | None) -> bytes:
+    def framed(self, service_id: str, rows: bytes, routes: Routes | None) -> bytes:
+        """The fragment of a service with these ``rows``."""
         return rows if self.frame is None else self.frame(service_id, rows, routes)
 
 

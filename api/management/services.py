@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterable, Set
 
 import msgspec
 
-from artemis.api.cache import ENCODED_AT_ONCE, Form, weight_of, with_members
+from artemis.api.cache import LINES_AT_ONCE, parts_of, weight_of, with_members
 from artemis.api.context import JAVA
 from artemis.model import Record, encode_instance
 from artemis.registry import Registry
@@ -25,7 +25,7 @@ async def encoded_services(
     for view in views:
         found.append(await encoded_service(registry, view, epoch_offset_ms))
         work += weight_of(view.all_records) + 1
-        if work >= ENCODED_AT_ONCE:
+        if work >= LINES_AT_ONCE:
             yield found
             found, work = [], 0
             await asyncio.sleep(0)
@@ -37,14 +37,12 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
     routes = await with_members(view.routes, view.records)
     if not (all_records := view.all_records):
         return JAVA.unknown_service(view.service_id, routes)
-    hidden = frozenset(view.hidden)
-
-    def rows(records: Iterable[Record], held: Set[int]) -> bytes:
-        shown = [_with_lease(record, registry, hidden, epoch_offset_ms) for record in records]
-        return JAVA.service.rows(shown, held)
-
-    form = Form(rows, JAVA.service.frame)
-    return await form.in_turns(view.service_id, all_records, view.held, routes)
+    service_id, held, hidden = view.service_id, view.held, frozenset(view.hidden)
+    parts = [
+        JAVA.service.rows([_with_lease(record, registry, hidden, epoch_offset_ms) for record in some], held)
+        async for some in parts_of(all_records, LINES_AT_ONCE)
+    ]
+    return JAVA.service.framed(service_id, b",".join(parts), routes)
 
 
 def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offset_ms: int) -> Record:

@@ -103,6 +103,13 @@ def test_large_instances_do_not_share_a_turn(
     assert many < 2 * one
 
 
+@pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
+def test_few_leases_are_written_in_a_turn(service_of: Callable[[int], str], monkeypatch: pytest.MonkeyPatch) -> None:
+    path = "/api/management/services.json"
+    few, many = (longest_turn(filled(count, service_of), path, monkeypatch) for count in (100, 1_000))
+    assert many < 3 * few
+
+
 def test_pages_of_large_instances_are_short_and_miss_none() -> None:
     api = filled(8, "big".format, {"a": "v" * 60_000})
     first = api.get("/api/instances").json()
