@@ -99,10 +99,12 @@ class _Honest:
         connection = Connection(HOST, self.port, source=f"127.1.{number // 250}.{number % 250 + 1}")
         body = instances_body([instance(service_of(number), f"h{number}", ttl_ms=TTL_MS)])
         loop = asyncio.get_running_loop()
-        await asyncio.sleep(random.random() * LOOKUP_S)
+        due = loop.time() + random.random() * LOOKUP_S
         registered, beat_at = False, 0.0
         try:
             while True:
+                await asyncio.sleep(due - loop.time())
+                due += LOOKUP_S  # counted from the last look-up, one stall would bring the clients in step for good
                 began = loop.time()
                 if not registered:
                     answer = await self._ask(connection, REGISTER, body)
@@ -120,7 +122,6 @@ class _Honest:
                 answer = await self._ask(connection, LOOKUP, lookup_body([service_of(random.randrange(HONEST))]))
                 if answer is not None:
                     self.lookups_s.append(loop.time() - asked_at)
-                await asyncio.sleep(max(0.0, began + LOOKUP_S - loop.time()))
         finally:
             connection.close()
 
