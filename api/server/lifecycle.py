@@ -32,6 +32,7 @@ from starlette.types import ASGIApp
 from artemis.api.budget import Budgets
 from artemis.api.server.admission import Admission
 from artemis.api.server.arrivals import Arrivals, backlog_of
+from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.api.server.known_heads import KnownHeads
 from artemis.api.server.shared import NodeApplication, ServerConfig
@@ -41,7 +42,7 @@ from artemis.api.server.stalls import StallMonitor
 from artemis.api.server.turns import Turns
 from artemis.consensus.status import REMOVED
 from artemis.consensus.tls.certificates import Certificates
-from artemis.consensus.tls.connection import Handshakes, TlsConnection
+from artemis.consensus.tls.connection import TlsConnection
 from artemis.errors import ArtemisError
 
 logger = logging.getLogger(__name__)
@@ -108,6 +109,7 @@ class _Server(uvicorn.Server):
 
     def __init__(self, config: ServerConfig, parts: Parts[N], asked_to_stop: asyncio.Event) -> None:
         super().__init__(config)
+        self._turns = config.turns
         self._listeners = parts.listeners
         self._plain_protocol = parts.plain_protocol
         self._asked_to_stop = asked_to_stop
@@ -115,7 +117,7 @@ class _Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
         loop = asyncio.get_running_loop()
-        handshakes = Handshakes(loop.call_soon, loop.time)
+        handshakes = Handshakes()
         for listener in self._listeners:
             connect = partial(self._connect, listener.certificates, handshakes)
             self.servers.append(await loop.create_server(connect, sock=listener.socket, backlog=BACKLOG))
@@ -125,7 +127,11 @@ class _Server(uvicorn.Server):
         http = protocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
         if certificates is None:
             return http
-        return TlsConnection(certificates.now.server, http, certificates.client_failed, handshakes=handshakes)
+
+        def later(begin: Callable[[], None]) -> Callable[[], None]:
+            return handshakes.add(self._turns.share(http.client), begin)
+
+        return TlsConnection(certificates.now.server, http, certificates.client_failed, later=later)
 
     async def main_loop(self) -> None:
         """Renew the date in answers until the node stops. uvicorn's own loop wakes ten times per second."""

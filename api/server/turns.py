@@ -79,10 +79,10 @@ class Share:
         finally:
             self._spend(began)
 
-    def run_later(self, step: Callable[[], None]) -> None:
-        """Call ``step`` soon, when it is the client's turn."""
+    def run_later(self, step: Callable[[], None], *, first: bool = False) -> None:
+        """Call ``step`` soon, when it is the client's turn. ``first``: before its steps that wait already."""
         if self.must_wait:
-            self._turns.wait(self, partial(self.run, step))
+            self._turns.wait(self, partial(self.run, step), first=first)
         else:
             asyncio.get_running_loop().call_soon(self.run, step)
 
@@ -141,7 +141,7 @@ class Share:
         again = False
         while True:
             resumed = asyncio.get_running_loop().create_future()
-            self._turns.wait(self, partial(_resume, resumed), again=again)
+            self._turns.wait(self, partial(_resume, resumed), first=again)
             yield from resumed
             now = self._clock()
             if not self._must_wait(now):
@@ -220,11 +220,11 @@ class Turns:
                 self._modest, self._modest_before = share, self._modest_at
             self._modest_at = now
 
-    def wait(self, share: Share, step: Callable[[], None], *, again: bool = False) -> None:
-        """Call ``step`` when greedy clients have a turn. ``again``: before other steps of the same client."""
+    def wait(self, share: Share, step: Callable[[], None], *, first: bool = False) -> None:
+        """Call ``step`` when greedy clients have a turn. ``first``: before other steps of the same client."""
         self.budgets.waits += 1
         steps = self._waiting.setdefault(share, deque())
-        if again:
+        if first:
             steps.appendleft(step)
         else:
             steps.append(step)

@@ -19,8 +19,9 @@ RECORD_BYTES: Final = 16 * 1024
 """Largest content of a TLS record. OpenSSL's buffers keep the size of the largest piece that they held."""
 TURN_BYTES: Final = 512 * 1024
 """Bytes of a long answer that are encrypted in one turn of the event loop."""
-ACCEPT_SECONDS: Final = 0.005
-"""Longest pause between two handshakes, while further connections keep coming."""
+
+Later = Callable[[Callable[[], None]], Callable[[], None]]
+"""Calls a function in a later turn of the event loop. Returns the function that cancels this."""
 
 _NOBODY: Final = asyncio.Protocol()
 
@@ -30,58 +31,11 @@ def explained(error: ssl.SSLError) -> str:
     return getattr(error, "verify_message", "") or (error.reason or str(error)).replace("_", " ").lower()
 
 
-class Handshakes:
-    """Begins at most one handshake in each turn of the event loop. It takes one to five milliseconds.
-
-    When a member stops, thousands of clients connect to the others at the same time. Together, their handshakes would
-    keep the event loop from its other work for longer than an election timeout.
-
-    Three of four are the newest. In the order of arrival, each would begin as its client gives up and connects again,
-    and none would be completed. The fourth is the oldest, so that none waits for ever. The loop accepts one connection
-    in a turn, so it gets time to reach the newest.
-    """
-
-    def __init__(self, call_soon: Callable[[Callable[[], None]], object], clock: Callable[[], float]) -> None:
-        """``call_soon``, ``clock``: those of the event loop."""
-        self._call_soon = call_soon
-        self._clock = clock
-        self._waiting: dict[Callable[[], None], None] = {}
-        self._goes_on = False
-        self._has_grown = False
-        self._accepts_until = 0.0
-        self._begun = 0
-
-    def add(self, begin: Callable[[], None]) -> None:
-        """Call ``begin`` in a later turn."""
-        self._waiting[begin] = None
-        self._has_grown = True
-        if not self._goes_on:
-            self._goes_on = True
-            self._call_soon(self._next)
-
-    def discard(self, begin: Callable[[], None]) -> None:
-        """Do not call ``begin``: its connection has ended."""
-        self._waiting.pop(begin, None)
-
-    def _next(self) -> None:
-        self._goes_on = bool(self._waiting)
-        if not self._goes_on:
-            return
-        self._call_soon(self._next)
-        has_grown, self._has_grown = self._has_grown, False
-        if not has_grown or self._clock() >= self._accepts_until:
-            self._begun += 1
-            begin = next(reversed(self._waiting) if self._begun % 4 else iter(self._waiting))
-            del self._waiting[begin]
-            begin()
-            self._accepts_until = self._clock() + ACCEPT_SECONDS
-
-
 class TlsConnection(asyncio.Protocol, asyncio.Transport):
     """One connection: the protocol of its TCP transport, and the transport of ``protocol``.
 
     Bytes written before the end of the handshake follow it. ``failed`` gets the error if TLS ends the connection.
-    Without ``handshakes`` the handshake begins at once.
+    The handshake begins ``later``, or else at once.
     """
 
     def __init__(
@@ -90,7 +44,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         protocol: asyncio.BaseProtocol,
         failed: Callable[[ssl.SSLError], None],
         *,
-        handshakes: Handshakes | None = None,
+        later: Later | None = None,
         server_side: bool = True,
     ) -> None:
         super().__init__()
@@ -101,8 +55,9 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._server_side = server_side
         self.set_protocol(protocol)
         self._failed = failed
-        self._handshakes = handshakes
+        self._later = later
         """None once the handshake has begun."""
+        self._cancel: Callable[[], None] | None = None
         self._hello = b""
         self._early: list[bytes] = []
         self._unsent: deque[memoryview] = deque()
@@ -126,11 +81,11 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             self._flush()
 
     def data_received(self, data: bytes) -> None:
-        if self._handshakes is not None:
+        if self._later is not None:
             # Only the first bytes wait. A request may come with the last ones of the handshake, and must not grow old.
             # Reading goes on, to notice a client that leaves meanwhile.
             if not self._hello:
-                self._handshakes.add(self._begin)
+                self._cancel = self._later(self._begin)
             self._hello += data
             if len(self._hello) > RECORD_BYTES:
                 self._tcp.pause_reading()
@@ -138,7 +93,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             self._receive(data)
 
     def _begin(self) -> None:
-        data, self._hello, self._handshakes = self._hello, b"", None
+        data, self._hello, self._later, self._cancel = self._hello, b"", None, None
         if not self._tcp.is_closing():
             self._tcp.resume_reading()
             self._receive(data)
@@ -193,7 +148,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             data = data[len(part) :]
 
     def eof_received(self) -> bool:
-        if self._handshakes is not None:
+        if self._later is not None:
             self._tcp.close()
         elif not self._at_end:
             self._end()
@@ -209,8 +164,9 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         protocol = self._protocol
         self.set_protocol(_NOBODY)
         self._unsent.clear()
-        if self._handshakes is not None:
-            self._handshakes.discard(self._begin)
+        if self._cancel is not None:
+            self._cancel()
+            self._cancel = None
         protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:

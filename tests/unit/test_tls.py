@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
@@ -17,7 +16,7 @@ from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, Authority
 from artemis.client.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles
-from artemis.consensus.tls.connection import ACCEPT_SECONDS, RECORD_BYTES, TURN_BYTES, Handshakes, TlsConnection
+from artemis.consensus.tls.connection import RECORD_BYTES, TURN_BYTES, Later, TlsConnection
 from artemis.errors import InvalidInput
 from tests.support.transports import ToldTransport
 
@@ -78,10 +77,10 @@ class Talk:
         certificates: Certificates,
         client: ssl.SSLContext,
         piece: int = 100_000,
-        handshakes: Handshakes | None = None,
+        later: Later | None = None,
     ) -> None:
         self.tcp = ToldTransport()
-        self.server = TlsConnection(certificates.now.server, Echo(), certificates.client_failed, handshakes=handshakes)
+        self.server = TlsConnection(certificates.now.server, Echo(), certificates.client_failed, later=later)
         self.server.connection_made(self.tcp)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.client = client.wrap_bio(self._incoming, self._outgoing, server_hostname="localhost")
@@ -183,36 +182,24 @@ def test_a_client_may_end_without_saying_so(files: Files) -> None:
     assert talk.hear() == b"bye"
 
 
-def test_one_handshake_begins_in_a_turn_the_newest_first_and_none_for_a_client_that_has_left(files: Files) -> None:
-    soon: list[Callable[[], None]] = []
-    certificates, client, clock = Certificates(files.node), files.client_context(), Mock(return_value=0.0)
-    handshakes, talks = Handshakes(soon.append, clock), list[Talk]()
-
-    def answered_after_a_turn(arrivals: int = 0) -> list[int]:
-        for _ in range(arrivals):
-            talks.append(Talk(certificates, client, 100, handshakes))
-            talks[-1].shake_hands()
-        soon.pop()()
-        return [number for number, talk in enumerate(talks) if talk.tcp.written]
-
-    assert answered_after_a_turn(3) == [2]
-    assert talks[1].tcp.reading
-    talks[1].server.eof_received()
-    assert talks[1].tcp.closing
-    talks[1].server.connection_lost(None)
-    assert answered_after_a_turn(1) == [2]  # more may wait to be accepted
-    clock.return_value = ACCEPT_SECONDS
-    assert answered_after_a_turn(1) == [2, 4]
-    assert answered_after_a_turn(2) == [2, 4]
-    assert [answered_after_a_turn() for _ in range(2)] == [[2, 4, 6], [0, 2, 4, 6]]  # the fourth is the oldest
-    assert [answered_after_a_turn() for _ in range(3)][-1] == [0, 2, 3, 4, 5, 6]
-    assert not soon
-    talks[0].shake_hands()
-    assert talks[0].ask(b"x") == b"x"
+@pytest.mark.parametrize("stays", [True, False])
+def test_a_handshake_waits_and_is_cancelled_if_its_client_leaves(files: Files, stays: bool) -> None:
+    later = Mock()
+    talk = Talk(Certificates(files.node), files.client_context(), 100, later)
+    talk.shake_hands()
+    assert (later.call_count, talk.tcp.reading) == (1, True)
+    if stays:
+        later.call_args.args[0]()
+        talk.shake_hands()
+        assert talk.ask(b"x") == b"x"
+    talk.server.eof_received()
+    assert talk.tcp.closing
+    talk.server.connection_lost(None)
+    assert later.return_value.called != stays
 
 
 def test_little_is_read_while_a_handshake_waits(files: Files) -> None:
-    talk = Talk(Certificates(files.node), files.client_context(), handshakes=Handshakes(Mock(), Mock()))
+    talk = Talk(Certificates(files.node), files.client_context(), later=Mock())
     talk.server.data_received(bytes(RECORD_BYTES))
     talk.server.data_received(b"x")
     assert not talk.tcp.reading

@@ -6,11 +6,13 @@ import asyncio
 import gc
 import selectors
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import pytest
 
 from artemis.api.budget import Budgets
+from artemis.api.server.handshakes import ACCEPT_SECONDS, Handshakes
 from artemis.api.server.turns import (
     ALONE_SECONDS,
     ALONE_TURN_SECONDS,
@@ -317,5 +319,59 @@ def test_connections_of_one_address_share_and_those_of_a_balancer_do_not() -> No
         assert scene.share(GREEDY) is not scene.share(HONEST)
         assert scene.share(BALANCER) is not scene.share(BALANCER)
         assert scene.turns.share((GREEDY, 1), probes=True) is not scene.share(GREEDY)
+
+    play(story)
+
+
+@pytest.mark.parametrize("host", [GREEDY, BALANCER], ids=["one client", "one for each"])
+def test_one_handshake_begins_in_a_turn_mostly_the_newest_and_none_that_was_cancelled(host: str) -> None:
+    async def story(scene: Scene) -> None:
+        handshakes, begun = Handshakes(), list[int]()
+        cancels = [handshakes.add(scene.share(host), partial(begun.append, number)) for number in range(7)]
+        cancels[5]()
+        for turn in range(20):
+            assert len(begun) <= turn
+            await asyncio.sleep(0)
+        assert begun == [6, 4, 3, 0, 2, 1]
+        for number in range(7, 12):  # more may wait to be accepted
+            handshakes.add(scene.share(host), partial(begun.append, number))
+            scene.work(ACCEPT_SECONDS / 2)
+            await asyncio.sleep(0)
+        assert len(begun) in (7, 8)
+
+    play(story)
+
+
+@pytest.mark.parametrize("connections", [1, 500])
+def test_handshakes_count_as_the_time_of_their_client_and_hold_up_no_other(connections: int) -> None:
+    async def story(scene: Scene) -> None:
+        handshakes = Handshakes()
+
+        async def shake_hands(host: str, times: int) -> None:
+            for _ in range(times):
+                begun = asyncio.Event()
+                handshakes.add(scene.share(host), begun.set)
+                handshakes.add(scene.share(host), partial(scene.work, LONG_S / 4))
+                await begun.wait()
+
+        flood = [asyncio.ensure_future(shake_hands(GREEDY, 1000)) for _ in range(connections)]
+        await scene.slowest(200)
+        assert scene.loop.worked <= 3 * GREEDY_PART * scene.loop.now
+        began = scene.loop.now
+        await shake_hands(HONEST, 1)
+        assert scene.loop.now - began <= LONG_S
+        assert not any(task.done() for task in flood)
+
+    play(story)
+
+
+def test_the_first_handshake_of_a_greedy_address_does_not_wait_for_its_requests() -> None:
+    async def story(scene: Scene) -> None:
+        greedy, begun = [scene.task(GREEDY, LONG_S, 1000) for _ in range(100)], asyncio.Event()
+        await scene.slowest(10)
+        Handshakes().add(scene.share(GREEDY), begun.set)
+        await scene.slowest(100)
+        assert begun.is_set()
+        assert not any(task.done() for task in greedy)
 
     play(story)
