@@ -115,7 +115,10 @@ class Acknowledged:
 
     def on_report(self, peer: str, message: StateDigest) -> None:
         """``peer`` has applied entry ``message.index``, and has stored the log up to there."""
-        if message.format >= DURABLE_FORMAT:
+        # Links are open to nodes that want to join. One of them may hold the log of another cluster.
+        seat = self.core.members.find(peer)
+        is_admitted = peer in self.core.journal.founders or (seat is not None and bool(seat.journal_id))
+        if is_admitted and message.format >= DURABLE_FORMAT:
             self._note(peer, message.index)
 
     def on_connected(self, peer: str) -> None:

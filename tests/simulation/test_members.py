@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from artemis.consensus.members import Address, Change, Verb
-from artemis.consensus.messages import MembersReply, TimeoutNow, VoteGranted
+from artemis.consensus.messages import MembersReply, StateDigest, TimeoutNow, VoteGranted
 from artemis.consensus.settings import Bounds
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from tests.simulation.cluster import Cluster
@@ -376,6 +376,17 @@ def test_an_added_member_whose_data_is_gone_does_not_start() -> None:
     cluster.start("n4")
     with pytest.raises(Violation, match=r"n4 stops itself: .* knows this member with other data.*--rejoin"):
         cluster.world.run_for(5)
+
+
+def test_other_data_under_the_id_of_a_new_member_is_not_remembered() -> None:
+    cluster = cluster_of("former")
+    engine_of(cluster, "n2").acknowledged.on_report("n4", StateDigest(1_000, 1, 4))
+    assert changed(cluster, "n1", "add", "n4") is None
+    engine_of(cluster, "n1").acknowledged.on_report("n4", StateDigest(1_000, 1, 4))
+    cluster.add_machine("n4")
+    cluster.start("n4")
+    cluster.world.run_for(8)
+    assert 0 < engine_of(cluster, followers_of(cluster)[0]).acknowledged.indexes["n4"] < 1_000
 
 
 def test_an_added_member_rejoins() -> None:
