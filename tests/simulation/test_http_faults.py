@@ -6,12 +6,8 @@ that never arrive.
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from collections.abc import Iterable
 from functools import cache
-from pathlib import Path
 
 import pytest
 
@@ -22,6 +18,7 @@ from tests.simulation.http_scenario import HttpRun, drawn
 from tests.simulation.scenario import Report
 from tests.simulation.settings import Settings
 from tests.simulation.world import Violation
+from tests.support.forks import printed_with
 
 SECONDS = 15.0
 SEEDS = range(1, 15)
@@ -93,16 +90,7 @@ def test_watchers_whose_revision_is_too_old_read_again_and_go_on(monkeypatch: py
 @pytest.mark.tools
 def test_the_same_seed_is_the_same_run_under_any_hash_seed() -> None:
     here = f"{drawn(7).run(4.0).digest} {drawn(2).run(4.0).digest}"
-    replayed = subprocess.run(
-        [sys.executable, "-c", REPLAY],
-        env={**os.environ, "PYTHONHASHSEED": "12345"},
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=120,
-    )
-    assert replayed.stdout.strip() == here
+    assert printed_with("12345", "-c", REPLAY).strip() == here
 
 
 def test_a_run_without_faults_refuses_nothing() -> None:

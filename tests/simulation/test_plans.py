@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,6 +16,7 @@ from tests.simulation.predicates import parse
 from tests.simulation.run import drawn
 from tests.simulation.settings import Settings
 from tests.simulation.world import World
+from tests.support.forks import printed_with
 
 pytestmark = pytest.mark.tools
 
@@ -41,16 +39,7 @@ def test_a_plan_is_the_same_run_under_any_hash_seed(tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     path.write_text(plans.dumps(plans.recorded(run, 4.0)))
     for hash_seed in ("0", "12345"):
-        done = subprocess.run(
-            [sys.executable, "-m", "tests.simulation.run", "--plan", str(path)],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            cwd=Path(__file__).parents[2],
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=120,
-        )
-        assert f"trace {report.digest}" in done.stdout
+        assert f"trace {report.digest}" in printed_with(hash_seed, "-m", "tests.simulation.run", "--plan", str(path))
 
 
 def test_a_plan_survives_its_file() -> None:

@@ -7,14 +7,12 @@ its test and in every violation, and ``python -m tests.simulation.run --seed N -
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
-from pathlib import Path
 from random import Random
 
 import pytest
 
 from tests.simulation.run import simulate
+from tests.support.forks import printed_with
 
 SECONDS = 30.0
 
@@ -60,16 +58,7 @@ def test_the_same_seed_is_the_same_run_under_any_hash_seed() -> None:
     """PySyncObj keeps its peers in a set, so nothing may depend on the order of sets."""
     here = f"{simulate(34, 8.0).digest} {simulate(7, 8.0).digest}"
     for hash_seed in ("0", "12345"):
-        replayed = subprocess.run(
-            [sys.executable, "-c", REPLAY],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            cwd=Path(__file__).parents[2],
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=120,
-        )
-        assert replayed.stdout.strip() == here
+        assert printed_with(hash_seed, "-c", REPLAY).strip() == here
 
 
 def test_different_seeds_are_different_runs() -> None:

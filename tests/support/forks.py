@@ -1,10 +1,13 @@
-"""Work in a forked child."""
+"""Work in another process."""
 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 
 
 def holds_in_child(condition: Callable[[], bool]) -> bool:
@@ -19,3 +22,9 @@ def holds_in_child(condition: Callable[[], bool]) -> bool:
         finally:
             os._exit(code)  # nothing else of the tests may run in the child
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+def printed_with(hash_seed: str, *arguments: str) -> str:
+    """The output of Python with these arguments and this order of sets."""
+    command, environment = [sys.executable, *arguments], {**os.environ, "PYTHONHASHSEED": hash_seed}
+    return subprocess.check_output(command, env=environment, cwd=Path(__file__).parents[2], text=True, timeout=120)
