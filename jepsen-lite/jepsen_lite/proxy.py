@@ -21,6 +21,7 @@ import contextlib
 import itertools
 import re
 import socket
+import subprocess
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -243,10 +244,10 @@ class ProxiedCluster(SeverableCluster):
 
     def _owner(self, source: int, target: int) -> str | None:
         ends = rf":{source:04X} \w+:{target:04X} 01(?: +\S+){{5}} +(\d+)"  # established; its inode (proc_net(5))
-        sockets = [f"socket:[{inode}]" for inode in re.findall(ends, Path("/proc/net/tcp").read_text())]
-        for node, process in list(self.nodes.items()):
-            for descriptor in Path(f"/proc/{process.pid}/fd").iterdir() if process.state != "dead" else ():
-                with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                    if descriptor.readlink().name in sockets:
-                        return node
-        return None
+        found = re.search(ends, Path("/proc/net/tcp").read_text())
+        if found is None:
+            return None
+        nodes = {f"/proc/{each.pid}/fd": node for node, each in list(self.nodes.items()) if each.state != "dead"}
+        # In a busy harness each system call waits for the interpreter. Hundreds take longer than a dialer waits.
+        search = ["find", *nodes, "-lname", rf"socket:\[{found[1]}\]", "-printf", "%h", "-quit"]
+        return nodes.get(subprocess.run(search, capture_output=True, text=True, check=False).stdout)
