@@ -6,7 +6,7 @@ meanwhile: a removed instance whose owner had a renewal acknowledged within its 
 
 A Java client that meets the dead node five times in 20 s waits, by its own rule, until those 20 s are over. With three
 nodes and one of them dead for good that happens to one in eighty of those that were connected to it, and costs them
-their leases. Such removals are counted apart, as silent.
+their leases. Such removals are counted apart, as silent. If no client waited so, they fail the command too.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kept(self) -> bool:
-        return not self.lost and not self.missing and not self.unregistered
+        unexplained = self.silent and "reconnect held back" not in self.events
+        return not (self.lost or unexplained or self.missing or self.unregistered)
 
 
 @click.command()

@@ -259,8 +259,8 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     async def send(self, message: ASGISendEvent) -> None:
         await super().send(message)
-        if self._rest:
-            self._read_on()  # a close has made uvicorn read again
+        if self._rest or message["type"] == "websocket.accept":
+            self._read_on()  # a close has made uvicorn read again, or reading was paused for the handshake
         if message["type"] == "websocket.http.response.body" and self.close_sent:
             # Refused. uvicorn would log an error for each.
             self.handshake_complete = True

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.utils import ClientDisconnected
 from uvicorn.server import ServerState
@@ -39,7 +41,7 @@ class Transport(ToldTransport):
 class Scene:
     """An accepted socket whose handler waits for messages until there are none."""
 
-    def __init__(self) -> None:
+    def __init__(self, first: bytes = HANDSHAKE) -> None:
         self.offered: list[Any] = []
         self.heard: list[Any] = []
         self.ended = False
@@ -51,7 +53,7 @@ class Scene:
         self.memory = config.admission.memory
         self.protocol = SocketProtocol(config=config, server_state=ServerState(), app_state={})
         self.protocol.connection_made(self.transport)
-        self.protocol.data_received(HANDSHAKE)
+        self.protocol.data_received(first)
 
     async def _app(self, scope: Scope, receive: Receive, send: Send) -> None:
         self.offered.append(scope["extensions"][SOCKET])
@@ -132,6 +134,44 @@ def test_messages_of_a_greedy_client_wait_for_its_turn() -> None:
         await until(lambda: scene.heard == ["hi"])
 
     play(story)
+
+
+@given(st.sampled_from([0, 5_000]), st.lists(st.sampled_from(["greedy", "stall", "turn", 9, 200, 9_000]), max_size=12))
+@example(0, ["greedy"])
+@example(5_000, [])
+def test_reading_goes_on_whatever_has_paused_it(padding: int, steps: list[str | int]) -> None:
+    """Numbers are bytes that arrive. As in a kernel they stay there while nothing is read."""
+
+    async def story() -> None:
+        scene = Scene(b"")
+        unread = bytearray(HANDSHAKE.replace(b"/x", b"/x?" + b"a" * padding))
+        later = [(PING + frame(0x81, b"hi")) * 3, frame(0x81, b"end")]
+
+        def arrive(size: int) -> bool:
+            if later and not unread and scene.protocol.handshake_complete:
+                unread.extend(later.pop(0))
+            if unread and scene.transport.reading:
+                part, unread[:size] = bytes(unread[:size]), b""
+                scene.protocol.data_received(part)
+            return scene.heard == ["hi", "hi", "hi", "end"]
+
+        for step in (*steps, 9_000):
+            if isinstance(step, int):
+                arrive(step)
+            elif step == "greedy":
+                scene.clock.exhaust(scene.turns)
+            elif step == "stall" and scene.transport.written:
+                scene.protocol.pause_writing()
+            else:
+                await asyncio.sleep(0)
+        scene.clock.work(1.0)
+        if not scene.protocol.writable.is_set():
+            scene.protocol.resume_writing()
+        await until(lambda: arrive(9_000))
+        assert scene.transport.written.count(PONG) == 3
+        scene.protocol.connection_lost(None)
+
+    asyncio.run(asyncio.wait_for(story(), 20))
 
 
 def test_handlers_find_the_socket_in_their_scope_and_send_whole_frames() -> None:
