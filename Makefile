@@ -27,7 +27,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run demo screenshots test test-tools upgrade-test secure-test test-newest sim mutants lint verify fix lock bench jepsen clean
+.PHONY: help .venv run demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants lint verify fix lock bench jepsen clean
 
 help:  ## what each target does
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -56,7 +56,10 @@ screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the 
 	@$(BIN)/python -m tools.screenshots
 
 test: $(INSTALLED)  ## tests of the product, on all cores; choose with ARGS="-k name"
-	$(PYTEST) $(WORKERS) -m "not tools" $(ARGS)
+	$(PYTEST) $(WORKERS) -m "not slow and not tools" $(ARGS)
+
+test-slow: $(INSTALLED)  ## the product's other tests: short runs of jepsen-lite, installations of the package
+	$(PYTEST) $(WORKERS) -m "slow and not tools" $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of what tests the product: planted bugs, checkers, harness, benchmarks
 	$(PYTEST) $(WORKERS) -m tools $(ARGS)
@@ -67,7 +70,7 @@ upgrade-test: $(INSTALLED)  ## a rolling upgrade from the last release (tools/la
 secure-test: $(INSTALLED)  ## an open cluster gets TLS and tokens, and then new certificates, under load
 	@$(BIN)/python -m tools.secure $(ARGS)
 
-test-newest: $(INSTALLED)  ## make test with the newest versions that pyproject.toml allows, in .venv-newest
+test-newest: $(INSTALLED)  ## make test and test-slow with the newest versions that pyproject.toml allows, in .venv-newest
 	@$(UV) venv --quiet --clear --python $(BIN)/python .venv-newest
 	@$(UV) pip install --quiet --upgrade --python .venv-newest --editable '.[dev]'
 	.venv-newest/bin/pytest -o cache_dir=$(CACHE)/pytest $(WORKERS) -m "not tools" $(ARGS)
@@ -83,7 +86,7 @@ lint: $(INSTALLED)  ## style, format and types; changes nothing
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-verify: lint test test-tools  ## all that CI checks, except upgrade-test
+verify: lint test test-slow test-tools  ## all that CI checks, except upgrade-test
 
 fix: $(INSTALLED)  ## rewrite what the tools can: format, import order, generated pages
 	$(BIN)/ruff check --fix .

@@ -12,7 +12,7 @@ from artemis.client import ArtemisClient, Instance, ServiceView
 from jepsen_lite.cluster import Cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def one(service: str, name: str) -> Instance:

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.java_clients import Figures
 from tests.support.benchmark import figures_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.tools]
 
 
 def test_fifty_clients_keep_their_instances_when_the_leader_is_killed() -> None:

@@ -20,7 +20,7 @@ from tests.support.java_client import DiscoveryClient, Observed, RegistryClient,
 from tests.support.java_sdk import Sdk, until
 from tests.support.recorder import Recorder
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.tools]
 
 DIFFERS_BY_RUN = (
     (re.compile(r"127\.0\.0\.1:\d+"), "HOST"),

@@ -13,7 +13,7 @@ from websockets.sync.client import connect
 from artemis.client import ArtemisClient, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
 from jepsen_lite.cluster import HOST, Cluster
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 DEADLINE_S = 30.0
 STOPPED_S = 4.0

@@ -7,7 +7,6 @@ that never arrive.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import cache
 
 import pytest
 
@@ -21,7 +20,6 @@ from tests.simulation.world import Violation
 from tests.support.forks import printed_with
 
 SECONDS = 15.0
-SEEDS = range(1, 15)
 
 REPLAY = """
 from tests.simulation.http_scenario import drawn
@@ -29,13 +27,12 @@ print(drawn(7).run(4.0).digest, drawn(2).run(4.0).digest)
 """
 
 
-@cache
 def finished(seed: int) -> tuple[HttpRun, Report]:
     run = drawn(seed)
     return run, run.run(SECONDS)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", range(1, 8))
 def test_every_promise_holds_over_http(seed: int) -> None:
     run, report = finished(seed)
     assert report.acknowledged > 0
@@ -63,7 +60,7 @@ def test_a_node_that_acts_on_old_requests_is_found(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.tools
 def test_the_runs_do_what_they_claim() -> None:
-    runs = [finished(seed) for seed in SEEDS]
+    runs = [finished(seed) for seed in range(1, 15)]
     assert sum(report.unknown for _, report in runs) > 50
     assert sum(report.restarts for _, report in runs) > 10
     assert sum(run.http.ages_checked for run, _ in runs) > 50

@@ -40,6 +40,7 @@ def run(*command: str, cwd: Path, **environment: str) -> subprocess.CompletedPro
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "beside",
     [("fastapi==0.110.0", "uvicorn==0.30.0"), ("fastapi", "uvicorn"), ("httpx==0.25.0", f"msgspec=={LOWEST_MSGSPEC}")],

@@ -110,6 +110,7 @@ def test_systemd_knows_every_setting_of_the_unit(tmp_path: Path) -> None:
     assert (found.returncode, found.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_the_steps_of_the_dockerfile_make_a_node_that_passes_its_health_check(
     tmp_path: Path, package_index: dict[str, str]
 ) -> None:

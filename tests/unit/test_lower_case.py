@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 from hashlib import sha256
+from itertools import chain
 
 import pytest
 from hypothesis import given
@@ -12,17 +13,17 @@ from hypothesis import strategies as st
 from artemis.lower_case import _TABLE, lower_case
 from artemis.model import canonical
 
-LETTERS = [chr(code) for code in range(0x110000) if not 0xD800 <= code < 0xE000]
+CODES = (range(0xD800), range(0xE000, 0x110000))
 
 
 def test_every_letter_has_the_lower_case_that_it_always_had() -> None:
     """Never change this digest: identifiers in existing registries would change with it."""
-    table = "".join(map(lower_case, LETTERS)).encode()
+    table = "".join(map(lower_case, map(chr, chain(*CODES)))).encode()
     assert sha256(table).hexdigest() == "958a7ea6410864d6bdee95e35373a838cd50f39ae4208f30d5fe14da0a0faff2"
 
 
 def test_it_is_that_of_unicode_14() -> None:
-    differing = [letter for letter in LETTERS if lower_case(letter) != letter.lower()]
+    differing = [letter for letter in map(chr, chain(*CODES)) if lower_case(letter) != letter.lower()]
     # The interpreter may know letters that came later.
     assert all(unicodedata.unidata_version != "14.0.0" and ord(letter) > 0x1C80 for letter in differing)
 
