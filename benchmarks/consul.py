@@ -58,12 +58,17 @@ class Consul(System):
                 "serf_wan": -1,
                 "dns": -1,
                 "grpc": -1,
-                "grpc_tls": -1,
+                **({"grpc_tls": -1} if self._has_tls_port() else {}),
             },
         }
         file = self.directory / f"{node}.json"
         file.write_bytes(orjson.dumps(settings))
         return ["consul", "agent", f"-config-file={file}"]
+
+    @classmethod
+    def _has_tls_port(cls) -> bool:
+        """Since 1.14 all servers would take the same one. Earlier ones refuse its name."""
+        return [int(part) for part in re.findall(r"\d+", cls.version() or "")] >= [1, 14]
 
     def is_ready(self, node: str) -> bool:
         answer = self.probe(node, "GET", "/v1/catalog/nodes?consistent")
