@@ -58,7 +58,7 @@ screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the 
 test: $(INSTALLED)  ## tests of the product, on all cores; choose with ARGS="-k name"
 	$(PYTEST) $(WORKERS) -m "not slow and not tools" $(ARGS)
 
-test-slow: $(INSTALLED)  ## the product's other tests: short runs of jepsen-lite, installations of the package
+test-slow: $(INSTALLED)  ## the product's other tests: runs under load, the Java SDK, the browser, installations
 	$(PYTEST) $(WORKERS) -m "slow and not tools" $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of what tests the product: planted bugs, checkers, harness, benchmarks

@@ -16,7 +16,7 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import REGION, ZONE
 from tests.cluster.calls import Calls, calls_on, eventually, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "recovery.md"
 SERVICES = [f"service-{number}" for number in range(20)]

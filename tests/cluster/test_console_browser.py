@@ -14,7 +14,7 @@ from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import Cluster
 from tools.browser import NoBrowser, chromium, new_page
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 further = pytest.mark.tools
 """Journeys that ``make test`` leaves to ``make test-tools``, which has more time."""
 

@@ -18,7 +18,7 @@ from jepsen_lite.registry import instance as wire_instance
 from tests.cluster.calls import SETTLE_S, Calls, checked, eventually, everybody_lists_everybody, succeeded
 from tests.support.java_sdk import Sdk, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
 TTL_S = 6.0
 HURRIED = {

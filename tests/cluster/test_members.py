@@ -82,6 +82,7 @@ async def write(calls: Calls, number: int, acknowledged: set[str], done: asyncio
         await asyncio.sleep(PAUSE_S)
 
 
+@pytest.mark.slow
 async def test_members_come_and_go_under_load(calls: Calls) -> None:
     """From three to five, to three others. One of them dies and is replaced. At last a single one survives."""
     cluster, acknowledged, done = calls.cluster, set[str](), asyncio.Event()
