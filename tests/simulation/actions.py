@@ -128,8 +128,7 @@ class Actions:
             return
         self._replaced.add(name)
         cluster.power_cut(name)
-        cluster.replace_disk(name)
-        cluster.machines[name].rejoin = True
+        cluster.replace_disk(name, rejoin=True)
 
     def _restore_copy(self, args: _Arguments) -> None:
         """The machine is set back to its copy, if the atlas allows it. Its operator does not know what that means."""

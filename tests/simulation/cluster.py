@@ -194,8 +194,7 @@ class Cluster:
             self.world.note(f"{machine.name} has stopped itself")
             self._end(machine.name, power=False)
             if machine.is_older_copy:  # the operator does as the node says
-                self.replace_disk(machine.name)
-                machine.rejoin = True
+                self.replace_disk(machine.name, rejoin=True)
             self._restart_later(machine.name)
 
     def _removed(self, machine: Machine, process: Process) -> None:
@@ -329,9 +328,10 @@ class Cluster:
         machine.crash_cuts_power = power
         machine.disk.crash_at(machine.disk.steps + operations, torn_bytes)
 
-    def replace_disk(self, name: str) -> None:
+    def replace_disk(self, name: str, *, rejoin: bool = False) -> None:
         """The machine of a stopped node comes back with an empty data directory."""
         self.world.note(f"{name} gets a new disk")
+        self.machines[name].rejoin |= rejoin
         self.machines[name].disk = SimDisk()
         self.machines[name].is_older_copy = False
         self.watch.disk_replaced(name)

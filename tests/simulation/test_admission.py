@@ -106,8 +106,7 @@ def test_a_rejoining_member_takes_the_state_and_then_takes_part(members: int) ->
     for number in range(10):
         assert write(cluster, "n1", f"i{number}")
     cluster.kill("n2")
-    cluster.replace_disk("n2")
-    cluster.machines["n2"].rejoin = True
+    cluster.replace_disk("n2", rejoin=True)
     cluster.start("n2")
     settle(cluster)
     assert names_on(cluster, "n2") == {f"i{number}" for number in range(10)}
@@ -124,8 +123,7 @@ def test_a_rejoining_member_says_that_it_waits_for_a_majority_of_the_others() ->
     assert write(cluster, "n1", "a")
     cluster.kill("n3")
     cluster.kill("n2")
-    cluster.replace_disk("n2")
-    cluster.machines["n2"].rejoin = True
+    cluster.replace_disk("n2", rejoin=True)
     cluster.start("n2")
     cluster.world.run_for(5)
     reasons = engine_of(cluster, "n2").readiness.status().reasons
@@ -146,8 +144,7 @@ def test_the_state_may_come_before_the_names_of_the_founders(monkeypatch: pytest
     with monkeypatch.context() as patch:
         patch.setattr(Admission, "on_reply", lambda *reply: held.append(reply))
         cluster.kill("n2")
-        cluster.replace_disk("n2")
-        cluster.machines["n2"].rejoin = True
+        cluster.replace_disk("n2", rejoin=True)
         cluster.start("n2")
         cluster.world.run_for(3)
         assert held
@@ -169,8 +166,7 @@ def test_a_rejoining_member_helps_nobody_who_lacks_what_it_acknowledged() -> Non
     assert cluster.world.run_until_true(lambda: write(cluster, "n1", "precious"), within=20)
     cluster.kill("n2")
     cluster.kill("n1")
-    cluster.replace_disk("n2")
-    cluster.machines["n2"].rejoin = True
+    cluster.replace_disk("n2", rejoin=True)
     cluster.start("n2")
     cluster.start("n3")
     cluster.world.run_for(20)
@@ -198,8 +194,7 @@ def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
     cluster.network.cut(voter, candidate)
     cluster.network.cut(candidate, voter)
     cluster.kill(voter)
-    cluster.replace_disk(voter)
-    cluster.machines[voter].rejoin = True
+    cluster.replace_disk(voter, rejoin=True)
     cluster.start(voter)
     waits = f"waits until it has heard of {candidate}"
     assert cluster.world.run_until_true(

@@ -11,10 +11,10 @@ from collections import Counter
 
 import pytest
 
-from artemis.consensus.proposals import Session
 from tests.simulation.http_clients import TroubleRates
 from tests.simulation.http_scenario import HttpRun, HttpWays
 from tests.simulation.mutant import faults
+from tests.simulation.mutants_of_requests import call_unknown_writes_failed
 from tests.simulation.world import Violation
 
 SECONDS = 10.0
@@ -52,13 +52,6 @@ def run_until_violated() -> None:
 
 @pytest.mark.tools
 def test_a_node_that_calls_every_late_write_not_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    guarded = Session.expire
-
-    def optimistic(self: Session, now: float) -> None:
-        for pending in self._pending.values():
-            pending.left = False
-        guarded(self, now)
-
-    monkeypatch.setattr(Session, "expire", optimistic)
+    call_unknown_writes_failed(monkeypatch)
     with pytest.raises(Violation, match=r"definitely failed|done-after-all|failed for certain|nobody added"):
         run_until_violated()

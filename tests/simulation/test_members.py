@@ -394,8 +394,7 @@ def test_an_added_member_rejoins() -> None:
     join(cluster, "n4")
     assert write(cluster, "n1", "a")
     cluster.kill("n4")
-    cluster.replace_disk("n4")
-    cluster.machines["n4"].rejoin = True
+    cluster.replace_disk("n4", rejoin=True)
     cluster.start("n4")
     settle(cluster)
     cluster.kill("n4")
@@ -432,8 +431,7 @@ def test_members_with_different_settings_rejoin(lost: tuple[str, ...], together:
     assert write(cluster, "n1", "a")
     for node in lost:
         cluster.kill(node)
-        cluster.replace_disk(node)
-        cluster.machines[node].rejoin = True
+        cluster.replace_disk(node, rejoin=True)
         cluster.start(node)
         if not together:
             settle(cluster)

@@ -13,10 +13,9 @@ from artemis.api.cache import ENTRY_OVERHEAD_BYTES, EncodedChanges
 from artemis.api.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
 from artemis.model import Change, canonical
 from artemis.registry import StateLimits
+from tests.support import sockets
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import change, instance, register, unregister
-
-DEADLINE_S = 20.0
 
 
 class Scene:
@@ -32,11 +31,7 @@ class Scene:
 
 
 def play(story: Callable[[Scene], Awaitable[None]], limits: StateLimits | None = None) -> None:
-    async def within() -> None:
-        async with asyncio.timeout(DEADLINE_S):
-            await story(Scene(limits))
-
-    asyncio.run(within())
+    sockets.play(lambda: story(Scene(limits)))
 
 
 def shown(batch: Batch | Behind) -> list[tuple[int, str, str]]:

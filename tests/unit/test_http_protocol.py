@@ -22,6 +22,7 @@ from artemis.api.server.http_protocol import (
 )
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.slow_clients import SlowRequests
+from tests.support import sockets
 from tests.support.sockets import until
 from tests.support.transports import ToldTransport, WorkClock
 
@@ -92,12 +93,11 @@ class Scene:
 
 def play(story: Callable[[Scene], Awaitable[None]]) -> None:
     async def within() -> None:
-        async with asyncio.timeout(20):
-            scene = Scene()
-            await story(scene)
-            scene.protocol.connection_lost(None)
+        scene = Scene()
+        await story(scene)
+        scene.protocol.connection_lost(None)
 
-    asyncio.run(within())
+    sockets.play(within)
 
 
 @pytest.mark.parametrize("piece", [PIECE, 10 * HEAD_BYTES_MAX])

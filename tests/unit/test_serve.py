@@ -102,9 +102,10 @@ def send(number: signal.Signals) -> None:
     os.kill(os.getpid(), number)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_closes_the_node_and_ends_with_code_0(number: signal.Signals) -> None:
     async def story(scene: Scene) -> None:
+        scene.in_terminal = number == signal.SIGHUP
         serving = scene.serve()
         async with httpx.AsyncClient() as client:
             await scene.up.wait()
@@ -131,18 +132,6 @@ def test_a_hangup_reloads_and_the_node_goes_on() -> None:
             assert (await _get(client, scene.url + "/quick")).text == "quick"
         send(signal.SIGTERM)
         assert await serving == EXIT_CLEAN
-
-    play(story)
-
-
-def test_a_node_in_a_terminal_ends_with_it() -> None:
-    async def story(scene: Scene) -> None:
-        scene.in_terminal = True
-        serving = scene.serve()
-        await scene.up.wait()
-        send(signal.SIGHUP)
-        assert await serving == EXIT_CLEAN
-        assert scene.node.closed == 1
 
     play(story)
 

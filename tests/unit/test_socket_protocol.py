@@ -16,6 +16,7 @@ from uvicorn.server import ServerState
 from artemis.api.server import socket_protocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
+from tests.support import sockets
 from tests.support.sockets import until
 from tests.support.transports import ToldTransport, WorkClock
 
@@ -66,15 +67,14 @@ class Scene:
 
 def play(story: Callable[[Scene], Awaitable[None]]) -> None:
     async def within() -> None:
-        async with asyncio.timeout(20):
-            scene = Scene()
-            await until(lambda: scene.protocol.handshake_complete)
-            scene.transport.written = b""
-            await story(scene)
-            scene.protocol.connection_lost(None)
-            await until(lambda: scene.ended)
+        scene = Scene()
+        await until(lambda: scene.protocol.handshake_complete)
+        scene.transport.written = b""
+        await story(scene)
+        scene.protocol.connection_lost(None)
+        await until(lambda: scene.ended)
 
-    asyncio.run(within())
+    sockets.play(within)
 
 
 def test_an_unfinished_message_takes_memory_until_the_handler_is_done_with_it() -> None:
@@ -111,7 +111,7 @@ def test_a_bad_frame_before_the_answer_to_the_handshake_waits_for_it(early: byte
         assert b"\r\n\r\n\x88" in scene.transport.written
         scene.protocol.connection_lost(None)
 
-    asyncio.run(story())
+    sockets.play(story)
 
 
 def test_a_client_may_leave_before_its_handshake_is_parsed() -> None:
@@ -171,7 +171,7 @@ def test_reading_goes_on_whatever_has_paused_it(padding: int, steps: list[str | 
         assert scene.transport.written.count(PONG) == 3
         scene.protocol.connection_lost(None)
 
-    asyncio.run(asyncio.wait_for(story(), 20))
+    sockets.play(story)
 
 
 def test_handlers_find_the_socket_in_their_scope_and_send_whole_frames() -> None:
