@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from http import HTTPStatus
+from traceback import clear_frames
 from typing import NamedTuple
 
 from starlette.types import Message, Receive, Scope, Send
@@ -85,13 +87,12 @@ class Socket:
         """Wait until ``send`` would not. Make a long message only after this: one that waits is in no budget."""
         if self.connection.writable.is_set():
             return
-        try:
+        with suppress(TimeoutError):  # as a cause it would refer to the task, which keeps its error
             async with asyncio.timeout(SEND_SECONDS):
                 await self.connection.writable.wait()
-        except TimeoutError as exc:
-            reason = "the client reads too slowly; resume from the last revision"
-            self.connection.fail(CloseCode.TRY_AGAIN_LATER, reason)
-            raise SocketStalled from exc
+            return
+        self.connection.fail(CloseCode.TRY_AGAIN_LATER, "the client reads too slowly; resume from the last revision")
+        raise SocketStalled
 
     async def close(self, code: int, reason: str = "") -> None:
         """Close it, if it is open. Only a client that reads is given time to answer."""
@@ -152,10 +153,9 @@ class Sockets:
             self._look_later()
         try:
             await endpoint.handler(socket)
-        except SocketStalled:
-            self.stalled += 1
-        except ClientDisconnected:
-            return
+        except ClientDisconnected as exc:
+            self.stalled += isinstance(exc, SocketStalled)
+            clear_frames(exc.__traceback__)  # they may refer to the task that raised it: a cycle
         except HttpFault:
             if socket.accepted:
                 raise RuntimeError("a handler may refuse a socket only before it accepts it") from None

@@ -361,6 +361,9 @@ class OneWriteProtocol(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._admission.leave(self.transport)
+        # Requests that never began refer to this object. All would stay in memory until a full garbage collection.
+        self.pipeline.clear()
+        self.cycle = None
         if self.timeout_keep_alive_task is not None:
             self.timeout_keep_alive_task.cancel()
 

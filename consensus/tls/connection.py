@@ -12,7 +12,6 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
@@ -138,8 +137,12 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
                 parts.append(part)
         return False
 
-    def _feed(self, protocol: asyncio.BufferedProtocol, data: bytes) -> None:
-        """Give ``data`` to a protocol that has its own buffer. One that has closed makes no more room in it."""
+    def _deliver(self, data: bytes) -> None:
+        """Give ``data`` to the protocol. One that has its own buffer and has closed makes no more room in it."""
+        protocol: object = self._protocol
+        if not isinstance(protocol, asyncio.BufferedProtocol):
+            self._protocol.data_received(data)
+            return
         while data and not self.is_closing():
             room = memoryview(protocol.get_buffer(len(data)))
             part = data[: len(room)]
@@ -162,7 +165,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         # The two refer to each other. Both would stay in memory until a full garbage collection.
         protocol = self._protocol
-        self.set_protocol(_NOBODY)
+        self._protocol, self._later = _NOBODY, None
         self._unsent.clear()
         if self._cancel is not None:
             self._cancel()
@@ -255,10 +258,6 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast(asyncio.Protocol, protocol)
-        if isinstance(protocol, asyncio.BufferedProtocol):
-            self._deliver: Callable[[bytes], None] = partial(self._feed, protocol)
-        else:
-            self._deliver = self._protocol.data_received
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import gzip
 import zlib
 from collections.abc import Callable, Iterable
@@ -16,6 +15,7 @@ from artemis.api.dialects.bounds import SERVICES_MAX
 from artemis.api.faults import HttpFault
 from artemis.api.requests import _INFLATED_AT_ONCE
 from artemis.api.settings import HttpSettings
+from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 
@@ -123,20 +123,10 @@ def test_an_undeclared_body_is_read_no_further_than_its_bound() -> None:
 
 @pytest.mark.parametrize("body", [b"{", b'{"instances":1}', b'{"instances":[%b{}]}' % (b"{}," * 10_000)])
 def test_a_refused_body_is_freed_at_once(body: bytes) -> None:
-    """An exception in a cycle with its own traceback keeps it until the next full garbage collection."""
     exchange = Exchange(LoopbackCluster()["n1"], HttpSettings(items_max=1))
     exchange.run([body])
-    gc.collect()
-    gc.disable()
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    try:
+    with freed_at_once(HttpFault):
         exchange.run([body])
-        gc.collect()
-        assert not [kept for kept in gc.garbage if isinstance(kept, HttpFault)]
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-        gc.enable()
     assert exchange.sent[-2]["status"] in (400, 413)
 
 

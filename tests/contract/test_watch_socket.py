@@ -17,6 +17,7 @@ from artemis.api.feed import BATCH_CHANGES_MAX
 from artemis.api.settings import HttpSettings
 from artemis.api.watch.shared import Encoder
 from artemis.registry import StateLimits
+from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register
@@ -289,7 +290,8 @@ def test_a_client_that_does_not_read_costs_a_bounded_buffer_for_a_bounded_time(m
                     assert revisions(await talk.hear()) == [sent]
                 await until(lambda: site.metric("artemis_sockets", kind="watch") == 1)
 
-    play(story)
+    with freed_at_once(sockets.SocketStalled):
+        play(story)
 
 
 def test_a_reader_that_is_too_slow_is_told_to_resync_and_never_given_a_gap() -> None:

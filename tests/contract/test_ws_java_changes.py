@@ -14,6 +14,7 @@ from artemis.api import sockets
 from artemis.api.push import reloads
 from artemis.api.settings import HttpSettings, PushSettings
 from artemis.registry import StateLimits
+from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.java_client.websocket import WebSocket
 from tests.support.java_sockets import closed_with, registered, unregistered
@@ -227,7 +228,8 @@ def test_a_client_that_takes_nothing_is_cut_and_others_go_on(monkeypatch: pytest
             deaf.connection.transport.resume_reading()
             assert await closed_with(deaf) == CloseCode.TRY_AGAIN_LATER
 
-    play(story)
+    with freed_at_once(sockets.SocketStalled):
+        play(story)
 
 
 def test_pongs_come_in_time_while_many_pushes_go_to_many_sessions() -> None:

@@ -23,6 +23,7 @@ from artemis.api.server.http_protocol import (
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.slow_clients import SlowRequests
 from tests.support import sockets
+from tests.support.cycles import freed_at_once
 from tests.support.sockets import until
 from tests.support.transports import ToldTransport, WorkClock
 
@@ -98,6 +99,20 @@ def play(story: Callable[[Scene], Awaitable[None]]) -> None:
         scene.protocol.connection_lost(None)
 
     sockets.play(within)
+
+
+@pytest.mark.parametrize("requests", [0, 1, 5])
+def test_a_connection_that_ends_before_its_answers_is_freed_at_once(requests: int) -> None:
+    async def story(scene: Scene) -> None:
+        with freed_at_once(OneWriteProtocol):
+            scene.sent((b"GET / HTTP/1.1" + END) * requests, PIECE)
+            scene.transport.close()
+            scene.protocol.connection_lost(None)
+            await asyncio.gather(*scene.protocol.tasks)
+            scene.connect()
+            await asyncio.sleep(0)
+
+    play(story)
 
 
 @pytest.mark.parametrize("piece", [PIECE, 10 * HEAD_BYTES_MAX])

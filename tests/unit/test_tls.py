@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
@@ -18,6 +19,7 @@ from artemis.client.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles
 from artemis.consensus.tls.connection import RECORD_BYTES, TURN_BYTES, Later, TlsConnection
 from artemis.errors import InvalidInput
+from tests.support.cycles import freed_at_once
 from tests.support.transports import ToldTransport
 
 CA = Authority.create("test CA")
@@ -196,6 +198,24 @@ def test_a_handshake_waits_and_is_cancelled_if_its_client_leaves(files: Files, s
     assert talk.tcp.closing
     talk.server.connection_lost(None)
     assert later.return_value.called != stays
+
+
+@pytest.mark.parametrize("connects", [True, False])
+def test_a_connection_without_a_handshake_is_freed_at_once(files: Files, connects: bool) -> None:
+    class Holder(asyncio.BufferedProtocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            self.transport = transport
+
+        def later(self, begin: Callable[[], None]) -> Callable[[], None]:
+            return begin
+
+    context = Certificates(files.node).now.server
+    with freed_at_once(TlsConnection):
+        connection = TlsConnection(context, holder := Holder(), print, later=holder.later)
+        if connects:
+            connection.connection_made(ToldTransport())
+            connection.connection_lost(None)
+        del connection, holder
 
 
 def test_little_is_read_while_a_handshake_waits(files: Files) -> None:

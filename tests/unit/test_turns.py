@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import selectors
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -24,6 +23,7 @@ from artemis.api.server.turns import (
     Share,
     Turns,
 )
+from tests.support.cycles import freed_at_once
 
 GREEDY, HONEST, BALANCER = "192.0.2.1", "192.0.2.2", "10.0.0.1"
 LONG_S = 0.02
@@ -303,14 +303,9 @@ def test_nothing_of_a_request_that_failed_waits_for_a_garbage_collection() -> No
 
         await run(failing(Body()))
         await run(cancelled(Body()))
-        assert not [each for each in gc.get_objects() if isinstance(each, Body)]
 
-    gc.collect()
-    gc.disable()
-    try:
+    with freed_at_once(Body):
         play(story)
-    finally:
-        gc.enable()
 
 
 def test_connections_of_one_address_share_and_those_of_a_balancer_do_not() -> None:
