@@ -211,6 +211,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._abort_timer = None
         super().connection_lost(exc)
         self._admission.leave(self.transport)
+        self.conn.parser_exc = self.conn.handshake_exc = None  # their tracebacks refer to the parser
         if hasattr(self, "scope"):  # not before the handshake has had its turn
             # The scope refers to this object. Both would stay in memory until a full garbage collection.
             self.scope["extensions"].pop(SOCKET, None)

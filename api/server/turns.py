@@ -133,6 +133,7 @@ class Share:
             result: T = end.value
             return result
         finally:
+            awaited = None  # its exception may refer to this frame
             if began is not None:
                 self._spend(began)
 

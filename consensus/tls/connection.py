@@ -52,7 +52,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self._context = context
         self._server_side = server_side
-        self.set_protocol(protocol)
+        self._protocol = cast(asyncio.Protocol, protocol)
         self._failed = failed
         self._later = later
         """None once the handshake has begun."""

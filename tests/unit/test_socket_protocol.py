@@ -12,11 +12,13 @@ from hypothesis import strategies as st
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.utils import ClientDisconnected
 from uvicorn.server import ServerState
+from websockets.server import ServerProtocol
 
 from artemis.api.server import socket_protocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
 from tests.support import sockets
+from tests.support.cycles import freed_at_once
 from tests.support.sockets import until
 from tests.support.transports import ToldTransport, WorkClock
 
@@ -112,6 +114,20 @@ def test_a_bad_frame_before_the_answer_to_the_handshake_waits_for_it(early: byte
         scene.protocol.connection_lost(None)
 
     sockets.play(story)
+
+
+@pytest.mark.parametrize("sent", [HANDSHAKE + frame(0x83, b""), b"GET\r\n"])
+def test_the_parser_of_a_socket_that_failed_is_freed_at_once(sent: bytes) -> None:
+    async def story(scene: Scene) -> None:
+        with freed_at_once(ServerProtocol):
+            other = SocketProtocol(config=scene.protocol.config, server_state=ServerState(), app_state={})
+            other.connection_made(Transport())
+            other.data_received(sent)
+            other.connection_lost(None)
+            await asyncio.gather(*other.tasks)
+            del other
+
+    play(story)
 
 
 def test_a_client_may_leave_before_its_handshake_is_parsed() -> None:

@@ -292,6 +292,12 @@ def test_nothing_of_a_request_that_failed_waits_for_a_garbage_collection() -> No
         async def failing(body: Body) -> None:
             raise ValueError
 
+        async def disappointed(body: Body) -> None:
+            loop = asyncio.get_running_loop()
+            awaited = [loop.create_future()]
+            loop.call_soon(awaited[0].set_exception, ValueError)
+            await awaited.pop()
+
         async def cancelled(body: Body) -> None:
             await asyncio.get_running_loop().create_future()
 
@@ -303,6 +309,7 @@ def test_nothing_of_a_request_that_failed_waits_for_a_garbage_collection() -> No
 
         await run(failing(Body()))
         await run(cancelled(Body()))
+        await asyncio.gather(scene.share(HONEST).steps(disappointed(Body())), return_exceptions=True)
 
     with freed_at_once(Body):
         play(story)
