@@ -12,7 +12,7 @@ from websockets.exceptions import InvalidStatus
 from artemis.api.settings import HttpSettings
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
-from tests.support.sockets import play, serving
+from tests.support.sockets import played, serving
 
 REGISTER = "/artemis/api/registry/register.json"
 SERVICES = "/api/discovery/services.json"
@@ -102,16 +102,14 @@ def test_clients_that_are_no_browsers_may_use_any_name(headers: dict[str, str]) 
 
 
 @pytest.mark.parametrize("path", ["/ws", "/artemis/websocket/registry/heartbeat", "/api/watch?since=0"])
-def test_websockets_follow_the_same_rules(path: str) -> None:
-    async def story() -> None:
-        async with serving(LoopbackCluster()["n1"], HttpSettings(allowed_origins=(TOOLS,))) as site:
-            uri = f"ws://127.0.0.1:{site.port}{path}"
-            for origin in (None, TOOLS, f"http://127.0.0.1:{site.port}"):
-                async with connect(uri, origin=origin):  # type: ignore[arg-type]
-                    pass
-            with pytest.raises(InvalidStatus) as caught:
-                async with connect(uri, origin="http://evil.example"):  # type: ignore[arg-type]
-                    raise AssertionError("accepted")
-            assert caught.value.response.status_code == 403
-
-    play(story)
+@played
+async def test_websockets_follow_the_same_rules(path: str) -> None:
+    async with serving(LoopbackCluster()["n1"], HttpSettings(allowed_origins=(TOOLS,))) as site:
+        uri = f"ws://127.0.0.1:{site.port}{path}"
+        for origin in (None, TOOLS, f"http://127.0.0.1:{site.port}"):
+            async with connect(uri, origin=origin):  # type: ignore[arg-type]
+                pass
+        with pytest.raises(InvalidStatus) as caught:
+            async with connect(uri, origin="http://evil.example"):  # type: ignore[arg-type]
+                raise AssertionError("accepted")
+        assert caught.value.response.status_code == 403

@@ -20,192 +20,172 @@ from tests.support.java_client.websocket import WebSocket
 from tests.support.java_sockets import closed_with, registered, unregistered
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
-from tests.support.sockets import ALL_CHANGES, CHANGES, JAVA_BUFFER_BYTES, brief, play, serving, until
+from tests.support.sockets import ALL_CHANGES, CHANGES, JAVA_BUFFER_BYTES, brief, play, played, serving, until
 
 
-def test_every_change_is_pushed_once_and_in_order_whoever_caused_it() -> None:
-    async def story() -> None:
-        cluster = LoopbackCluster("n1", "n2")
-        async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
-            await registered(cluster["n2"], "before")
-            reload = await talk.subscribe("svc1")
-            assert brief(reload) == ("reload", "svc1", "reload")
-            await registered(cluster["n2"], "i1", "i2")
-            await registered(cluster["n2"], "elsewhere", service_id="svc2")
-            await registered(cluster["n2"], "i1")
-            await unregistered(cluster["n2"], "i1")
-            cluster.advance(60_000)  # the leases of what is left end
-            pushes = [await talk.hear() for _ in range(6)]
-            assert [brief(push) for push in pushes] == [
-                ("new", "svc1", "i1"),
-                ("new", "svc1", "i2"),
-                ("new", "svc1", "i1"),
-                ("delete", "svc1", "i1"),
-                ("delete", "svc1", "before"),
-                ("delete", "svc1", "i2"),
-            ]
-            assert {type(push["changeTime"]) for push in pushes} == {int}
-            assert {push["changeTime"] for push in pushes} == {NOW_MS - 60_000, NOW_MS}
-            versions = [push["version"] for push in pushes]
-            assert versions == sorted(set(versions))
-            assert reload["version"] < versions[0]
-
-    play(story)
+@played
+async def test_every_change_is_pushed_once_and_in_order_whoever_caused_it() -> None:
+    cluster = LoopbackCluster("n1", "n2")
+    async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
+        await registered(cluster["n2"], "before")
+        reload = await talk.subscribe("svc1")
+        assert brief(reload) == ("reload", "svc1", "reload")
+        await registered(cluster["n2"], "i1", "i2")
+        await registered(cluster["n2"], "elsewhere", service_id="svc2")
+        await registered(cluster["n2"], "i1")
+        await unregistered(cluster["n2"], "i1")
+        cluster.advance(60_000)  # the leases of what is left end
+        pushes = [await talk.hear() for _ in range(6)]
+        assert [brief(push) for push in pushes] == [
+            ("new", "svc1", "i1"),
+            ("new", "svc1", "i2"),
+            ("new", "svc1", "i1"),
+            ("delete", "svc1", "i1"),
+            ("delete", "svc1", "before"),
+            ("delete", "svc1", "i2"),
+        ]
+        assert {type(push["changeTime"]) for push in pushes} == {int}
+        assert {push["changeTime"] for push in pushes} == {NOW_MS - 60_000, NOW_MS}
+        versions = [push["version"] for push in pushes]
+        assert versions == sorted(set(versions))
+        assert reload["version"] < versions[0]
 
 
-def test_any_spelling_of_a_service_subscribes_and_pushes_are_lower_case() -> None:
-    async def story() -> None:
-        cluster = LoopbackCluster("n1")
-        async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
-            assert brief(await talk.subscribe("ORDERS")) == ("reload", "orders", "reload")
-            await registered(cluster["n1"], "I1", service_id="Orders")
-            assert brief(await talk.hear()) == ("new", "orders", "I1")
-
-    play(story)
+@played
+async def test_any_spelling_of_a_service_subscribes_and_pushes_are_lower_case() -> None:
+    cluster = LoopbackCluster("n1")
+    async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
+        assert brief(await talk.subscribe("ORDERS")) == ("reload", "orders", "reload")
+        await registered(cluster["n1"], "I1", service_id="Orders")
+        assert brief(await talk.hear()) == ("new", "orders", "I1")
 
 
-def test_what_is_not_a_subscription_is_ignored() -> None:
-    async def story() -> None:
-        async with serving(LoopbackCluster("n1")["n1"]) as site, site.open(CHANGES) as talk:
-            for said in ("not json", "null", '{"serviceId":" "}', "[]"):
-                await talk.connection.send(said)
-            assert brief(await talk.subscribe("svc1")) == ("reload", "svc1", "reload")
-            assert site.metric("artemis_push_messages_total", kind="discovery") == 1
-
-    play(story)
+@played
+async def test_what_is_not_a_subscription_is_ignored() -> None:
+    async with serving(LoopbackCluster("n1")["n1"]) as site, site.open(CHANGES) as talk:
+        for said in ("not json", "null", '{"serviceId":" "}', "[]"):
+            await talk.connection.send(said)
+        assert brief(await talk.subscribe("svc1")) == ("reload", "svc1", "reload")
+        assert site.metric("artemis_push_messages_total", kind="discovery") == 1
 
 
-def test_without_reloads_a_subscription_is_not_answered() -> None:
-    async def story() -> None:
-        cluster = LoopbackCluster("n1")
-        settings = HttpSettings(push=PushSettings(reload_on_subscribe=False))
-        async with serving(cluster["n1"], settings) as site, site.open(CHANGES) as talk:
-            await talk.say({"serviceId": "svc1"})
-            await (await talk.connection.ping())  # the subscription has been read
-            await registered(cluster["n1"], "i1")
-            assert brief(await talk.hear()) == ("new", "svc1", "i1")
-
-    play(story)
+@played
+async def test_without_reloads_a_subscription_is_not_answered() -> None:
+    cluster = LoopbackCluster("n1")
+    settings = HttpSettings(push=PushSettings(reload_on_subscribe=False))
+    async with serving(cluster["n1"], settings) as site, site.open(CHANGES) as talk:
+        await talk.say({"serviceId": "svc1"})
+        await (await talk.connection.ping())  # the subscription has been read
+        await registered(cluster["n1"], "i1")
+        assert brief(await talk.hear()) == ("new", "svc1", "i1")
 
 
 @pytest.mark.parametrize("path", [CHANGES, ALL_CHANGES])
-def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
-    async def story() -> None:
-        cluster, canaries = LoopbackCluster("n1"), ["pulled", "gone", "expired"]
-        node = cluster["n1"]
-        await registered(node, "plain", *canaries)
-        async with serving(node) as site, httpx.AsyncClient(trust_env=False) as http:
+@played
+async def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
+    cluster, canaries = LoopbackCluster("n1"), ["pulled", "gone", "expired"]
+    node = cluster["n1"]
+    await registered(node, "plain", *canaries)
+    async with serving(node) as site, httpx.AsyncClient(trust_env=False) as http:
 
-            async def manage(name: str, **fields: object) -> None:
-                body = {"operation": "x", "operatorId": "u", "token": "t", **fields}
-                answer = await http.post(f"http://127.0.0.1:{site.port}/api/management/{name}.json", json=body)
-                assert answer.json()["responseStatus"]["status"] == "success", answer.text
+        async def manage(name: str, **fields: object) -> None:
+            body = {"operation": "x", "operatorId": "u", "token": "t", **fields}
+            answer = await http.post(f"http://127.0.0.1:{site.port}/api/management/{name}.json", json=body)
+            assert answer.json()["responseStatus"]["status"] == "success", answer.text
 
-            await manage("canary/update-canary-ips", serviceId="svc1", appId="1", canaryIps=canaries)
-            async with site.open(path) as talk:
-                if path == CHANGES:
-                    await talk.subscribe("svc1")
-                await unregistered(node, "plain")
-                plain = (await talk.hear())["instance"]
-                await manage("operate-instance", instanceKey=plain | {"instanceId": "pulled"})
-                assert [brief(await talk.hear())[2] for _ in range(2)] == ["pulled", "reload"]
-                await unregistered(node, "gone")
-                assert [brief(await talk.hear())[2] for _ in range(2)] == ["gone", "reload"]
-                cluster.advance(60_000)
-                assert [brief(await talk.hear())[2] for _ in range(2)] == ["expired", "reload"]
-                assert site.metric("artemis_push_reloads_total", cause="canary") == 3
-
-    play(story)
+        await manage("canary/update-canary-ips", serviceId="svc1", appId="1", canaryIps=canaries)
+        async with site.open(path) as talk:
+            if path == CHANGES:
+                await talk.subscribe("svc1")
+            await unregistered(node, "plain")
+            plain = (await talk.hear())["instance"]
+            await manage("operate-instance", instanceKey=plain | {"instanceId": "pulled"})
+            assert [brief(await talk.hear())[2] for _ in range(2)] == ["pulled", "reload"]
+            await unregistered(node, "gone")
+            assert [brief(await talk.hear())[2] for _ in range(2)] == ["gone", "reload"]
+            cluster.advance(60_000)
+            assert [brief(await talk.hear())[2] for _ in range(2)] == ["expired", "reload"]
+            assert site.metric("artemis_push_reloads_total", cause="canary") == 3
 
 
-def test_an_instance_too_long_for_the_client_is_told_as_a_reload() -> None:
-    async def story() -> None:
-        cluster = LoopbackCluster("n1")
-        async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
-            await talk.subscribe("svc1")
-            big = instance("svc1", "i1", metadata={"big": "x" * 10_000})
-            await cluster["n1"].propose(register(big), timeout_ms=1_000)
-            assert brief(await talk.hear()) == ("reload", "svc1", "reload")
-            assert site.metric("artemis_push_reloads_total", cause="too-large") == 1
-
-    play(story)
+@played
+async def test_an_instance_too_long_for_the_client_is_told_as_a_reload() -> None:
+    cluster = LoopbackCluster("n1")
+    async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
+        await talk.subscribe("svc1")
+        big = instance("svc1", "i1", metadata={"big": "x" * 10_000})
+        await cluster["n1"].propose(register(big), timeout_ms=1_000)
+        assert brief(await talk.hear()) == ("reload", "svc1", "reload")
+        assert site.metric("artemis_push_reloads_total", cause="too-large") == 1
 
 
-def test_a_session_that_cannot_be_told_every_change_is_told_to_look_up_again() -> None:
+@played
+async def test_a_session_that_cannot_be_told_every_change_is_told_to_look_up_again() -> None:
     """A snapshot took the place of changes that this node never saw."""
-
-    async def story() -> None:
-        cluster = LoopbackCluster("n1", "n2", limits=StateLimits(changes_max=2))
-        node = cluster["n1"]
-        async with serving(node) as site, site.open(CHANGES) as talk, site.open(ALL_CHANGES) as all_changes:
-            await talk.subscribe("svc1")
-            await talk.subscribe("svc2")
-            node.follows = False
-            for _ in range(5):
-                await registered(cluster["n2"], "i1")
-            node.install_snapshot(cluster["n2"])
-            told = [brief(await talk.hear()) for _ in range(2)]
-            assert sorted(told) == [("reload", "svc1", "reload"), ("reload", "svc2", "reload")]
-            # Which services went meanwhile cannot be told to one that asked for all.
-            assert await closed_with(all_changes) == 1013
-            await registered(node, "i9")
-            assert brief(await talk.hear()) == ("new", "svc1", "i9")
-            assert site.metric("artemis_push_reloads_total", cause="behind") == 2
-
-    play(story)
+    cluster = LoopbackCluster("n1", "n2", limits=StateLimits(changes_max=2))
+    node = cluster["n1"]
+    async with serving(node) as site, site.open(CHANGES) as talk, site.open(ALL_CHANGES) as all_changes:
+        await talk.subscribe("svc1")
+        await talk.subscribe("svc2")
+        node.follows = False
+        for _ in range(5):
+            await registered(cluster["n2"], "i1")
+        node.install_snapshot(cluster["n2"])
+        told = [brief(await talk.hear()) for _ in range(2)]
+        assert sorted(told) == [("reload", "svc1", "reload"), ("reload", "svc2", "reload")]
+        # Which services went meanwhile cannot be told to one that asked for all.
+        assert await closed_with(all_changes) == 1013
+        await registered(node, "i9")
+        assert brief(await talk.hear()) == ("new", "svc1", "i9")
+        assert site.metric("artemis_push_reloads_total", cause="behind") == 2
 
 
-def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
+@played
+async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
     """It looks up at once in its receiving thread, and sees no pong until all that came before it are done."""
+    ids = [f"svc{number}" for number in range(100)]
+    told: list[str] = []
+    may_go_on = asyncio.Event()
 
-    async def story() -> None:
-        ids = [f"svc{number}" for number in range(100)]
-        told: list[str] = []
-        may_go_on = asyncio.Event()
+    async def look_up(text: str) -> None:
+        told.append(orjson.loads(text)["instance"]["serviceId"])
+        await may_go_on.wait()
 
-        async def look_up(text: str) -> None:
-            told.append(orjson.loads(text)["instance"]["serviceId"])
-            await may_go_on.wait()
-
-        async with serving(LoopbackCluster("n1")["n1"]) as site:
-            url = f"ws://127.0.0.1:{site.port}{CHANGES}"
-            busy = await WebSocket.connect(
-                url, look_up, lambda: None, lambda: None, timeout_s=5, message_chars_max=JAVA_BUFFER_BYTES
-            )
-            for one in ids:
-                busy.send_text(orjson.dumps({"serviceId": one}))
-            await until(lambda: bool(told))
-            async with site.open(CHANGES) as other:
-                # Others are told at once, so many times that all could have been told to the first.
-                for number in range(len(ids)):
-                    await other.subscribe(f"other{number}")
-            sent = site.metric("artemis_push_messages_total", kind="discovery") - len(ids)
-            assert 1 <= sent <= reloads.TOLD_AT_ONCE
-            may_go_on.set()
-            await until(lambda: len(told) >= len(ids))
-            assert sorted(told) == sorted(ids)
-            busy.close()
-
-    play(story)
+    async with serving(LoopbackCluster("n1")["n1"]) as site:
+        url = f"ws://127.0.0.1:{site.port}{CHANGES}"
+        busy = await WebSocket.connect(
+            url, look_up, lambda: None, lambda: None, timeout_s=5, message_chars_max=JAVA_BUFFER_BYTES
+        )
+        for one in ids:
+            busy.send_text(orjson.dumps({"serviceId": one}))
+        await until(lambda: bool(told))
+        async with site.open(CHANGES) as other:
+            # Others are told at once, so many times that all could have been told to the first.
+            for number in range(len(ids)):
+                await other.subscribe(f"other{number}")
+        sent = site.metric("artemis_push_messages_total", kind="discovery") - len(ids)
+        assert 1 <= sent <= reloads.TOLD_AT_ONCE
+        may_go_on.set()
+        await until(lambda: len(told) >= len(ids))
+        assert sorted(told) == sorted(ids)
+        busy.close()
 
 
-def test_many_instances_too_long_for_the_client_are_one_reload_at_a_time() -> None:
-    async def story() -> None:
-        cluster = LoopbackCluster("n1")
-        async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
-            await talk.subscribe("svc1")
-            big = {"big": "x" * 10_000}
-            items = [instance("svc1", f"i{number}", metadata=big) for number in range(20)]
-            await cluster["n1"].propose(register(*items), timeout_ms=1_000)
-            assert brief(await talk.hear()) == ("reload", "svc1", "reload")
-            await registered(cluster["n1"], "small")
+@played
+async def test_many_instances_too_long_for_the_client_are_one_reload_at_a_time() -> None:
+    cluster = LoopbackCluster("n1")
+    async with serving(cluster["n1"]) as site, site.open(CHANGES) as talk:
+        await talk.subscribe("svc1")
+        big = {"big": "x" * 10_000}
+        items = [instance("svc1", f"i{number}", metadata=big) for number in range(20)]
+        await cluster["n1"].propose(register(*items), timeout_ms=1_000)
+        assert brief(await talk.hear()) == ("reload", "svc1", "reload")
+        await registered(cluster["n1"], "small")
+        last = await talk.hear()
+        while brief(last) == ("reload", "svc1", "reload"):
             last = await talk.hear()
-            while brief(last) == ("reload", "svc1", "reload"):
-                last = await talk.hear()
-            assert brief(last) == ("new", "svc1", "small")
-            assert site.metric("artemis_push_reloads_total", cause="too-large") <= 2
-
-    play(story)
+        assert brief(last) == ("new", "svc1", "small")
+        assert site.metric("artemis_push_reloads_total", cause="too-large") <= 2
 
 
 def test_a_client_that_takes_nothing_is_cut_and_others_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -232,18 +212,16 @@ def test_a_client_that_takes_nothing_is_cut_and_others_go_on(monkeypatch: pytest
         play(story)
 
 
-def test_pongs_come_in_time_while_many_pushes_go_to_many_sessions() -> None:
-    async def story() -> None:
-        cluster = LoopbackCluster("n1")
-        async with serving(cluster["n1"]) as site, AsyncExitStack() as stack:
-            talks = [await stack.enter_async_context(site.open(CHANGES)) for _ in range(20)]
-            for talk in talks:
-                await talk.subscribe("svc1")
-            ids = [f"i{number}" for number in range(500)]
-            await registered(cluster["n1"], *ids)
-            async with asyncio.timeout(1.0):
-                await (await talks[-1].connection.ping())
-            for talk in talks:
-                assert [brief(await talk.hear())[2] for _ in ids] == ids
-
-    play(story)
+@played
+async def test_pongs_come_in_time_while_many_pushes_go_to_many_sessions() -> None:
+    cluster = LoopbackCluster("n1")
+    async with serving(cluster["n1"]) as site, AsyncExitStack() as stack:
+        talks = [await stack.enter_async_context(site.open(CHANGES)) for _ in range(20)]
+        for talk in talks:
+            await talk.subscribe("svc1")
+        ids = [f"i{number}" for number in range(500)]
+        await registered(cluster["n1"], *ids)
+        async with asyncio.timeout(1.0):
+            await (await talks[-1].connection.ping())
+        for talk in talks:
+            assert [brief(await talk.hear())[2] for _ in ids] == ids

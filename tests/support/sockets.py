@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from functools import wraps
+from typing import Any, ParamSpec
 
 import orjson
 import uvicorn
@@ -18,6 +19,8 @@ from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.settings import HttpSettings
 from tests.support.http import NOW_MS
+
+P = ParamSpec("P")
 
 DEADLINE_S = 20.0
 HEARTBEAT = "/artemis/websocket/registry/heartbeat"
@@ -109,6 +112,11 @@ def play(story: Callable[[], Awaitable[None]]) -> None:
             await story()
 
     asyncio.run(within())
+
+
+def played(story: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+    """A test that is one story."""
+    return wraps(story)(lambda *args, **kwargs: play(lambda: story(*args, **kwargs)))
 
 
 def brief(push: dict[str, Any]) -> tuple[str, str, str]:
