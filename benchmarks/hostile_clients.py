@@ -1,4 +1,4 @@
-"""Clients that hurt a node as much as they can, for ``benchmarks hostile --load``. All but one share an address."""
+"""Clients that hurt a node as much as they can, for ``benchmarks hostile --load``. They share one address."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ from jepsen_lite.cluster import HOST
 from jepsen_lite.registry import LOOKUP, REGISTER, instance, instances_body, lookup_body
 
 ADDRESS = "127.0.0.66"
-WRITER_ADDRESS = "127.0.0.67"
-"""Among the others it would get so few turns that a node's bounded stores are still filling after ten minutes."""
 PAUSE_S = 0.05
 """After a connection that the node refused or cut."""
 PIPELINED = 20
@@ -142,7 +140,7 @@ async def _again(port: int, client: Callable[[Hostile], Awaitable[None]], done: 
         plain = socket.socket()
         plain.setblocking(False)
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
-        plain.bind((WRITER_ADDRESS if client is Hostile.write else ADDRESS, 0))
+        plain.bind((ADDRESS, 0))
         try:
             await loop.sock_connect(plain, (HOST, port))
             reader, writer = await asyncio.open_connection(sock=plain)
