@@ -72,6 +72,8 @@ class ServiceChanges:
 
 CALLED_AT_ONCE = 128
 """Readers woken in one turn of the event loop: some milliseconds of work."""
+TIMER_SECONDS = 0.001
+"""Precision of the event loop's timers."""
 SERVICE_BYTES = 400
 """Cost of a service in a subscription, in addition to its id and another spelling of it."""
 BATCH_CHANGES_MAX = 250
@@ -206,13 +208,8 @@ class ChangeFeed:
 
     # For subscriptions
 
-    def _wait(self, subscription: Subscription, services: Iterable[str] | None) -> None:
-        """Add ``subscription``, which has seen everything, to the idle readers of ``services``."""
-        self._idle += 1
-        self._loop = asyncio.get_running_loop()
-        self._enlist(subscription, services)
-
     def _enlist(self, subscription: Subscription, services: Iterable[str] | None) -> None:
+        """Add ``subscription``, which has seen everything, to the idle readers of ``services``."""
         for service in (None,) if services is None else services:
             self._idle_of.setdefault(service, {})[subscription] = None
 
@@ -227,6 +224,8 @@ class ChangeFeed:
 
     def _read(self, position: int, services: frozenset[str] | None) -> Sequence[Change] | Compacted:
         self._advance()
+        if position >= self._revision:
+            return ()
         registry = self._node.registry
         if services is None or position < registry.changes_oldest:
             return registry.changes_since(position)
@@ -247,7 +246,7 @@ def _size_of(services: frozenset[str] | None) -> int:
 class Subscription:
     """A position in the feed. One reader; a context manager that closes it. It is of no use afterwards."""
 
-    __slots__ = ("_feed", "_idle", "_position", "_reloads", "_waiter", "client", "services")
+    __slots__ = ("_feed", "_idle", "_position", "_reloads", "_timer", "_waiter", "client", "services")
 
     def __init__(
         self, feed: ChangeFeed, position: int, services: frozenset[str] | None, client: Client, *, reloads: bool
@@ -262,6 +261,7 @@ class Subscription:
         self._idle = False
         """In the index of idle readers: it has seen everything up to the feed's revision."""
         self._waiter: asyncio.Future[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     @property
     def revision(self) -> int:
@@ -275,28 +275,19 @@ class Subscription:
 
         May be cancelled: the next call then returns what this one would have.
         """
-        timer: asyncio.TimerHandle | None = None
-        timed_out = False
-
-        def expire() -> None:
-            nonlocal timed_out
-            timed_out = True
-            self._call()
-
-        try:
-            while (found := self._take()) is None:
-                if timed_out or (self._feed.draining and wait_s is not None):
+        loop = self._feed._loop = asyncio.get_running_loop()
+        deadline = None if wait_s is None else loop.time() + wait_s
+        while (found := self._take()) is None:
+            if deadline is not None:
+                if self._feed.draining or deadline - loop.time() < TIMER_SECONDS:
                     return Batch((), self.revision)
-                loop = asyncio.get_running_loop()
-                self._waiter = loop.create_future()
-                if timer is None and wait_s is not None:
-                    timer = loop.call_later(wait_s, expire)
-                await self._waiter
-            return found
-        finally:
-            self._waiter = None
-            if timer is not None:
-                timer.cancel()
+                # An earlier timer stays: a new one for each change would be a tenth of its cost.
+                if self._timer is None or self._timer.when() > deadline + TIMER_SECONDS:
+                    self._wake()
+                    self._timer = loop.call_at(deadline, self._wake)
+            self._waiter = loop.create_future()
+            await self._waiter
+        return found
 
     def seek(self, revision: int) -> None:
         """Continue after ``revision``: that of the state read because of ``Behind``."""
@@ -330,6 +321,8 @@ class Subscription:
     def close(self) -> None:
         """Forget it. A pending ``next`` does not return any more: cancel it."""
         if self in self._feed.readers:
+            self._waiter = None
+            self._wake()
             self._stop_waiting()
             self._feed._leave(self, self.services)
             self._feed._memory.give(self.client, _size_of(self.services))
@@ -358,7 +351,8 @@ class Subscription:
             return self._cut(changes, feed._revision)
         self._position = max(self._position, feed._revision)
         self._idle = True
-        feed._wait(self, self.services)
+        feed._idle += 1
+        feed._enlist(self, self.services)
         return None
 
     def _cut(self, changes: Sequence[Change], revision: int) -> Batch:
@@ -386,6 +380,13 @@ class Subscription:
         """Let the reader look."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
+
+    def _wake(self) -> None:
+        """End the timer, and let the reader look."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._call()
 
     def _stop_waiting(self) -> None:
         self._feed._advance()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -301,13 +302,15 @@ def test_a_cancelled_reader_loses_nothing() -> None:
     play(story)
 
 
-def test_a_bookmark_comes_when_the_time_is_over() -> None:
+@pytest.mark.parametrize("earlier_wait_s", [None, 0.02, 3600])
+def test_a_bookmark_comes_when_its_own_time_is_over(earlier_wait_s: float | None) -> None:
     async def story(scene: Scene) -> None:
         with scene.feed.subscribe(services=("a",)) as reader:
-            asked = asyncio.ensure_future(reader.next(wait_s=0.05))
-            await turns()
-            await scene.register("b")
-            assert await asked == Batch((), 1)
+            await asyncio.gather(reader.next(earlier_wait_s), scene.register("a"))
+            began = time.monotonic()
+            bookmark, _ = await asyncio.gather(reader.next(wait_s=0.1), scene.register("b"))
+            assert bookmark == Batch((), 2)
+            assert time.monotonic() - began >= 0.1 - feed_module.TIMER_SECONDS
 
     play(story)
 
@@ -339,14 +342,14 @@ def test_nothing_is_kept_of_a_closed_reader() -> None:
     async def story(scene: Scene) -> None:
         for services in (None, ("a", "b")):
             reader = scene.feed.subscribe(services=services)
-            asked = asyncio.ensure_future(reader.next())
+            asked = asyncio.ensure_future(reader.next(wait_s=3600))
             await turns()
             asked.cancel()
             await turns()
             reader.close()
             reader.close()
         feed = scene.feed
-        assert (feed.subscriptions, feed._idle, feed._idle_of) == (0, 0, {})
+        assert (feed.subscriptions, feed._idle, feed._idle_of, reader._timer) == (0, 0, {}, None)
         with pytest.raises(RuntimeError, match="closed"):
             await reader.next()
 
