@@ -2,11 +2,11 @@
 
 All clients live in this process, on the same cores as the nodes. Each holds a WebSocket over which it renews its
 instances every five seconds and pings every second, as the Java SDK does. A witness reads every change of the registry
-meanwhile: a removed instance whose owner had a renewal acknowledged within its TTL is lost, and then the command fails.
+meanwhile: a removed instance is lost, and then the command fails.
 
 A Java client that meets the dead node five times in 20 s waits, by its own rule, until those 20 s are over. With three
 nodes and one of them dead for good that happens to one in eighty of those that were connected to it, and costs them
-their leases. Such removals are counted apart, as silent. If no client waited so, they fail the command too.
+their leases. Only the removals of such a client are excused, and counted as silent.
 """
 
 from __future__ import annotations
@@ -73,8 +73,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kept(self) -> bool:
-        unexplained = self.silent and "reconnect held back" not in self.events
-        return not (self.lost or unexplained or self.missing or self.unregistered)
+        return not (self.lost or self.missing or self.unregistered)
 
 
 @click.command()

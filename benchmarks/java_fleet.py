@@ -98,9 +98,9 @@ class Witness:
     ttl_s: float
     version: int = 0
     lost: list[str] = field(default_factory=list)
-    """Instances that were removed although their owner had a renewal acknowledged within the TTL."""
+    """Instances that were removed, other than the ``silent`` ones."""
     silent: list[str] = field(default_factory=list)
-    """Instances that were removed because nothing came from their owner for as long as the TTL."""
+    """Instances that were removed after their owner had held back a reconnect and renewed nothing for a TTL."""
     unanswered_polls: int = 0
     _connections: dict[str, Connection] = field(default_factory=dict)
 
@@ -130,7 +130,8 @@ class Witness:
     def _removed(self, removed: Json, now: float) -> None:
         owner = self.fleet.owners[removed["serviceId"], removed["instanceId"]]
         age_s = now - (owner.last_renewal_sent or 0.0)
-        record = self.lost if age_s < self.ttl_s else self.silent
+        held_back = owner.session.held_back_at > now - age_s
+        record = self.silent if held_back and age_s >= self.ttl_s else self.lost
         record.append(f"{removed['instanceId']}: removed at most {age_s:.1f} s after the start of its last renewal")
 
     async def listed(self, node: str) -> set[Key]:

@@ -43,6 +43,8 @@ class Session:
         self._connecting = asyncio.Lock()
         self._closed_now = asyncio.Event()
         self.connected_to: str | None = None
+        self.held_back_at = 0.0
+        """When it last did not connect because it had done so too often."""
         self._stopped = False
 
     @property
@@ -113,6 +115,7 @@ class Session:
                 self._connects.popleft()
             if len(self._connects) >= self._settings.reconnects_max:
                 self._observed.count("reconnect held back")
+                self.held_back_at = now
                 return
             self._connects.append(now)
             context = self._addresses.get()
