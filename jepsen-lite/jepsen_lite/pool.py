@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from jepsen_lite.cluster import Cluster
-from jepsen_lite.http1 import Answer, Connection
+from jepsen_lite.http1 import Answer, Connection, NotSent
+
+HANDSHAKES_MAX = 2
+"""With one node at a time. Each costs this process milliseconds: hundreds would all time out, and begin again."""
 
 
 @dataclass(slots=True)
@@ -16,6 +20,7 @@ class Pool:
     cluster: Cluster
     timeout_s: float
     _idle: dict[str, list[Connection]] = field(default_factory=dict)
+    _handshakes: Counter[str] = field(default_factory=Counter)
 
     async def request(
         self, node: str, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None
@@ -23,10 +28,19 @@ class Pool:
         """Raises ``NotSent`` or ``Lost``."""
         idle = self._idle.setdefault(node, [])
         connection = idle.pop() if idle else self.cluster.connection(node)
+        is_new = self.cluster.tls is not None and connection.idle_closed()
+        if is_new and self._handshakes[node] >= HANDSHAKES_MAX:
+            connection.close()
+            raise NotSent("too many handshakes at once")
+        self._handshakes[node] += is_new
         try:
             return await connection.request(method, path, body, headers, timeout_s=self.timeout_s)
         finally:
-            idle.append(connection)
+            self._handshakes[node] -= is_new
+            if connection.idle_closed():
+                connection.close()
+            else:
+                idle.append(connection)
 
     async def aclose(self) -> None:
         for connection in [one for idle in self._idle.values() for one in idle]:
