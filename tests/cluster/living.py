@@ -57,7 +57,7 @@ class Living:
         end = asyncio.get_running_loop().time() + seconds
         silent = True
         seen = 0
-        while asyncio.get_running_loop().time() < end or silent:
+        while asyncio.get_running_loop().time() < end or silent or seen < 5:
             for node in readers:
                 with contextlib.suppress(NotSent, Lost):
                     found = instances_in(await calls.lookup(node, self._service))
@@ -66,7 +66,6 @@ class Living:
                         assert ids >= set(self.ids), f"{node} lost {set(self.ids) - ids}"
                         silent = "silent" in ids
                         seen += 1
-            assert asyncio.get_running_loop().time() < end + 20, "the silent instance never ended"
+            assert asyncio.get_running_loop().time() < end + 20, f"after {seen} reads: {silent=}"
             await asyncio.sleep(0.1)
-        assert seen >= 5
         assert self.beats >= 2
