@@ -73,7 +73,7 @@ class _LeaseRun:
         started = time.monotonic()
         self._clock: Callable[[], float] = lambda: time.monotonic() - started
         self._leases = Leases(self._clock)
-        self._pool = Pool(cluster, TIMEOUT_S)
+        self._pool = Pool(cluster, TIMEOUT_S, handshakes_max=2)
         self._outages = Outages(0.0)
         self._struck: list[Struck] = []
         self._not_healed = ""

@@ -9,9 +9,6 @@ from dataclasses import dataclass, field
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.http1 import Answer, Connection, NotSent
 
-HANDSHAKES_MAX = 2
-"""With one node at a time. Each costs this process milliseconds: hundreds would all time out, and begin again."""
-
 
 @dataclass(slots=True)
 class Pool:
@@ -19,6 +16,8 @@ class Pool:
 
     cluster: Cluster
     timeout_s: float
+    handshakes_max: int | None = field(default=None, kw_only=True)
+    """With one node at a time; further requests are not sent. Hundreds would all miss a short time limit."""
     _idle: dict[str, list[Connection]] = field(default_factory=dict)
     _handshakes: Counter[str] = field(default_factory=Counter)
 
@@ -29,7 +28,7 @@ class Pool:
         idle = self._idle.setdefault(node, [])
         connection = idle.pop() if idle else self.cluster.connection(node)
         is_new = self.cluster.tls is not None and connection.idle_closed()
-        if is_new and self._handshakes[node] >= HANDSHAKES_MAX:
+        if is_new and self._handshakes[node] == self.handshakes_max:
             connection.close()
             raise NotSent("too many handshakes at once")
         self._handshakes[node] += is_new
