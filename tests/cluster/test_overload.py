@@ -16,7 +16,7 @@ import pytest
 from jepsen_lite.metrics import rss_bytes, value_of
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.registry import evidence_of, outcome_of
-from tests.cluster.calls import NODES, Calls, calls_on, eventually, revision, succeeded
+from tests.cluster.calls import Calls, calls_on, eventually, revision, succeeded
 from tests.support.small_queue_node import PENDING_PROPOSALS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
@@ -61,22 +61,24 @@ class Load:
         return sum(count for (at, found, _), count in self.answers.items() if (at, found) == (node, code))
 
 
-async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(tmp_path: Path, service: str) -> None:
-    cluster = ProxiedCluster(tmp_path, command=SMALL_QUEUE_NODE)
-    with cluster:
-        leader = cluster.leader()
-        slow = next(node for node in NODES if node != leader)
+@pytest.mark.parametrize(("size", "secure"), [(3, False), pytest.param(5, True, marks=pytest.mark.slow)])
+async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
+    tmp_path: Path, service: str, size: int, secure: bool
+) -> None:
+    with ProxiedCluster(tmp_path, size=size, secure=secure, command=SMALL_QUEUE_NODE) as cluster:
+        leader, slow = cluster.leader(), cluster.followers()[0]
         async with calls_on(cluster) as calls:
             succeeded(await calls.register(slow, service, ["first"]))
-            before = {node: rss_bytes(cluster.nodes[node].pid) for node in NODES}
-            cluster.proxies.slow(slow, SLOW_S)
             load, writers = Load(service), PENDING_PROPOSALS // 2
+            targets = [leader] * writers + [slow] * (3 * PENDING_PROPOSALS)
+            # Opens the connections: hundreds of TLS handshakes take seconds, which would count as time to refuse.
+            await asyncio.gather(*(calls.request(node, "GET", "/livez") for node in targets))
+            before = {node: rss_bytes(cluster.nodes[node].pid) for node in cluster.ids}
+            cluster.proxies.slow(slow, SLOW_S)
             lags_s: list[float] = []
             async with asyncio.TaskGroup() as tasks:
-                for _ in range(writers):
-                    tasks.create_task(load.write(calls, leader))
-                for _ in range(3 * PENDING_PROPOSALS):
-                    tasks.create_task(load.write(calls, slow))
+                for node in targets:
+                    tasks.create_task(load.write(calls, node))
                 end = time.monotonic() + LOAD_S
                 while time.monotonic() < end:
                     lags_s.append(await asyncio.to_thread(value_of, cluster, slow, "artemis_raft_apply_lag_seconds"))
@@ -101,7 +103,7 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(tmp
                 return revision(succeeded(await calls.register(slow, service, ["last"])))
 
             assert await eventually(write_last, "the slow node accepts a write") > len(load.acknowledged)
-            for node in NODES:
+            for node in cluster.ids:
                 found: set[str] = set()
                 for number in range(50):
                     found |= await calls.eventual_ids(node, f"{service}-{number}")
