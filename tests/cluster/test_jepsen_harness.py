@@ -1,10 +1,11 @@
 """The whole harness against stand-in nodes: it passes a sound cluster and finds each planted defect.
 
-The nodes are ``tests/support/fake_node.py``: real processes that are killed and stopped like real nodes.
+The stand-ins are ``tests/support/fake_node.py``: real processes that are killed and stopped like real nodes.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -15,6 +16,8 @@ from pathlib import Path
 import pytest
 
 from jepsen_lite.cluster import Cluster, ClusterError, free_ports
+from jepsen_lite.http1 import NotSent
+from jepsen_lite.pool import Pool
 from jepsen_lite.run import Settings, run
 from jepsen_lite.witness import Limits
 
@@ -103,3 +106,15 @@ def test_free_ports_are_different_and_below_those_of_outgoing_connections() -> N
     assert len(set(ports)) == 40
     lowest = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     assert max(ports) < lowest
+
+
+@pytest.mark.anyio
+async def test_a_pool_bounds_its_handshakes_and_not_its_open_connections(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1, secure=True) as cluster:
+        pool = Pool(cluster, 10, handshakes_max=2)
+        for refused in (3, 1, 0):
+            ends = await asyncio.gather(
+                *(pool.request("n1", "GET", "/livez") for _ in range(5)), return_exceptions=True
+            )
+            assert [type(end) for end in ends if isinstance(end, Exception)] == [NotSent] * refused
+        await pool.aclose()
