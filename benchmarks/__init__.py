@@ -1,4 +1,4 @@
-"""Side-by-side measurements of a local three-node cluster and etcd. One command: ``python -m benchmarks.run``."""
+"""Measurements of local clusters, alone and beside etcd and Consul. ``python -m benchmarks`` lists them."""
 
 import sys
 from pathlib import Path

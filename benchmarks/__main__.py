@@ -2,7 +2,19 @@
 
 import sys
 
-from benchmarks import client_soak, commit, handling, hostile, java_clients, peers, scale, security, state, watchers
+from benchmarks import (
+    client_soak,
+    commit,
+    handling,
+    hostile,
+    java_clients,
+    overload,
+    peers,
+    scale,
+    security,
+    state,
+    watchers,
+)
 
 NAMED = {
     "client-soak": client_soak.main,
@@ -10,6 +22,7 @@ NAMED = {
     "handling": handling.main,
     "hostile": hostile.main,
     "java-clients": java_clients.main,
+    "overload": overload.main,
     "peers": peers.main,
     "scale": scale.main,
     "security": security.main,
