@@ -69,8 +69,8 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
         leader, slow = cluster.leader(), cluster.followers()[0]
         async with calls_on(cluster) as calls:
             succeeded(await calls.register(slow, service, ["first"]))
-            load, writers = Load(service), PENDING_PROPOSALS // 2
-            targets = [leader] * writers + [slow] * (3 * PENDING_PROPOSALS)
+            load = Load(service)
+            targets = [leader] * (PENDING_PROPOSALS // 2) + [slow] * (3 * PENDING_PROPOSALS)
             # Opens the connections: hundreds of TLS handshakes take seconds, which would count as time to refuse.
             await asyncio.gather(*(calls.request(node, "GET", "/livez") for node in targets))
             before = {node: rss_bytes(cluster.nodes[node].pid) for node in cluster.ids}
@@ -83,6 +83,9 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
                 while time.monotonic() < end:
                     lags_s.append(await asyncio.to_thread(value_of, cluster, slow, "artemis_raft_apply_lag_seconds"))
                     await asyncio.sleep(0.1)
+                # At its slowest: its links stay open for longer than a write may wait.
+                await asyncio.to_thread(cluster.proxies.isolate, slow)
+                succeeded(await calls.register(leader, service, ["not held up"]))
                 load.stopped = True
 
             assert load.of(slow, "service-unavailable") + load.of(slow, "rate-limited") > 0, load.answers
@@ -90,9 +93,6 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
             # Those that were let in may be refused when their time is up. Most find the queue full.
             assert median(load.refusals_s) < 1, "a refusal must not wait for what it is refused for"
             assert any("too many writes" in text for text in load.texts), sorted(load.texts)[:3]
-            # For each write that may be under way there: a busy machine slows both.
-            rates = load.of(leader, "success") / writers, load.of(slow, "success") / PENDING_PROPOSALS
-            assert rates[0] > rates[1], "the slow node must not hold up the leader"
             assert max(lags_s) > SLOW_S, "the slow node does not say that it is behind"
             for node, bytes_before in before.items():
                 assert rss_bytes(cluster.nodes[node].pid) - bytes_before < MEMORY_GROWTH_BYTES_MAX, node
