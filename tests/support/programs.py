@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+import httpx
 import pytest
 
 from jepsen_lite.cluster import HOST, Cluster
@@ -55,7 +56,7 @@ def eventually(attempt: Callable[[], T], what: str) -> T:
     while True:
         try:
             return attempt()
-        except (AssertionError, OSError) as exc:
+        except (AssertionError, OSError, httpx.TransportError) as exc:
             if time.monotonic() > deadline:
                 raise AssertionError(f"not within {SETTLE_S:g} s: {what}: {exc}") from exc
         time.sleep(0.1)
