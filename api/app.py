@@ -20,30 +20,30 @@ from prometheus_client.process_collector import ProcessCollector
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from artemis.access import Right
-from artemis.api.access.browsers import Browsers
-from artemis.api.access.door import Door
-from artemis.api.answers import NOT_APPLIED, OUTCOME, UNKNOWN, Heads, Refusal, fault_body, head_bytes
-from artemis.api.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
+from artemis.api.config.settings import HttpSettings
 from artemis.api.console.site import ROOT as CONSOLE
 from artemis.api.console.site import Site
-from artemis.api.context import HandlerContext
-from artemis.api.dialects import WRITES
-from artemis.api.discovery.filters import DiscoveryFilters, Filter
-from artemis.api.endpoints import Endpoint, OpenPaths, http_endpoints, open_paths, socket_endpoints
-from artemis.api.faults import ClientGone, Headers, HttpFault, WrongShape
-from artemis.api.integrations.targets import LeftOut
-from artemis.api.integrations.views import Views
+from artemis.api.http.answers import NOT_APPLIED, OUTCOME, UNKNOWN, Heads, Refusal, fault_body, head_bytes
+from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.endpoints import Endpoint, OpenPaths, http_endpoints, open_paths, socket_endpoints
+from artemis.api.http.faults import ClientGone, Headers, HttpFault, WrongShape
+from artemis.api.http.openapi.document import openapi_routes
+from artemis.api.http.origins import Browsers
+from artemis.api.http.requests import REQUEST_ID, Request
+from artemis.api.http.sockets import Sockets
 from artemis.api.metrics import HttpMetrics, Scraped, of_node
-from artemis.api.openapi.document import openapi_routes
-from artemis.api.push.sessions import Sessions
-from artemis.api.replicated_registry import ReplicatedRegistry
-from artemis.api.requests import REQUEST_ID, Request
+from artemis.api.protocols.artemis.dialects import WRITES
+from artemis.api.protocols.artemis.push.sessions import Sessions
+from artemis.api.protocols.artemis.status.deployment import Deployment, of_http_settings
+from artemis.api.protocols.artemis.status.probes import operation_routes
+from artemis.api.protocols.artemis.watch.shared import Watches
+from artemis.api.protocols.common.targets import LeftOut
+from artemis.api.protocols.common.views import Views
 from artemis.api.server.http_cycle import ANSWER
-from artemis.api.settings import HttpSettings
-from artemis.api.sockets import Sockets
-from artemis.api.status.deployment import Deployment, of_http_settings
-from artemis.api.status.probes import operation_routes
-from artemis.api.watch.shared import Watches
+from artemis.api.service.auth import Door
+from artemis.api.service.filters import DiscoveryFilters, Filter
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError
 
 PREFLIGHT_AGE_S = 3600

@@ -24,15 +24,15 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from artemis.api.backups.files import VERSION, BackupSchedule
-from artemis.api.budget import Budget
-from artemis.api.context import HandlerContext
-from artemis.api.integrations.dns.process import DnsProcess
-from artemis.api.integrations.views import Views
-from artemis.api.push.sessions import KINDS, Sessions
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.sockets import Sockets
+from artemis.api.jobs.backups import VERSION, BackupSchedule
+from artemis.api.protocols.artemis.push.sessions import KINDS, Sessions
+from artemis.api.protocols.artemis.watch.shared import Watches
+from artemis.api.protocols.common.views import Views
+from artemis.api.protocols.dns.process import DnsProcess
+from artemis.api.server.limits import Budget
 from artemis.api.server.stalls import THRESHOLD_S
-from artemis.api.sockets import Sockets
-from artemis.api.watch.shared import Watches
 from artemis.consensus.links.settings import LinkCounters
 from artemis.consensus.status import UNKNOWN_MS, Durations, NodeStatus
 from artemis.consensus.tls.certificates import Certificates

@@ -20,17 +20,13 @@ import uvloop
 from prometheus_client import CollectorRegistry
 from starlette.types import ASGIApp
 
-from artemis.api.access.audit import AuditLog
-from artemis.api.access.door import Door, own_token
-from artemis.api.addresses import Address
 from artemis.api.app import create_app
-from artemis.api.backups.files import BackupSchedule
+from artemis.api.config.addresses import Address
 from artemis.api.config.rules import read_private, weaknesses
+from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
 from artemis.api.config.table import ConfigError, quote, shown, values
-from artemis.api.discovery.filters import DiscoveryFilters, Filter, installed
-from artemis.api.integrations.dns.process import DnsProcess, DnsSockets
-from artemis.api.integrations.targets import LeftOut
+from artemis.api.jobs.backups import BackupSchedule
 from artemis.api.metrics import (
     EventLoopMetrics,
     HttpMetrics,
@@ -41,15 +37,19 @@ from artemis.api.metrics import (
     of_links,
     of_log,
 )
+from artemis.api.protocols.artemis.status.probes import summary
+from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
+from artemis.api.protocols.common.targets import LeftOut
+from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.readers.lending import LendingProtocol, Readers
 from artemis.api.reload import Reload, announced, cluster_settings
 from artemis.api.server import logs, systemd
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, Listener, Parts, StartError, serve
-from artemis.api.settings import Config
-from artemis.api.status.probes import summary
-from artemis.api.status.protection_log import ProtectionLog
+from artemis.api.service.audit import AuditLog
+from artemis.api.service.auth import Door, own_token
+from artemis.api.service.filters import DiscoveryFilters, Filter, installed
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node, NodeConfig
 from artemis.consensus.settings import Timing

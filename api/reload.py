@@ -7,12 +7,12 @@ import logging
 from collections.abc import Collection
 
 from artemis.api.app import Application
+from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings, Reloaded
 from artemis.api.config.table import ConfigError
+from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
-from artemis.api.settings import Config
-from artemis.api.status.deployment import of_config
 from artemis.commands import ClusterSetting, Configure, Limit, Retain
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node

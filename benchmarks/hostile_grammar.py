@@ -16,8 +16,8 @@ from urllib.parse import quote_plus
 
 import msgspec
 
-from artemis.api.dialects import shapes
-from artemis.api.requests import OPTION_HEADERS
+from artemis.api.http.requests import OPTION_HEADERS
+from artemis.api.protocols.artemis.dialects import shapes
 
 BYTES_MAX = 2_200_000
 """A little more than a node takes."""

@@ -25,8 +25,8 @@ import uvloop
 
 from artemis.api import app
 from artemis.api.cli import node
-from artemis.api.endpoints import Endpoint, OpenPaths, http_endpoints, open_paths, socket_endpoints
-from artemis.api.sockets import SocketEndpoint
+from artemis.api.http.endpoints import Endpoint, OpenPaths, http_endpoints, open_paths, socket_endpoints
+from artemis.api.http.sockets import SocketEndpoint
 from benchmarks.wrk import BenchmarkError
 
 VARIABLE = "METER"

@@ -16,7 +16,7 @@ from typing import Any
 import httpx
 
 from artemis.api.app import create_app
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.sync import ArtemisClient
 from artemis.commands import (
@@ -123,7 +123,7 @@ class _Transport(httpx.BaseTransport, httpx.AsyncBaseTransport):
 
 
 class _Node:
-    """A cluster of one whose log is applied at once. Implements ``artemis.api.replicated_registry``."""
+    """A cluster of one whose log is applied at once. Implements ``artemis.api.service.replicated_registry``."""
 
     node_id = NODE_ID
 

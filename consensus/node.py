@@ -33,7 +33,7 @@ ANNOUNCE_TIMEOUT_MS = 2000
 
 
 class RegistryNode:
-    """Turns the engine's callbacks into futures. Implements ``artemis.api.replicated_registry.ReplicatedRegistry``."""
+    """Turns the engine's callbacks into futures. Implements the ``ReplicatedRegistry`` protocol of ``api``."""
 
     def __init__(self, engine: Engine, loop: asyncio.AbstractEventLoop) -> None:
         self._engine = engine

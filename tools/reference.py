@@ -9,7 +9,7 @@ from pathlib import Path
 from artemis.api.config.table import settings
 
 PAGE = Path(__file__).parent.parent / "docs" / "configuration.md"
-BEGIN = "<!-- settings: made from api/settings.py by `make fix` -->\n"
+BEGIN = "<!-- settings: made from api/config/settings.py by `make fix` -->\n"
 END = "<!-- end of settings -->\n"
 
 
@@ -56,7 +56,7 @@ def main() -> int:
         PAGE.write_text(wanted, encoding="utf-8")
         return 0
     if page != wanted:
-        print(f"{PAGE} differs from api/settings.py; run make fix", file=sys.stderr)
+        print(f"{PAGE} differs from api/config/settings.py; run make fix", file=sys.stderr)
         return 1
     return 0
 

@@ -15,8 +15,8 @@ from artemis.api.cli.output import EXIT_USAGE, Failure, show, table
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from artemis.api.config.settings import Config
     from artemis.api.config.table import Given
-    from artemis.api.settings import Config
 
 _FILE = click.argument("file", type=FILE, required=False)
 

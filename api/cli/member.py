@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from artemis.api.addresses import NAME, NAME_RULE, Address
 from artemis.api.cli.cluster import read, write
 from artemis.api.cli.options import Group
 from artemis.api.cli.output import EXIT_UNKNOWN, Failure, hint, show, table
+from artemis.api.config.addresses import NAME, NAME_RULE, Address
 from artemis.errors import ArtemisError, InvalidInput
 
 

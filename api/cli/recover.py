@@ -28,7 +28,7 @@ def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
     Example: artemis recover --config /etc/artemis/member.toml
     """
     from artemis import backup
-    from artemis.api.backups.files import VERSION, write
+    from artemis.api.jobs.backups import VERSION, write
     from artemis.consensus.storage.disk import FileDisk
     from artemis.consensus.storage.restore import OURS, read_survivor
     from artemis.errors import ArtemisError, InvalidInput

@@ -15,7 +15,7 @@ from artemis.api.cli.options import FILE, Group
 from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, Failure, printable, show, time_of
 
 if TYPE_CHECKING:  # importing it takes longer than printing a help text
-    from artemis.api.settings import Config
+    from artemis.api.config.settings import Config
     from artemis.backup import Backup
 
 
@@ -122,7 +122,7 @@ def _download(file: Path, consistency: str) -> Backup:
     import httpx
 
     from artemis import backup
-    from artemis.api.backups.files import write
+    from artemis.api.jobs.backups import write
     from artemis.errors import DataDamaged
 
     failures: list[str] = []

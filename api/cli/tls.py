@@ -60,8 +60,8 @@ def init(directory: Path, members: tuple[str, ...]) -> None:
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """
-    from artemis.api.addresses import NAME, NAME_RULE, Address
     from artemis.api.cli.authority import Authority
+    from artemis.api.config.addresses import NAME, NAME_RULE, Address
 
     clients: dict[str, Address] = {}
     links: dict[str, Address] = {}

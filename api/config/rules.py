@@ -8,9 +8,9 @@ import stat
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from artemis.api.addresses import Address
+from artemis.api.config.addresses import Address
+from artemis.api.config.settings import Config
 from artemis.api.config.table import ConfigError, Given, quote, shown, values
-from artemis.api.settings import Config
 
 SECRET_BYTES_MIN = 16
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from artemis.api.addresses import Url
+from artemis.api.config.addresses import Url
 from artemis.api.config.rules import check, read_secrets
+from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, Given, filled, quote, settings, values
-from artemis.api.settings import Config
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:

@@ -12,8 +12,8 @@ import msgspec
 from msgspec import inspect
 from msgspec.structs import FieldInfo
 
-from artemis.api.rate_limits import DEFAULT_LIMITS
-from artemis.api.settings import Config
+from artemis.api.config.settings import Config
+from artemis.api.http.rate_limits import DEFAULT_LIMITS
 
 S = TypeVar("S", bound=msgspec.Struct)
 

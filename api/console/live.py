@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from artemis.api.replicated_registry import ReplicatedRegistry
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 LOOK_SECONDS = 0.5
 STREAMS_AT_ONCE = 20

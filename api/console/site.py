@@ -16,14 +16,14 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from artemis.api.budget import Budget, LimitReached
-from artemis.api.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.console.asking import Api, Refused, Row
 from artemis.api.console.live import Live
 from artemis.api.console.orders import ORDERS, ask_order, carry_out
 from artemis.api.console.pages import EVENTS_CALLED, HEIGHT, PAGES, WIDTH, Shown, path_of, state_of
-from artemis.api.context import HandlerContext
+from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
+from artemis.api.http.context import HandlerContext
 from artemis.api.server.arrivals import CERTIFICATE
+from artemis.api.server.limits import Budget, LimitReached
 
 if TYPE_CHECKING:
     from jinja2 import Template

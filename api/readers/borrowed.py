@@ -20,10 +20,9 @@ from msgspec.structs import replace
 from starlette.types import Message
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
-from artemis.api.access.door import Door, Reason
 from artemis.api.app import create_app
-from artemis.api.discovery.filters import installed
-from artemis.api.frames import read_frame
+from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.jobs.frames import read_frame
 from artemis.api.metrics import HttpMetrics
 from artemis.api.readers.copy import Copy, ForNode, read_snapshot
 from artemis.api.readers.heads import REQUEST_BYTES_MAX, LookupHeads
@@ -35,7 +34,8 @@ from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.known_heads import Head
 from artemis.api.server.stalls import StallMonitor
 from artemis.api.server.turns import Turns
-from artemis.api.settings import AccessSettings, HttpSettings
+from artemis.api.service.auth import Door, Reason
+from artemis.api.service.filters import installed
 
 logger = logging.getLogger("artemis.api.readers")
 

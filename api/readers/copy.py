@@ -13,7 +13,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from artemis import snapshot
-from artemis.api.frames import frame, read_frame
+from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.readers import messages
 from artemis.api.readers.messages import Applied, Batch, Loan, Question, Reply, Report, Wanted
 from artemis.api.server.arrivals import CLOCK

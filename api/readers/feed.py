@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable
 
 from artemis import snapshot
-from artemis.api.frames import frame, read_frame
+from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.metrics import HttpMetrics
 from artemis.api.readers import messages
 from artemis.api.readers.messages import Applied, Batch, Loan, Question, Reply, Report, Settings
-from artemis.api.replicated_registry import ReplicatedRegistry
 from artemis.api.server.arrivals import CLOCK
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 
 TICK_SECONDS = 0.05

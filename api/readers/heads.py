@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import httptools
 
-from artemis.api.cache import BoundedCache
-from artemis.api.endpoints import Endpoint
+from artemis.api.http.cache import BoundedCache
+from artemis.api.http.endpoints import Endpoint
 from artemis.api.server.known_heads import KNOWN_BYTES_MAX, Head, size_of
 
 OPERATIONS = ("lookup", "service", "services", "delta")

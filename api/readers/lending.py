@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 from prometheus_client.core import Metric
 
 from artemis.api.app import Application
+from artemis.api.config.settings import Config
 from artemis.api.metrics import HttpMetrics, of_readers
 from artemis.api.readers.feed import TICK_SECONDS, Feed
 from artemis.api.readers.heads import LookupHeads
 from artemis.api.readers.messages import Applied, Loan, Settings
 from artemis.api.server.arrivals import Delayed
 from artemis.api.server.http_protocol import OneWriteProtocol
-from artemis.api.settings import Config
 from artemis.consensus.node import RegistryNode
 
 logger = logging.getLogger(__name__)

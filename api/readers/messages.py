@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct, msgpack
 
+from artemis.api.config.settings import HttpSettings
 from artemis.api.metrics import Observed
-from artemis.api.settings import HttpSettings
 from artemis.commands import UseTokens
 from artemis.consensus.status import NodeStatus
 

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from uvicorn._types import ASGIReceiveCallable, ASGISendCallable, Scope
 
-from artemis.api.budget import Budget, Budgets, Client, LimitReached
+from artemis.api.server.limits import Budget, Budgets, Client, LimitReached
 
 REFUSED_MAX: Final = 100
 """More would use up the files that the journal and the links need."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from artemis.api.cache import BoundedCache
+from artemis.api.http.cache import BoundedCache
 
 HEAD_END: Final = b"\r\n\r\n"
 KNOWN_HEAD_BYTES_MAX: Final = 1024

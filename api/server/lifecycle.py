@@ -29,12 +29,12 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
-from artemis.api.budget import Budgets
 from artemis.api.server.admission import Admission
 from artemis.api.server.arrivals import Arrivals, backlog_of
 from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.api.server.known_heads import KnownHeads
+from artemis.api.server.limits import Budgets
 from artemis.api.server.shared import NodeApplication, ServerConfig
 from artemis.api.server.slow_clients import SlowRequests
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_SECONDS, PONG_SECONDS, SocketProtocol

@@ -6,10 +6,10 @@ from typing import Protocol, runtime_checkable
 
 import uvicorn
 
-from artemis.api.budget import Budgets
 from artemis.api.server.admission import Admission
 from artemis.api.server.arrivals import Arrivals
 from artemis.api.server.known_heads import KnownHeads
+from artemis.api.server.limits import Budgets
 from artemis.api.server.turns import Turns
 
 

@@ -8,7 +8,7 @@ costs requests nothing.
 An unread answer keeps its bytes in memory, and a transport that is told to close waits until they are written. It is
 cut when the client has read nothing for as long.
 
-Slow WebSockets are cut in ``api/sockets.py``.
+Slow WebSockets are cut in ``api/http/sockets.py``.
 """
 
 from __future__ import annotations

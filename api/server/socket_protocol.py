@@ -14,7 +14,7 @@ read, its messages are not read either.
 and no member is heard. So only ``TURN_BYTES`` are parsed in each turn of the event loop, and the handler gets one
 message.
 
-The scope has the extension ``artemis.socket``, which ``api/sockets.py`` uses.
+The scope has the extension ``artemis.socket``, which ``api/http/sockets.py`` uses.
 """
 
 from __future__ import annotations

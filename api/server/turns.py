@@ -21,7 +21,7 @@ from functools import lru_cache, partial
 from types import coroutine
 from typing import Any, Final, ParamSpec, TypeVar
 
-from artemis.api.budget import Budgets
+from artemis.api.server.limits import Budgets
 
 MODEST_PART: Final = 0.1
 """Of the time: hundreds of ordinary requests a second."""

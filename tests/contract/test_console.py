@@ -18,12 +18,12 @@ import pytest
 from starlette.types import Receive, Scope, Send
 
 from artemis.access import Right, Token
-from artemis.api.addresses import IpNetwork
+from artemis.api.config.addresses import IpNetwork
+from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.console import live, site
 from artemis.api.console.pages import PAGES
+from artemis.api.protocols.admin.traffic import operations
 from artemis.api.server.arrivals import CERTIFICATE
-from artemis.api.settings import AccessSettings, HttpSettings
-from artemis.api.traffic import operations
 from artemis.commands import DeleteToken, PutToken
 from tests.support.http import ADMIN, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster

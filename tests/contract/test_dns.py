@@ -23,14 +23,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from artemis.api.cache import ShownRecords
-from artemis.api.integrations.dns.lookups import Lookups
-from artemis.api.integrations.dns.messages import Questions
-from artemis.api.integrations.dns.process import DnsProcess, DnsSockets
-from artemis.api.integrations.dns.server import serve
-from artemis.api.integrations.targets import LeftOut
-from artemis.api.replicated_registry import ReplicatedRegistry
-from artemis.api.settings import DnsSettings, HttpSettings
+from artemis.api.config.settings import DnsSettings, HttpSettings
+from artemis.api.http.cache import ShownRecords
+from artemis.api.protocols.common.targets import LeftOut
+from artemis.api.protocols.dns.lookups import Lookups
+from artemis.api.protocols.dns.messages import Questions
+from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
+from artemis.api.protocols.dns.server import serve
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.commands import Announce, Manage, Register, Registration
 from artemis.management.edits import Begin
 from artemis.management.model import Author, Target
@@ -290,7 +290,7 @@ def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest
             writer.close()
             await writer.wait_closed()
 
-    monkeypatch.setattr("artemis.api.integrations.dns.lookups.REPORT_SECONDS", 1e6)
+    monkeypatch.setattr("artemis.api.protocols.dns.lookups.REPORT_SECONDS", 1e6)
     asyncio.run(run())
 
 
@@ -324,5 +324,5 @@ def test_a_new_process_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
         return started[-1]
 
     monkeypatch.setattr(subprocess, "Popen", start)
-    monkeypatch.setattr("artemis.api.integrations.dns.process.RESTART_SECONDS", 0.01)
+    monkeypatch.setattr("artemis.api.protocols.dns.process.RESTART_SECONDS", 0.01)
     asyncio.run(run())

@@ -8,11 +8,11 @@ from typing import get_args
 import pytest
 
 from artemis.access import RIGHTS, Right
-from artemis.api.access import door
-from artemis.api.addresses import Address, IpNetwork
-from artemis.api.dialects import Kind
-from artemis.api.endpoints import RIGHTS as RIGHT_OF
-from artemis.api.settings import AccessSettings, HttpSettings
+from artemis.api.config.addresses import Address, IpNetwork
+from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.http.endpoints import RIGHTS as RIGHT_OF
+from artemis.api.protocols.artemis.dialects import Kind
+from artemis.api.service import auth as door
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
 

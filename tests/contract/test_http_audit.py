@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from artemis.api.access import audit as audit_log
-from artemis.api.access.audit import AuditLog
-from artemis.api.settings import AuditSettings
+from artemis.api.config.settings import AuditSettings
+from artemis.api.service import audit as audit_log
+from artemis.api.service.audit import AuditLog
 from tests.support.access import REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import NOW_MS, camel_instance
 from tests.support.sockets import play, until

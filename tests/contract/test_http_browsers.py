@@ -9,7 +9,7 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import played, serving

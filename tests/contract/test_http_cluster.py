@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from artemis.api.addresses import Address
-from artemis.api.settings import HttpSettings
-from artemis.api.status.probes import SAMPLES_AT_ONCE, written
+from artemis.api.config.addresses import Address
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.artemis.status.probes import SAMPLES_AT_ONCE, written
 from artemis.commands import Announce
 from artemis.consensus.status import NO_LEADER
 from artemis.model import Member

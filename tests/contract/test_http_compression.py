@@ -8,7 +8,7 @@ import gzip
 import httpx
 import pytest
 
-from artemis.api.compression import KEPT_BODY_BYTES_MAX, Compressor, accepts_gzip
+from artemis.api.http.compression import KEPT_BODY_BYTES_MAX, Compressor, accepts_gzip
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import orjson
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from tests.support.http import camel_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import play, serving, until

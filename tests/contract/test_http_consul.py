@@ -10,8 +10,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from artemis.api.integrations import lists
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.common import lists
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster

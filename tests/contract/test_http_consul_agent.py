@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 

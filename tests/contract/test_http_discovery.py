@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from artemis.api.discovery import routes
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.artemis.discovery import routes
 from artemis.commands import Proposal, Unregister
 from artemis.model import InstanceKey
 from artemis.registry import StateLimits

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from artemis.api import cache
-from artemis.api.integrations.eureka import xml
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http import cache
+from artemis.api.protocols.eureka import xml
 from artemis.commands import Announce, Renew
 from artemis.model import Member
 from artemis.registry import StateLimits

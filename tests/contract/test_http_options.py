@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.consensus.status import UNKNOWN_MS
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster

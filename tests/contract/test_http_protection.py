@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from artemis.api.status.protection_log import ProtectionLog
+from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
 from artemis.commands import Configure
 from artemis.protection import CHECK_MS, ProtectionSettings
 from tests.support.http import Api, camel_instance

@@ -7,8 +7,8 @@ from typing import Any
 
 import httpx
 
-from artemis.api.rate_limits import CLIENTS_MAX, WINDOW_S, RateLimit
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.rate_limits import CLIENTS_MAX, WINDOW_S, RateLimit
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.dialects import bodies
-from artemis.api.dialects.bounds import bounded
-from artemis.api.dialects.shapes import SentInstance, SentKey
+from artemis.api.protocols.artemis.dialects import bodies
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 

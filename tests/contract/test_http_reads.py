@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.errors import Unavailable
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster, LoopbackNode

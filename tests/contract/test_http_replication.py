@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from tests.support.http import Api, camel_instance, snake_instance, snake_key
 from tests.support.loopback import LoopbackCluster
 

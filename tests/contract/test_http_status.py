@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from artemis.api.config.settings import HttpSettings
 from artemis.api.config.sources import load
-from artemis.api.consistency import LAG_MS_MAX
-from artemis.api.context import JAVA, RUST
-from artemis.api.settings import HttpSettings
-from artemis.api.status.deployment import of_config
-from artemis.api.status.lease_report import LEASES_AT_ONCE, report
+from artemis.api.http.context import JAVA, RUST
+from artemis.api.protocols.artemis.status.deployment import of_config
+from artemis.api.protocols.artemis.status.lease_report import LEASES_AT_ONCE, report
+from artemis.api.service.consistency import LAG_MS_MAX
 from artemis.commands import Unregister
 from artemis.model import InstanceKey
 from tests.support.http import NOW_MS, Api, camel_instance

@@ -12,10 +12,10 @@ import httpx
 import pytest
 from starlette.types import Message, Receive, Scope, Send
 
-from artemis.api import sockets
-from artemis.api.access import door
-from artemis.api.access.door import DAY_MS, OWN_FILE, own_token
+from artemis.api.http import sockets
 from artemis.api.server.arrivals import ELAPSED
+from artemis.api.service import auth as door
+from artemis.api.service.auth import DAY_MS, OWN_FILE, own_token
 from artemis.commands import DeleteToken
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
 from tests.support.http import ADMIN, NOW_MS, Api, camel_instance

@@ -8,9 +8,9 @@ from urllib.parse import urlencode
 import pytest
 
 from artemis.api.cli import services, tools, traffic
-from artemis.api.settings import HttpSettings
-from artemis.api.traffic import operations, why
-from artemis.api.watch import listeners
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.admin.traffic import operations, why
+from artemis.api.protocols.artemis.watch import listeners
 from artemis.management import sweep
 from artemis.registry import StateLimits
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance

@@ -11,10 +11,10 @@ from typing import Any
 import orjson
 import pytest
 
-from artemis.api.dialects.bounds import SERVICES_MAX
-from artemis.api.faults import HttpFault
-from artemis.api.requests import _INFLATED_AT_ONCE
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.faults import HttpFault
+from artemis.api.http.requests import _INFLATED_AT_ONCE
+from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster, LoopbackNode

@@ -11,8 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.management.bodies import Refused
-from artemis.api.management.work import check_work
+from artemis.api.protocols.artemis.management.bodies import Refused
+from artemis.api.protocols.artemis.management.work import check_work
 from artemis.commands import Manage
 from artemis.management.edits import DeleteLogical, Edit, PutGroup, PutLink, PutLogical, PutRule, PutTags
 from artemis.management.model import Author, GroupKey
@@ -179,7 +179,7 @@ def test_what_a_pull_out_of_a_machine_makes_again_is_bounded(monkeypatch: pytest
     for edit in (logical("b", 6_000), PutRule("b", "r", None, "active", "s")):
         with pytest.raises(Refused, match="same addresses"):
             check(edit)
-    monkeypatch.setattr("artemis.api.management.work.LOGICAL_MAX", 6_001)
+    monkeypatch.setattr("artemis.api.protocols.artemis.management.work.LOGICAL_MAX", 6_001)
     with pytest.raises(Refused, match="room for 6001"):
         check(logical("c", 6_000))
     check(DeleteLogical("a", "1"))

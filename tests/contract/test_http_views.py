@@ -11,10 +11,11 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from artemis.api import cache
-from artemis.api.integrations import envoy, lists, reading
-from artemis.api.integrations.targets import _NAME
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http import cache
+from artemis.api.protocols import envoy
+from artemis.api.protocols.common import lists, reading
+from artemis.api.protocols.common.targets import _NAME
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster

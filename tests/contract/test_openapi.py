@@ -16,7 +16,7 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from tests.support.http import ADMIN, Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 

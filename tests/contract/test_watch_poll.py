@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.registry import StateLimits
 from tests.support.http import NOW_MS, Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster

@@ -12,10 +12,10 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.frames import CloseCode
 
-from artemis.api import sockets
-from artemis.api.feed import BATCH_CHANGES_MAX
-from artemis.api.settings import HttpSettings
-from artemis.api.watch.shared import Encoder
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http import sockets
+from artemis.api.protocols.artemis.watch.shared import Encoder
+from artemis.api.service.feed import BATCH_CHANGES_MAX
 from artemis.registry import StateLimits
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS

@@ -10,9 +10,9 @@ import orjson
 import pytest
 from websockets.frames import CloseCode
 
-from artemis.api import sockets
-from artemis.api.push import reloads
-from artemis.api.settings import HttpSettings, PushSettings
+from artemis.api.config.settings import HttpSettings, PushSettings
+from artemis.api.http import sockets
+from artemis.api.protocols.artemis.push import reloads
 from artemis.registry import StateLimits
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS

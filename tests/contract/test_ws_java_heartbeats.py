@@ -9,8 +9,8 @@ from typing import Any
 import orjson
 import pytest
 
-from artemis.api.push import java_heartbeat
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.artemis.push import java_heartbeat
 from tests.support.http import camel_instance
 from tests.support.java_client.websocket import WebSocket
 from tests.support.java_sockets import SUCCESS, beat, closed_with, registered, slow_log

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from artemis.api.settings import SERVICE_ID_CHARACTERS_MAX, HttpSettings, PushSettings
+from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX, HttpSettings, PushSettings
 from artemis.registry import StateLimits
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register, unregister

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis.api.feed import Batch, Behind, ChangeFeed, Subscription
+from artemis.api.service.feed import Batch, Behind, ChangeFeed, Subscription
 from artemis.commands import Command, decode_entry
 from artemis.model import Change, Compacted, InstanceKey, key_of
 from artemis.registry import Registry, StateLimits

@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry
 from uvicorn.server import ServerState
 
 from artemis.api.app import create_app
+from artemis.api.config.settings import HttpSettings
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.api.server.known_heads import KNOWN_HEAD_BYTES_MAX, KnownHeads
 from artemis.api.server.lifecycle import uvicorn_config
-from artemis.api.settings import HttpSettings
 from tests.support.http import NOW_MS, camel_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import until

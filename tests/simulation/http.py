@@ -22,14 +22,14 @@ from starlette.types import Message, Receive, Scope, Send
 from uvicorn.server import ServerState
 
 from artemis.api.app import create_app
-from artemis.api.replicated_registry import ReplicatedRegistry
-from artemis.api.requests import TIMEOUT_MS
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.requests import TIMEOUT_MS
 from artemis.api.server.arrivals import Arrivals
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.slow_clients import SlowRequests
 from artemis.api.server.stalls import StallMonitor
-from artemis.api.settings import HttpSettings
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.node import RegistryNode
 from artemis.model import Member
 from tests.simulation.cluster import WALL_MS, Cluster, Machine

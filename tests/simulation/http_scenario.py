@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.model import Change
 from tests.simulation.clients import FOREVER_MS, SERVICES
 from tests.simulation.history import Operation, violations_text

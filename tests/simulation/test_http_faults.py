@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from artemis.api.registry import routes
+from artemis.api.protocols.artemis.registry import routes
 from artemis.consensus import engine
 from artemis.registry import Registry, StateLimits
 from tests.simulation.http_scenario import HttpRun, drawn

@@ -8,15 +8,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from artemis.api.answers import Answer, Refusal
-from artemis.api.consistency import ReadConsistency
-from artemis.api.context import HandlerContext
-from artemis.api.dialects import Kind
-from artemis.api.discovery.routes import DiscoveryRoutes
-from artemis.api.feed import Batch, Behind, Subscription
-from artemis.api.options import ReadOptions
-from artemis.api.registry import routes
-from artemis.api.requests import Request
+from artemis.api.http.answers import Answer, Refusal
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.options import ReadOptions
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.dialects import Kind
+from artemis.api.protocols.artemis.discovery.routes import DiscoveryRoutes
+from artemis.api.protocols.artemis.registry import routes
+from artemis.api.service.consistency import ReadConsistency
+from artemis.api.service.feed import Batch, Behind, Subscription
 from artemis.commands import Command, Unregister
 from artemis.consensus.node import RegistryNode
 from artemis.consensus.proposals import Session

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.api.settings import HttpSettings
-from artemis.api.status.probes import is_ready
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.artemis.status.probes import is_ready
 from artemis.consensus.readiness import BEHIND_SECONDS, STUCK_SECONDS
 from artemis.consensus.status import NodeStatus
 from artemis.consensus.timer import STALL_SHOWN_SECONDS

@@ -12,12 +12,12 @@ import httpx
 from starlette.types import Message, Receive, Scope, Send
 
 from artemis.access import Right, Token
-from artemis.api.access.audit import AuditLog
-from artemis.api.access.door import DAY_MS, Door
 from artemis.api.app import create_app
+from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.socket_protocol import SOCKET
-from artemis.api.settings import AccessSettings, HttpSettings
+from artemis.api.service.audit import AuditLog
+from artemis.api.service.auth import DAY_MS, Door
 from artemis.commands import PutToken
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster

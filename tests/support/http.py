@@ -10,11 +10,11 @@ import httpx
 import orjson
 
 from artemis.access import Token
-from artemis.api.access.door import Door, digest_of
 from artemis.api.app import create_app
-from artemis.api.replicated_registry import ReplicatedRegistry
-from artemis.api.settings import HttpSettings
-from artemis.api.status.deployment import Deployment
+from artemis.api.config.settings import HttpSettings
+from artemis.api.protocols.artemis.status.deployment import Deployment
+from artemis.api.service.auth import Door, digest_of
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 NOW_MS = 1_700_000_000_000
 ADMIN = {"authorization": "Bearer of the tests"}

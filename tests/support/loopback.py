@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from artemis import snapshot
-from artemis.api.replicated_registry import ReplicatedRegistry
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.commands import Announce, Command, Proposal, RequestId, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import Change, changed, founding, text_of
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus

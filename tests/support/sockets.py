@@ -15,9 +15,9 @@ from prometheus_client import CollectorRegistry
 from websockets.asyncio.client import ClientConnection, connect
 
 from artemis.api.app import create_app
-from artemis.api.replicated_registry import ReplicatedRegistry
+from artemis.api.config.settings import HttpSettings
 from artemis.api.server.lifecycle import uvicorn_config
-from artemis.api.settings import HttpSettings
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from tests.support.http import NOW_MS
 
 P = ParamSpec("P")

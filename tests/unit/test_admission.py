@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from artemis.api.budget import Budgets
 from artemis.api.server.admission import REFUSED_MAX, Admission
+from artemis.api.server.limits import Budgets
 from tests.support.transports import ToldTransport
 
 A, B, C = ("10.0.0.1", 1), ("10.0.0.2", 1), ("10.0.0.3", 1)

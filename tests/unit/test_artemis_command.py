@@ -55,7 +55,9 @@ def test_the_help_needs_neither_http_nor_the_settings_of_a_node() -> None:
     """They take longer to load than a person wants to wait."""
     code = "import sys, artemis.api.cli.tools; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert not {"httpx", "artemis.client", "artemis.api.settings", "asyncio", "ssl", "cryptography"} & set(loaded)
+    assert not {"httpx", "artemis.client", "artemis.api.config.settings", "asyncio", "ssl", "cryptography"} & set(
+        loaded
+    )
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ import pytest
 
 from artemis import backup, snapshot
 from artemis.access import Token
-from artemis.api.backups.files import RETRY_SECONDS, BackupSchedule
 from artemis.api.cli import tools
-from artemis.api.settings import BackupSettings
+from artemis.api.config.settings import BackupSettings
+from artemis.api.jobs.backups import RETRY_SECONDS, BackupSchedule
 from artemis.backup import JUMP, Backup, Label
 from artemis.commands import Manage, PutToken, Renew
 from artemis.consensus.storage.restore import restore

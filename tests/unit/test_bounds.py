@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.dialects import bounds
-from artemis.api.dialects.bounds import VALUES_BESIDE_ITEMS, VALUES_PER_ITEM, bounded
-from artemis.api.faults import HttpFault
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.faults import HttpFault
+from artemis.api.protocols.artemis.dialects import bounds
+from artemis.api.protocols.artemis.dialects.bounds import VALUES_BESIDE_ITEMS, VALUES_PER_ITEM, bounded
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX
-from artemis.api.settings import HttpSettings
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import HEARTBEAT, play, serving

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.budget import Budget, Budgets, LimitReached
+from artemis.api.server.limits import Budget, Budgets, LimitReached
 
 A, B = b"a", b"b"
 

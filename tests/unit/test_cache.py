@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from artemis.api.cache import (
+from artemis.api.http.cache import (
     ENCODED_AT_ONCE,
     HEADER_BYTES_MAX,
     BoundedCache,
@@ -19,8 +19,8 @@ from artemis.api.cache import (
     joined_by_turn,
     reads_header,
 )
-from artemis.api.context import JAVA, RUST, SNAKE
-from artemis.api.dialects import Dialect
+from artemis.api.http.context import JAVA, RUST, SNAKE
+from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.leases import NONE_HELD
 from artemis.management.routes import Routes
 from artemis.model import Compacted, Record

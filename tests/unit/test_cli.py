@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.addresses import Address
 from artemis.api.cli import node
+from artemis.api.config.addresses import Address
+from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
 from artemis.api.config.table import settings, shown, values
 from artemis.api.server.lifecycle import StartError
-from artemis.api.settings import Config
 from jepsen_lite.cluster import free_ports
 
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from artemis.api.app import create_app
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.client import (
     AsyncArtemisClient,
     InvalidInput,

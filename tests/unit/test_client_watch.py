@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from artemis.api.app import create_app
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.client import (
     ArtemisClient,
     AsyncArtemisClient,

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.addresses import Address
 from artemis.api.config import sources
+from artemis.api.config.addresses import Address
 from artemis.api.config.rules import read_secret, weaknesses
+from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import LiveSettings, Reloaded, load
 from artemis.api.config.table import ConfigError, settings
-from artemis.api.settings import Config, HttpSettings
 from artemis.protection import ProtectionSettings
 from tools import reference
 

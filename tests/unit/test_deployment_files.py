@@ -17,8 +17,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from artemis.api.config.settings import Config
 from artemis.api.config.sources import load
-from artemis.api.settings import Config
 from jepsen_lite.cluster import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -6,8 +6,8 @@ import orjson
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.context import JAVA
-from artemis.api.dialects.java import instance_fields
+from artemis.api.http.context import JAVA
+from artemis.api.protocols.artemis.dialects.java import instance_fields
 from artemis.model import Instance
 from tests.support.replica import change, record
 

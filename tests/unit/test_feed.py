@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from artemis.api import feed as feed_module
-from artemis.api.budget import Budget, LimitReached
-from artemis.api.cache import ENTRY_OVERHEAD_BYTES, EncodedChanges
-from artemis.api.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
+from artemis.api.http.cache import ENTRY_OVERHEAD_BYTES, EncodedChanges
+from artemis.api.server.limits import Budget, LimitReached
+from artemis.api.service import feed as feed_module
+from artemis.api.service.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
 from artemis.model import Change, canonical
 from artemis.registry import StateLimits
 from tests.support import sockets

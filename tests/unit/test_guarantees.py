@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.settings import HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.consensus.lease_clock import STEP_MAX_MS
 from artemis.consensus.proposals import CLOCK_BEHIND_MS
 from artemis.consensus.readiness import BEHIND_SECONDS

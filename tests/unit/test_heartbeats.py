@@ -7,9 +7,9 @@ from typing import cast
 
 import pytest
 
-from artemis.api.registry import heartbeats
-from artemis.api.registry.heartbeats import Heartbeats
-from artemis.api.registry.writes import Places
+from artemis.api.protocols.artemis.registry import heartbeats
+from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
+from artemis.api.protocols.artemis.registry.writes import Places
 from artemis.commands import Condition, Register, Registration, Renew, Unregister
 from artemis.errors import Unavailable
 from artemis.model import InstanceKey, key_of

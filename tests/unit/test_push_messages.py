@@ -11,12 +11,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.dialects import Failure
-from artemis.api.dialects.shapes import SentInstance, SentKey
-from artemis.api.push import rust_messages
-from artemis.api.push.java_messages import change_message, heartbeat_answers, read_subscription, reload_message
-from artemis.api.push.sessions import Pace
-from artemis.api.registry.heartbeats import RE_REGISTER
+from artemis.api.protocols.artemis.dialects import Failure
+from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.api.protocols.artemis.push import rust_messages
+from artemis.api.protocols.artemis.push.java_messages import (
+    change_message,
+    heartbeat_answers,
+    read_subscription,
+    reload_message,
+)
+from artemis.api.protocols.artemis.push.sessions import Pace
+from artemis.api.protocols.artemis.registry.heartbeats import RE_REGISTER
 from artemis.model import Change, ChangeType, Instance
 from tests.support.http import NOW_MS
 from tests.support.replica import change as made_change

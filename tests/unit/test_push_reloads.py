@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import cast
 
-from artemis.api.push.reloads import TOLD_AT_ONCE, Reloads
-from artemis.api.push.sessions import Session
+from artemis.api.protocols.artemis.push.reloads import TOLD_AT_ONCE, Reloads
+from artemis.api.protocols.artemis.push.sessions import Session
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register
 from tests.support.sockets import until

@@ -11,7 +11,8 @@ import pytest
 
 from artemis.access import Token
 from artemis.api.app import create_app
-from artemis.api.frames import read_frame
+from artemis.api.config.settings import HttpSettings
+from artemis.api.jobs.frames import read_frame
 from artemis.api.metrics import HttpMetrics
 from artemis.api.readers import copy, messages
 from artemis.api.readers.copy import Copy, read_snapshot
@@ -19,7 +20,6 @@ from artemis.api.readers.feed import Feed
 from artemis.api.readers.heads import OPERATIONS, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Applied, Settings
 from artemis.api.server.arrivals import CLOCK
-from artemis.api.settings import HttpSettings
 from artemis.commands import PutToken, UseTokens
 from artemis.errors import Unavailable
 from tests.support.loopback import LoopbackCluster, LoopbackNode

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from artemis.api.integrations.targets import LeftOut, is_up, target_of
+from artemis.api.protocols.common.targets import LeftOut, is_up, target_of
 from artemis.model import Instance
 from tests.support.replica import record
 

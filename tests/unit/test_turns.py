@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from artemis.api.budget import Budgets
 from artemis.api.server.handshakes import ACCEPT_SECONDS, Handshakes
+from artemis.api.server.limits import Budgets
 from artemis.api.server.turns import (
     ALONE_SECONDS,
     ALONE_TURN_SECONDS,

@@ -43,10 +43,10 @@ def convert_config(
     # They load the table of settings.
     import msgspec
 
-    from artemis.api.addresses import Url
     from artemis.api.cli.convert.draft import ConvertError, Draft
     from artemis.api.cli.convert.java import convert_java, read_properties
     from artemis.api.cli.convert.rust import convert_rust
+    from artemis.api.config.addresses import Url
 
     draft = Draft(str(source))
     try:

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from artemis.api.addresses import Address, Url
 from artemis.api.cli.output import EXIT_USAGE, Failure
+from artemis.api.config.addresses import Address, Url
 from artemis.api.config.sources import complete
 from artemis.api.config.table import ConfigError, Given, quote, settings, shown
 

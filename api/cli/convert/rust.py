@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import tomllib
 
-from artemis.api.addresses import Address, Url
 from artemis.api.cli.convert.draft import RAFT_PORT_OFFSET, ConvertError, Draft
+from artemis.api.config.addresses import Address, Url
 from artemis.api.config.table import quote
 
 SECTIONS = {"server", "cluster", "replication", "lease", "cache", "ratelimit", "logging", "database", "registry"}

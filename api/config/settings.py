@@ -1,0 +1,344 @@
+"""All settings of a node. Each is declared once, here: its name, type, range, meaning and default.
+
+The name of a field is the TOML key, with dashes the flag, and in capitals after ``ARTEMIS_`` the environment variable.
+The text beside the type is its line in ``--help`` and in ``docs/configuration.md``. To add a setting, add a field; the
+part of the node that needs it gets the struct. Rules between two settings are in ``config/rules.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from artemis.api.config.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
+from artemis.api.http.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
+from artemis.api.server.limits import BYTES_MAX
+from artemis.commands import Quota
+from artemis.consensus.settings import Timing
+from artemis.consensus.tls.certificates import ClientCertificates
+from artemis.management.model import LogBounds
+from artemis.protection import ProtectionSettings
+
+SERVICE_ID_CHARACTERS_MAX = 1_024
+"""Maximum length of an id that a session subscribes to. The session keeps it, and a message may have a megabyte."""
+
+DAY_MS = 86_400_000
+_TIMING = Timing()
+
+Consistency = Literal["linearizable", "session", "stale"]
+CONSISTENCIES: tuple[Consistency, ...] = ("linearizable", "session", "stale")
+
+Milliseconds = Annotated[int, Meta(ge=1, le=DAY_MS)]
+Ttl = Annotated[int, Meta(ge=1, le=366 * DAY_MS)]
+Count = Annotated[int, Meta(ge=1, le=1_000_000)]
+Bytes = Annotated[int, Meta(ge=1, le=1 << 40)]
+
+
+def _like(metavar: str, allowed: str, pattern: str | None = None) -> Meta:
+    """Placeholder in ``--help``, rule in words and pattern of values that are not numbers, booleans or choices."""
+    return Meta(pattern=pattern and rf"^(?:{pattern})\Z", extra={"metavar": metavar, "allowed": allowed})
+
+
+Name = Annotated[str, _like("NAME", NAME_RULE, NAME)]
+Text = Annotated[
+    str,
+    _like(
+        "TEXT", "up to 255 printable characters, without spaces at the ends", r"(?! )[^\x00-\x1f\x7f-\xa0]{0,255}(?<! )"
+    ),
+]
+HostPort = Annotated[Address, _like("HOST:PORT", "host:port, port 1 to 65535 (IPv6: [host]:port)")]
+File = Annotated[Path, _like("PATH", "a path")]
+Files = Annotated[tuple[Path, ...], _like("PATH,…", "paths separated by commas")]
+Peers = Annotated[
+    Mapping[Name, Address], _like("ID=HOST:PORT,…", "id=host:port,id=host:port,… with every member, this node included")
+]
+Contexts = Annotated[
+    tuple[Annotated[str, Meta(pattern=r"^(?:/[A-Za-z0-9._~-]+)+\Z")], ...],
+    _like("/PREFIX,…", "path prefixes such as /artemis-service, without a slash at the end, separated by commas"),
+]
+Origins = Annotated[
+    tuple[Annotated[str, Meta(pattern=r"^(?:\*|https?://[A-Za-z0-9.:\[\]_-]+)\Z")], ...],
+    _like("ORIGIN,…", "origins such as https://tools.example.com, without a path, separated by commas; * for all"),
+]
+HostNames = Annotated[
+    tuple[Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]+\Z")], ...],
+    _like("NAME,…", "host names without ports, separated by commas"),
+]
+RateLimits = Annotated[
+    Mapping[
+        Annotated[str, Meta(pattern=rf"^(?:{'|'.join(DEFAULT_LIMITS)})\Z")], Annotated[int, Meta(ge=1, le=LIMIT_MAX)]
+    ],
+    _like("OPERATION=N,…", f"operation=number,… with numbers from 1 to {LIMIT_MAX}"),
+]
+IpAddresses = Annotated[tuple[IpAddress, ...], _like("IP,…", "IP addresses separated by commas")]
+
+IpNetworks = Annotated[
+    tuple[IpNetwork, ...], _like("IP,…", "IP addresses and networks such as 10.0.0.0/8, separated by commas")
+]
+
+
+DomainName = Annotated[
+    str,
+    _like(
+        "DOMAIN",
+        "a domain name of up to 100 letters, digits, '-' and dots",
+        r"(?=.{1,100}\Z)[A-Za-z0-9-]{1,63}(?:\.[A-Za-z0-9-]{1,63})*\.?",
+    ),
+]
+
+
+class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
+    """WebSockets of Java clients and of clients of the earlier Rust server. Times in milliseconds."""
+
+    # Java clients replace their connection after 5 minutes (``java-http.md`` 7).
+    session_ms: Annotated[
+        int,
+        Meta(ge=1_000, le=18_000_000),
+        "Maximum age of a Java client's WebSocket. Clients reconnect every 300000 ms.",
+    ] = 360_000
+    subscriptions_max: Annotated[Count, "Maximum number of services one WebSocket may subscribe to."] = 10_000
+    # Longer than for HTTP requests: these clients do not wait for the answer, and one that says ``service-unavailable``
+    # makes them change the node. Shorter than the 5 s between two heartbeats.
+    heartbeat_timeout_ms: Annotated[
+        int,
+        Meta(ge=1, le=60_000),
+        "Time a WebSocket heartbeat waits for a leader before it fails with service-unavailable.",
+    ] = 4_000
+    message_bytes_max: Annotated[
+        int,
+        Meta(ge=1_024, le=1 << 20),
+        "Maximum size of a message to a Java client. Its default buffer has 8192 bytes.",
+    ] = 7_680
+    # It looked the service up before it subscribed, and would never learn of a change between the two.
+    reload_on_subscribe: Annotated[
+        bool,
+        "Tell a Java client to look up a service again when it subscribes to it, so that it misses no change. The"
+        " earlier servers did not.",
+    ] = True
+    heartbeat_denied: Annotated[IpAddresses, "Clients that may not open a heartbeat WebSocket."] = ()
+    discovery_denied: Annotated[IpAddresses, "Clients that may not open a WebSocket for changes of one service."] = ()
+    discoveries_denied: Annotated[
+        IpAddresses, "Clients that may not open a WebSocket for changes of all services."
+    ] = ()
+
+
+class TlsSettings(Struct, frozen=True, kw_only=True, rename="tls_{}".format):
+    """Certificates. All files are PEM, and are read again when they change."""
+
+    cert_file: Annotated[
+        File | None,
+        "Certificate of this node, followed by those between it and its CA. With it, listen accepts TLS only.",
+    ] = None
+    key_file: Annotated[File | None, "Key of the certificate, readable by its owner only, without a password."] = None
+    ca_file: Annotated[
+        File | None, "CAs that sign the certificates of the members and of clients. Without it, those of the system."
+    ] = None
+    crl_file: Annotated[
+        File | None,
+        "Revocation lists of these CAs. Certificates in them open no connection, of clients or of members.",
+    ] = None
+    members: Annotated[
+        Literal["off", "accept", "send", "require"],
+        "TLS between members: accept it beside plain links, also send with it, or require it. Each certificate must"
+        " name the node_id of its member.",
+    ] = "off"
+    client_certificates: Annotated[
+        ClientCertificates, "Whether clients may or must show a certificate signed by one of tls_ca_file."
+    ] = "ignored"
+
+
+class AccessSettings(Struct, frozen=True, kw_only=True, rename={"mode": "access"}):
+    """Who may do what without a token."""
+
+    mode: Annotated[
+        Literal["off", "warn", "enforce"],
+        "With enforce, clients need rights. With warn, missing rights are logged and counted.",
+    ] = "off"
+    anonymous_read: Annotated[IpNetworks, "Clients that may look up and watch services without a token."] = ()
+    anonymous_register: Annotated[IpNetworks, "Clients that may also register instances without a token."] = ()
+
+
+class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format):
+    """The audit log."""
+
+    file: Annotated[File | None, "File for a JSON line of each change and each refusal, or - for standard output."] = (
+        None
+    )
+    full: Annotated[
+        Literal["drop", "refuse"], "What to do when lines cannot be written: drop them, or refuse changes with 503."
+    ] = "drop"
+
+
+class BackupSettings(Struct, frozen=True, kw_only=True, rename="backup_{}".format):
+    """Backups that a node makes by itself."""
+
+    dir: Annotated[
+        File | None,
+        "Directory for backups of the state, on another disk than data_dir. Without it, this node makes none.",
+    ] = None
+    every_s: Annotated[int, Meta(ge=60, le=366 * 86_400), "Time between two backups."] = 21_600
+    keep: Annotated[Count, "Number of backups of this node to keep. Older ones are deleted."] = 28
+
+
+class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "region", "zone_id": "zone"}):
+    """The HTTP API. Times in milliseconds."""
+
+    region_id: Annotated[Text, "Region of this node."] = ""
+    zone_id: Annotated[Text, "Zone of this node."] = ""
+    any_region: Annotated[bool, "Serve requests for other regions. If false, refuse them with no-permission."] = True
+    any_zone: Annotated[bool, "Serve requests for other zones. If false, refuse them with no-permission."] = True
+    contexts: Annotated[
+        Contexts, "Additional path prefixes for /api/…, such as the servlet context of a 1.x server."
+    ] = ()
+    allowed_origins: Annotated[
+        Origins,
+        "Web pages of other origins that may use the API and its WebSockets. Clients other than browsers always may.",
+    ] = ()
+    allowed_hosts: Annotated[
+        HostNames,
+        "Names by which browsers may reach this node, besides IP addresses, names without a dot, and the hosts in"
+        " advertise of all members.",
+    ] = ()
+    plain_listen: Annotated[
+        HostPort | None,
+        "A second address without TLS, for clients that cannot use it yet. They are told the addresses of the other"
+        " members with this port and http://.",
+    ] = None
+    probe_listen: Annotated[
+        HostPort | None,
+        "An address with /livez, /readyz, /health and /metrics only, without TLS and tokens, for Kubernetes and"
+        " Prometheus.",
+    ] = None
+    console: Annotated[bool, "Serve web pages for operators under /ui/."] = True
+    snake_default: Annotated[
+        bool,
+        "Answer in snake_case under /api/… if the request shows no style of its own. If false, in camelCase, which"
+        " clients made from /openapi.json do not read.",
+    ] = True
+    reads_default: Annotated[Consistency, "Consistency of reads that do not ask for one."] = "linearizable"
+    reads_without_quorum: Annotated[
+        Literal["refuse", "stale"],
+        "Reads that do not ask for a consistency, when there is no majority: refuse them or return stale data.",
+    ] = "refuse"
+    consul: Annotated[bool, "Answer clients of Consul, under /v1/."] = False
+    rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
+    rate_limits: Annotated[RateLimits, f"Maximum number of requests of one client in {WINDOW_S} s, by operation."] = {}
+    # Below the 2 s within which a node without a majority must answer.
+    request_timeout_ms: Annotated[Milliseconds, "Timeout of requests that do not ask for one."] = 1_800
+    request_timeout_ms_max: Annotated[Milliseconds, "Maximum timeout a request may ask for."] = 30_000
+    body_bytes_max: Annotated[
+        int,
+        Meta(ge=1, le=1 << 30),
+        "Maximum size of a request body, before and after decompression. One write may take 1 MiB.",
+    ] = 2 * 1024 * 1024
+    # They appear together, so each node applies them in one turn of its event loop: up to 40 ms.
+    items_max: Annotated[Count, "Maximum number of instances or keys in one request."] = 1_000
+    cache_bytes_max: Annotated[Bytes, "Size of the cache of look-up responses."] = 64 * 1024 * 1024
+    held_bytes_max: Annotated[
+        Bytes,
+        "Memory for what clients leave unfinished: incomplete and waiting requests, responses they do not read, and the"
+        " services they watch. Beyond it, requests get 503, and the oldest unread responses are dropped.",
+    ] = BYTES_MAX
+    client_percent_max: Annotated[
+        int,
+        Meta(ge=1, le=100),
+        "The part of connections_max, sockets_max and held_bytes_max that one client address may use. Each of"
+        " rate_limits is the same part of what all clients together may send.",
+    ] = 50
+    client_percent_exempt: Annotated[
+        IpNetworks, "Balancers, proxies and NAT gateways, which may use the whole for the clients behind them."
+    ] = ()
+    sockets_max: Annotated[
+        int, Meta(ge=0, le=1_000_000), "Maximum number of WebSockets. Further ones are refused with 503."
+    ] = 8_000
+    watch_wait_ms_max: Annotated[Milliseconds, "Maximum time a long poll may ask to wait."] = 300_000
+    watch_bookmark_ms: Annotated[
+        Milliseconds, "Interval between progress messages on an idle watch over a WebSocket, plus or minus 25 %."
+    ] = 10_000
+    change_cache_bytes_max: Annotated[Bytes, "Size of the cache of changes for watches."] = 8 * 1024 * 1024
+
+    default_ttl_ms: Annotated[Ttl, "Lease of an instance that does not ask for one."] = 20_000
+    java_registry_ttl_ms: Annotated[
+        Ttl, "The same for an instance whose metadata has java_registry."  # ``java-http.md`` 5.2
+    ] = 90_000
+    snake_ttl_ms: Annotated[
+        Ttl, "The same for an instance registered by a client of the earlier Rust server, which renews every 30 s."
+    ] = 90_000
+    ttl_ms_min: Annotated[Ttl, "Shortest lease an instance may ask for."] = 1_000
+    ttl_ms_max: Annotated[Ttl, "Longest lease an instance may ask for."] = 7 * DAY_MS
+
+    push: PushSettings = PushSettings()
+    access: AccessSettings = AccessSettings()
+
+
+class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
+    """The name server of a node."""
+
+    listen: Annotated[
+        HostPort | None, "Address on which this node answers DNS questions, over UDP and TCP. Without it, it does not."
+    ] = None
+    domain: Annotated[DomainName, "Domain of the names that this node answers."] = "artemis."
+    allowed: Annotated[
+        IpNetworks, "Networks whose DNS questions are answered. Those from the machine of the node always are."
+    ] = ()
+    ttl_s: Annotated[int, Meta(ge=0, le=86_400), "Time for which resolvers may keep an answer."] = 0
+
+
+class Config(Struct, frozen=True, kw_only=True):
+    """A node process. Fields without a default get one from other settings (``config/sources.py``)."""
+
+    node_id: Annotated[Name, "Name of this node in the cluster."]
+    peers: Annotated[Peers, "All members with their Raft addresses, this node included; the same on every member."]
+    raft_listen: Annotated[HostPort | None, "Address on which this node accepts the other members."] = None
+    read_replica: Annotated[
+        bool, "Never ask for a vote, if this member is added to a cluster. It answers look-ups, and passes writes on."
+    ] = False
+    data_dir: Annotated[File, "Directory of the log and the snapshots."]
+    cluster_name: Annotated[Name, "Name of the cluster. Members of other clusters are refused."] = "artemis"
+    secret_file: Annotated[
+        Files,
+        "File with the secret all members share: at least 16 bytes, readable by its owner only (chmod 600; 640 is"
+        " accepted for a file of root's if the node runs as another user). While it changes, several: this member uses"
+        " the first, and accepts all.",
+    ] = ()
+    insecure: Annotated[
+        bool, "Allow addresses other than loopback without a secret between members, and without rights for clients."
+    ] = False
+
+    listen: Annotated[HostPort, "Address on which this node accepts clients."] = Address("127.0.0.1:8080")
+    advertise: Annotated[
+        Annotated[Url, _like("URL", "an http:// or https:// URL with a host, a port and a path at most")],
+        "URL at which clients reach this node.",
+    ]
+    connections_max: Annotated[
+        Count, "Maximum number of client connections, including WebSockets. Beyond it, requests get 503."
+    ] = 10_000
+    keep_alive_s: Annotated[int, Meta(ge=1, le=86_400), "Time after which an idle client connection is closed."] = 90
+    shutdown_timeout_s: Annotated[int, Meta(ge=0, le=600), "Time for open requests to finish when the node stops."] = 5
+    readers: Annotated[
+        int,
+        Meta(ge=0, le=16),
+        "Further processes that answer look-ups on connections without TLS. Each needs a core, and memory for a copy"
+        " of the registry.",
+    ] = 0
+    http: HttpSettings = HttpSettings()
+    tls: TlsSettings = TlsSettings()
+    protection: ProtectionSettings = ProtectionSettings()
+    quota: Quota = Quota()
+    operation_log: LogBounds = LogBounds()
+    dns: DnsSettings = DnsSettings()
+    audit: AuditSettings = AuditSettings()
+    backup: BackupSettings = BackupSettings()
+
+    heartbeat_ms: Annotated[int, Meta(ge=10, le=60_000), "Heartbeat interval of the leader."] = _TIMING.heartbeat_ms
+    election_timeout_ms: Annotated[
+        int,
+        Meta(ge=50, le=600_000),
+        "Minimum election timeout; the maximum is twice this. Must exceed three times heartbeat_ms.",
+    ] = _TIMING.election_timeout_ms_min
+
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], "Minimum log level."] = "info"
+    log_format: Annotated[Literal["text", "json"], "Log format. The log goes to stderr."] = "text"

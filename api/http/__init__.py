@@ -1,0 +1,1 @@
+"""The HTTP application: routing, middleware and the response cache."""

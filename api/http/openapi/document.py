@@ -1,0 +1,229 @@
+"""The API document for new clients: OpenAPI 3.0, which all generators read.
+
+It has each operation once, in snake_case below ``/api/``. What else a node serves is for clients that exist already
+(``docs/contracts``), for probes and for operators. Rules that only refuse more than a node does are left out, as are
+WebSockets, which OpenAPI does not know.
+
+``/openapi.html`` shows it as a page without scripts and external files.
+"""
+
+from __future__ import annotations
+
+from asyncio import to_thread
+from collections.abc import Iterator
+from functools import cache
+from html import escape
+from importlib.metadata import version
+from typing import Any
+
+import msgspec
+import orjson
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from artemis.api.config.settings import CONSISTENCIES
+from artemis.api.http.openapi import types
+from artemis.api.http.openapi.operations import OPERATIONS, Example, Operation
+from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
+from artemis.api.protocols.admin.traffic.history import EVENTS_MAX
+from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
+
+Json = dict[str, object]
+
+_DESCRIPTION = (
+    "A strongly consistent service registry. Decisions of the registry are HTTP 200: `response_status` tells success "
+    "from refusal. Requests that cannot be read are 4xx. Unknown fields are ignored.\n\n"
+    "Nodes also serve other prefixes, `.json` at the end of paths, camelCase, and the management plane of the earlier "
+    "Java servers, for earlier clients. `docs/contracts/` in the source describes these."
+)
+_TEXT: Json = {"type": "string"}
+_COUNT: Json = {"type": "integer", "format": "int64", "minimum": 0, "maximum": INT64_MAX}
+
+PARAMETERS: dict[str, tuple[str, Json]] = {
+    "service_id": ("The service.", {**_TEXT, "example": "orders"}),
+    "region_id": ("Show only instances of these regions, separated by commas.", _TEXT),
+    "zone_id": ("Show only instances of these zones, separated by commas.", _TEXT),
+    "since": ("The last revision that was seen, or `now`.", {**_TEXT, "example": "0"}),
+    "history:since": ("Only events since this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
+    "limit": ("How many to list at most.", {**_COUNT, "minimum": 1, "maximum": EVENTS_MAX}),
+    "text": ("A part of what is looked for, in any case.", _TEXT),
+    "trouble": ("Only instances in traffic that are not up, or services that have some.", {"type": "boolean"}),
+    "after": ("`next` of the page before.", _TEXT),
+    "service": ("The service.", _TEXT),
+    "instance": ("The instance of the service.", _TEXT),
+    "ip": ("The IP address of a machine.", _TEXT),
+    "region": ("The region of the client.", _TEXT),
+    "zone": ("The zone of the client.", _TEXT),
+    "wait": ("Milliseconds until an answer without changes.", {**_COUNT, "example": 30_000}),
+    "services": ("Watch only these services.", {"type": "array", "items": _TEXT}),
+    "x-artemis-consistency": (
+        "`linearizable`: every write acknowledged before the request. `session`: at least `x-artemis-min-revision`. "
+        "`stale`: any committed state.",
+        {**_TEXT, "enum": list(CONSISTENCIES)},
+    ),
+    "x-artemis-min-revision": ("Minimum revision of the answer. Required with `session`.", _COUNT),
+    "x-artemis-max-stale-ms": ("Maximum age of the answer, with `stale` and `session`.", _COUNT),
+    "x-artemis-instance-revisions": ("Show revision and lease epoch of each instance.", {"type": "boolean"}),
+    "x-artemis-timeout-ms": ("Time budget of the request.", {**_COUNT, "minimum": 1}),
+    "x-artemis-request-id": (
+        "Names the write. A retry with the same id, at any node, gets the outcome of the first attempt.",
+        {**_TEXT, "minLength": 1, "maxLength": REQUEST_ID_CHARACTERS_MAX, "pattern": "^[!-~]+$"},
+    ),
+}
+"""Description and schema by name. Headers begin with ``x-``; the others are in the query. ``history:since`` is the
+``since`` of another operation."""
+
+_REVISION: Json = {"x-artemis-revision": {"description": "The revision of the answer.", "schema": _COUNT}}
+_OUTCOME: Json = {
+    "x-artemis-outcome": {
+        "description": "Of a write that was not acknowledged: whether it may still be applied.",
+        "schema": {**_TEXT, "enum": ["not-applied", "unknown"]},
+    }
+}
+
+_STYLE = (
+    "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#222}"
+    "code,pre{font:13px/1.45 ui-monospace,monospace}pre{background:#f5f5f5;padding:.7rem;overflow-x:auto}"
+    "summary{cursor:pointer;padding:.2rem 0}summary b{display:inline-block;width:3.5rem}"
+    "details{border-bottom:1px solid #ddd}details>*:not(summary){margin-left:1rem}"
+    "table{border-collapse:collapse}td{padding:.15rem 1rem .15rem 0;vertical-align:top}"
+    "@media(prefers-color-scheme:dark){body{background:#181818;color:#ddd}pre{background:#242424}"
+    "a{color:#8ab4f8}details{border-color:#444}}"
+)
+_SCHEMAS = "#/components/schemas/"
+
+
+@cache
+def document() -> bytes:
+    """``/openapi.json``, in UTF-8. It is the same on every node."""
+    kinds: set[type] = {types.Fault}
+    paths: dict[str, Json] = {}
+    for tag, operations in OPERATIONS.items():
+        for one in operations:
+            method, path = one.route.split(" ")
+            paths[path] = {method.lower(): _operation(one, tag, writes=method == "POST" and tag != "discovery")}
+            kinds |= {one.answer} | ({one.body} if one.body else set())
+    ordered = sorted(kinds, key=lambda one: one.__name__)
+    _, schemas = msgspec.json.schema_components(ordered, ref_template=_SCHEMAS + "{name}")
+    info = {"title": "Artemis", "version": version("artemis-registry"), "description": _DESCRIPTION}
+    written = orjson.dumps(
+        {
+            "openapi": "3.0.3",
+            "info": {**info, "license": {"name": "Apache-2.0"}},
+            "servers": [{"url": "/"}],
+            "tags": [{"name": name} for name in OPERATIONS],
+            "paths": paths,
+            "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+            "security": [{}, {"token": []}],
+        }
+    )
+    return written.replace(rb'\\Z"', b'$"')  # the end of a text, as JavaScript spells it
+
+
+def _operation(one: Operation, tag: str, *, writes: bool) -> Json:
+    headers = _REVISION | (_OUTCOME if writes else {})
+    example = {"response_status": {"error_code": "success", "status": "success"}, **one.example}
+    described: Json = {
+        "operationId": one.name,
+        "tags": [tag],
+        "summary": one.summary,
+        "description": one.description,
+        "parameters": [_parameter(name) for name in one.parameters],
+        "responses": {
+            "200": {
+                "description": "The answer of the registry.",
+                "headers": headers,
+                "content": _json(one.answer, example),
+            },
+            "429": {"description": "Too many requests.", "headers": headers, "content": _json(one.answer)},
+            "default": {"description": "The request was not understood.", "content": _json(types.Fault)},
+        },
+    }
+    if one.body is not None:
+        described["requestBody"] = {"required": True, "content": _json(one.body, one.sent)}
+    return described
+
+
+def _parameter(name: str) -> Json:
+    required = name.endswith("!")
+    name = name.removesuffix("!")
+    description, schema = PARAMETERS[name]
+    name = name.rpartition(":")[2]
+    where = "header" if name.startswith("x-") else "query"
+    return {"name": name, "in": where, "required": required, "description": description, "schema": schema}
+
+
+def _json(schema: type, example: Example | None = None) -> Json:
+    content: Json = {"schema": {"$ref": _SCHEMAS + schema.__name__}}
+    return {"application/json": content if example is None else {**content, "example": example}}
+
+
+def openapi_routes() -> list[Route]:
+    """``/openapi.json`` and ``/openapi.html``. A thread makes them at the first request: most nodes are never asked."""
+
+    async def json(_request: Request) -> Response:
+        return Response(await to_thread(document), media_type="application/json")
+
+    async def html(_request: Request) -> Response:
+        return Response(await to_thread(page), media_type="text/html")
+
+    return [Route("/openapi.json", json), Route("/openapi.html", html)]
+
+
+@cache
+def page() -> bytes:
+    """``/openapi.html``, in UTF-8."""
+    return "\n".join(_page(orjson.loads(document()))).encode()
+
+
+def _page(content: dict[str, Any]) -> Iterator[str]:
+    info = content["info"]
+    title = f"{escape(info['title'])} {escape(info['version'])}"
+    yield '<!doctype html><html lang="en"><head><meta charset="utf-8">'
+    yield '<meta name="viewport" content="width=device-width,initial-scale=1">'
+    yield f"<title>{title}</title><style>{_STYLE}</style></head><body><h1>{title}</h1>"
+    yield f'<p>{_text(info["description"])}</p><p><a href="openapi.json">openapi.json</a></p>'
+    for path, methods in content["paths"].items():
+        for method, operation in methods.items():
+            yield from _section(f"<b>{method.upper()}</b><code>{path}</code>", operation)
+    yield "<h2>Schemas</h2>"
+    for name, schema in content["components"]["schemas"].items():
+        yield f'<details id="{name}"><summary>{name}</summary>{_linked(schema)}</details>'
+    yield "</body></html>"
+
+
+def _section(title: str, operation: dict[str, Any]) -> Iterator[str]:
+    yield f"<details><summary>{title} {escape(operation['summary'])}</summary><p>{_text(operation['description'])}</p>"
+    rows = [
+        f"<tr><td><code>{one['name']}</code></td><td>{one['in']}{', required' * one['required']}</td>"
+        f"<td>{_text(one['description'])}</td></tr>"
+        for one in operation["parameters"]
+    ]
+    yield f"<table>{''.join(rows)}</table>"
+    if "requestBody" in operation:
+        yield f"<p><b>Request</b> {_body(operation['requestBody'])}"
+    for status, answer in operation["responses"].items():
+        yield f"<p><b>{status}</b> {_text(answer['description'])} {_body(answer)}"
+    yield "</details>"
+
+
+def _body(holder: dict[str, Any]) -> str:
+    """A link to the schema of a body, and the example."""
+    media = holder["content"]["application/json"]
+    name = media["schema"]["$ref"].removeprefix(_SCHEMAS)
+    return f'<a href="#{name}"><code>{name}</code></a></p>{_linked(media["example"]) if "example" in media else ""}'
+
+
+def _linked(value: object) -> str:
+    """Indented JSON in which references to schemas are links."""
+    first, *others = escape(orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()).split(_SCHEMAS)
+    parts = (one.partition("&quot;") for one in others)
+    linked = (f'<a href="#{name}">{name}</a>&quot;{rest}' for name, _, rest in parts)
+    return f"<pre>{first}{''.join(linked)}</pre>"
+
+
+def _text(value: str) -> str:
+    """Prose in which `code` is between backticks, and an empty line begins a paragraph."""
+    parts = escape(value).replace("\n\n", "</p><p>").split("`")
+    return "".join(f"<code>{part}</code>" if position % 2 else part for position, part in enumerate(parts))

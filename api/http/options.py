@@ -1,0 +1,229 @@
+"""Options of a request: consistency, time budget, request id, conditions.
+
+Each is a header ``x-artemis-…`` or a query parameter (``consistency``, ``min-revision``, ``max-stale-ms``,
+``timeout-ms``, ``request-id``, ``instance-revisions``; in any case, with ``-``, ``_`` or nothing between the words).
+The header wins. ``If-Match`` and ``If-None-Match`` are headers only.
+
+An invalid or repeated option is HTTP 400: an option that is silently misread is a broken promise. There is one gap, for
+speed: a repeated ``x-artemis-consistency`` is not noticed if it is the only option.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from artemis.api.config.settings import CONSISTENCIES, Consistency, HttpSettings
+from artemis.api.http.faults import bad_request, shown
+from artemis.api.http.requests import (
+    CONSISTENCY,
+    IF_MATCH,
+    IF_NONE_MATCH,
+    INSTANCE_REVISIONS,
+    MAX_STALE_MS,
+    MIN_REVISION,
+    OPTION_HEADERS,
+    REQUEST_ID,
+    TIMEOUT_MS,
+    Request,
+)
+from artemis.api.protocols.artemis.dialects.reading import whole_number
+from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
+
+REQUEST_ID_CHARACTERS_MAX = 128
+
+_QUERY_NAMES = {
+    "consistency": CONSISTENCY,
+    "minrevision": MIN_REVISION,
+    "maxstalems": MAX_STALE_MS,
+    "timeoutms": TIMEOUT_MS,
+    "requestid": REQUEST_ID,
+    "instancerevisions": INSTANCE_REVISIONS,
+}
+READ_PARAMETERS = ("consistency", "min-revision", "max-stale-ms", "timeout-ms")
+"""Query parameters of every read."""
+_BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
+
+
+class ReadOptions(NamedTuple):
+    """Options of a read. Times are in milliseconds."""
+
+    consistency: Consistency
+    min_revision: int
+    """Minimum revision of the answer, for every consistency."""
+    max_stale_ms: int | None
+    """For ``stale`` and ``session``: refuse when the state may be older."""
+    timeout_ms: int
+    may_fall_back: bool = False
+    """True if the request names no level and the settings prefer a stale answer to none."""
+    instance_revisions: bool = False
+    """Show the revision and lease epoch of each instance."""
+
+
+class WriteOptions(NamedTuple):
+    """Options of a write."""
+
+    request_id: str | None
+    timeout_ms: int
+    expected_revision: int | None = None
+    """Expected revision of the only instance (``If-Match``). 0: must not exist (``If-None-Match: *``)."""
+
+
+class OptionReader:
+    """Reads options within the limits of one node's settings."""
+
+    def __init__(self, settings: HttpSettings) -> None:
+        self._timeout_ms_max = settings.request_timeout_ms_max
+        self._timeout_ms = settings.request_timeout_ms
+        self._by_level: dict[bytes, ReadOptions] = {
+            level.encode(): ReadOptions(level, 0, None, settings.request_timeout_ms) for level in CONSISTENCIES
+        }
+        falls_back = settings.reads_default == "linearizable" and settings.reads_without_quorum == "stale"
+        self._read_default = self._by_level[settings.reads_default.encode()]._replace(may_fall_back=falls_back)
+        self._write_default = WriteOptions(None, settings.request_timeout_ms)
+
+    def read(
+        self, request: Request, *, names_revision: bool = False, default: Consistency | None = None
+    ) -> ReadOptions:
+        """The options of a read. ``names_revision``: the request itself names the revision that the client has seen.
+        ``default``: the level of a request that names none, instead of that in the settings."""
+        unnamed = self._read_default if default is None else self._by_level[default.encode()]
+        headers = request.headers
+        if not request.scope["query_string"] and not (
+            MIN_REVISION in headers or MAX_STALE_MS in headers or TIMEOUT_MS in headers or INSTANCE_REVISIONS in headers
+        ):
+            level = headers.get(CONSISTENCY)
+            if level is None:
+                return unnamed
+            found = self._by_level.get(level)
+            if found is not None and (names_revision or found.consistency != "session"):
+                return found
+        given = _given(request)
+        consistency = self._consistency(given, unnamed.consistency)
+        min_revision = _integer(given, MIN_REVISION, 0, INT64_MAX)
+        if min_revision is None and consistency == "session" and CONSISTENCY in given and not names_revision:
+            # Without a revision the answer could have any age. Only the client knows which one it has seen.
+            raise bad_request(f"{MIN_REVISION.decode()}: is required with session: the last revision seen, or 0")
+        return ReadOptions(
+            consistency,
+            min_revision or 0,
+            _integer(given, MAX_STALE_MS, 0, INT64_MAX),
+            self._timeout(given),
+            unnamed.may_fall_back and CONSISTENCY not in given,
+            _boolean(given, INSTANCE_REVISIONS),
+        )
+
+    def write(self, request: Request) -> WriteOptions:
+        """The options of a write. Raises ``HttpFault`` (400)."""
+        headers = request.headers
+        if not request.scope["query_string"] and not (
+            REQUEST_ID in headers or TIMEOUT_MS in headers or IF_MATCH in headers or IF_NONE_MATCH in headers
+        ):
+            return self._write_default
+        given = _given(request)
+        return WriteOptions(_request_id(given), self._timeout(given), _expected_revision(headers))
+
+    @staticmethod
+    def _consistency(given: dict[bytes, str], default: Consistency) -> Consistency:
+        value = given.get(CONSISTENCY)
+        if value is None:
+            return default
+        for level in CONSISTENCIES:
+            if value.strip().lower() == level:
+                return level
+        raise bad_request(f"{CONSISTENCY.decode()}: must be one of {', '.join(CONSISTENCIES)}, not {shown(value)}")
+
+    def _timeout(self, given: dict[bytes, str]) -> int:
+        timeout_ms = _integer(given, TIMEOUT_MS, 1, self._timeout_ms_max)
+        return self._timeout_ms if timeout_ms is None else timeout_ms
+
+
+def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> dict[str, str]:
+    """The query by parameter name. Only ``services`` may be repeated. Raises ``HttpFault``."""
+    known = {name.replace("-", ""): name for name in names}
+    given: dict[str, str] = {}
+    for sent, value in query:
+        name = known.get(sent.lower().replace("-", "").replace("_", ""))
+        if name is None:
+            raise bad_request(f"{shown(sent)}: is unknown; the parameters are {', '.join(known.values())}")
+        if name in given and name != "services":
+            raise bad_request(f"{name}: must be given only once")
+        given[name] = f"{given[name]},{value}" if name in given else value
+    return given
+
+
+def read_number(given: Mapping[str, str], name: str, default: int, allowed: range, unit: str = "") -> int:
+    """One of the parameters that ``read_parameters`` returns. Raises ``HttpFault``."""
+    text = given.get(name)
+    value = default if text is None else whole_number(text)
+    if value is None or (text is not None and value not in allowed):
+        raise bad_request(f"{name}: must be {allowed[0]} to {allowed[-1]}{unit}, not {shown(text)}")
+    return value
+
+
+def option_named(parameter: str) -> bytes | None:
+    """The header that a query parameter stands for; None if it is no option."""
+    return _QUERY_NAMES.get(parameter.lower().replace("-", "").replace("_", "").removeprefix("xartemis"))
+
+
+def _given(request: Request) -> dict[bytes, str]:
+    """The options by the names of their headers."""
+    query = request.query if request.scope["query_string"] else ()
+    in_query = [(header, value) for name, value in query if (header := option_named(name)) is not None]
+    in_head = [(name, value.decode("latin-1")) for name, value in request.scope["headers"] if name in OPTION_HEADERS]
+    given: dict[bytes, str] = {}
+    for found in (in_query, in_head):
+        names = [name for name, _ in found]
+        if len(set(names)) < len(names):
+            twice = next(name for name in names if names.count(name) > 1)
+            raise bad_request(f"{twice.decode()}: must be given only once")
+        given.update(found)
+    return given
+
+
+def _integer(given: dict[bytes, str], name: bytes, least: int, most: int) -> int | None:
+    text = given.get(name)
+    if text is None:
+        return None
+    value = whole_number(text.strip())
+    if value is not None and least <= value <= most:
+        return value
+    raise bad_request(f"{name.decode()}: must be an integer from {least} to {most}, not {shown(text)}")
+
+
+def _boolean(given: dict[bytes, str], name: bytes) -> bool:
+    text = given.get(name)
+    if text is None:
+        return False
+    value = _BOOLEANS.get(text.strip().lower())
+    if value is None:
+        raise bad_request(f"{name.decode()}: must be true or false, not {shown(text)}")
+    return value
+
+
+def _expected_revision(headers: Mapping[bytes, bytes]) -> int | None:
+    match, none_match = headers.get(IF_MATCH), headers.get(IF_NONE_MATCH)
+    if match is not None and none_match is not None:
+        raise bad_request("If-None-Match: cannot be combined with If-Match")
+    if none_match is not None:
+        if none_match.strip() != b"*":
+            raise bad_request(f"If-None-Match: must be *, not {shown(none_match.decode('latin-1'))}")
+        return 0
+    if match is None:
+        return None
+    tag = match.decode("latin-1").strip()
+    revision = whole_number(tag[1:-1] if len(tag) > 2 and tag[0] == tag[-1] == '"' else tag)
+    if revision and revision <= INT64_MAX:
+        return revision
+    raise bad_request(f'If-Match: must be one revision above 0, such as "17", not {shown(match.decode("latin-1"))}')
+
+
+def _request_id(given: dict[bytes, str]) -> str | None:
+    text = given.get(REQUEST_ID)
+    if text is None:
+        return None
+    if 0 < len(text) <= REQUEST_ID_CHARACTERS_MAX and all("!" <= character <= "~" for character in text):
+        return text
+    raise bad_request(
+        f"{REQUEST_ID.decode()}: must be 1 to {REQUEST_ID_CHARACTERS_MAX} visible ASCII characters, not {shown(text)}"
+    )

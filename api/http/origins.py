@@ -1,0 +1,102 @@
+"""Which web pages may use the API, over HTTP and over WebSockets.
+
+A browser sends requests for any page that a person opens, also to addresses that only this person's machine reaches.
+Two rules keep foreign pages out:
+
+*Origin.* A page of another origin needs an entry in ``allowed_origins``.
+
+*Host.* After a DNS change, the name of a foreign page may lead to this node (DNS rebinding). The page then counts as
+one of the node's own. Only the ``Host`` header tells, so the name must be known. Names that nobody outside can own are
+always allowed: IP addresses, names without a dot, and ``localhost``.
+
+Other clients are not checked. They are told apart by headers that a page can neither remove nor imitate. Browsers send
+``Origin`` with POST and with requests to other origins, and ``Sec-Fetch-Site`` over HTTPS. Over plain HTTP a GET to the
+own origin has neither, but ``Accept-Language``. Node.js sends that too, but together with ``Sec-Fetch-Mode``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from http import HTTPStatus
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.faults import Headers, HttpFault, shown
+
+_SIGNS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
+ANY = "*"
+
+
+class Browsers:
+    """Checks the headers of requests."""
+
+    def __init__(self, settings: HttpSettings, own_urls: Callable[[], Iterable[str]]) -> None:
+        """``own_urls`` returns the URLs that the members advertise."""
+        self._own_urls = own_urls
+        self.use(settings)
+
+    def use(self, settings: HttpSettings) -> None:
+        """Decide by these settings from now on."""
+        self._origins = frozenset(origin.lower() for origin in settings.allowed_origins)
+        self._hosts = frozenset(host.lower() for host in settings.allowed_hosts)
+
+    def admit(self, headers: Headers) -> Headers:
+        """The headers that let a page of another origin read the answer; none for other clients.
+
+        Raises ``HttpFault``: 421 for an unknown host, 403 for a foreign origin.
+        """
+        for name, _value in headers:
+            if name in _SIGNS:
+                return self._admit_browser(dict(headers))
+        return []
+
+    def _admit_browser(self, given: dict[bytes, bytes]) -> Headers:
+        origin = given.get(b"origin")
+        if origin is None and b"sec-fetch-site" not in given and b"sec-fetch-mode" in given:
+            return []
+        host = given.get(b"host", b"").decode("latin-1").lower()
+        name = _name_of(host)
+        if not (_is_private(name) or name in self._hosts or name in map(_host_of, self._own_urls())):
+            raise HttpFault(
+                HTTPStatus.MISDIRECTED_REQUEST, f"Host: {shown(name)} is unknown; allowed_hosts lets browsers use it"
+            )
+        # Behind a proxy the host may have changed, but the browser has compared the origins itself.
+        if origin is None or given.get(b"sec-fetch-site") == b"same-origin":
+            return []
+        page = origin.decode("latin-1").lower()
+        if page.partition("://")[2] == host:
+            return []
+        if ANY not in self._origins and page not in self._origins:
+            raise HttpFault(
+                HTTPStatus.FORBIDDEN, f"Origin: {shown(page)} may not use this node; allowed_origins lets it"
+            )
+        return [
+            (b"access-control-allow-origin", origin),
+            (b"access-control-expose-headers", b"*"),
+            (b"vary", b"origin"),
+        ]
+
+
+def _name_of(host: str) -> str:
+    """The host without its port, without the brackets of IPv6 and the dot of the root."""
+    if host.startswith("["):
+        return host[1:].partition("]")[0]
+    return host.partition(":")[0].removesuffix(".")
+
+
+def _host_of(url: str) -> str | None:
+    return urlsplit(url).hostname
+
+
+def _is_private(name: str) -> bool:
+    """Whether nobody can let this name lead elsewhere."""
+    if "." not in name and ":" not in name:
+        return True
+    if name.endswith(".localhost"):
+        return True
+    try:
+        ip_address(name)
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,269 @@
+"""One HTTP request: its headers, query and bounded body."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
+from urllib.parse import parse_qsl
+
+from starlette.types import Receive, Scope
+
+from artemis.api.http.cache import reads_header
+from artemis.api.http.faults import ClientGone, HttpFault, bad_request, shown, too_large
+from artemis.api.protocols.artemis.dialects import Spoken
+from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_ITEM, BoundedJson, bounded
+from artemis.api.server.limits import Budgets
+from artemis.api.service.auth import CALLER, Caller
+
+CONSISTENCY = b"x-artemis-consistency"
+MIN_REVISION = b"x-artemis-min-revision"
+MAX_STALE_MS = b"x-artemis-max-stale-ms"
+TIMEOUT_MS = b"x-artemis-timeout-ms"
+REQUEST_ID = b"x-artemis-request-id"
+INSTANCE_REVISIONS = b"x-artemis-instance-revisions"
+IF_MATCH = b"if-match"
+IF_NONE_MATCH = b"if-none-match"
+OPTION_HEADERS = (
+    CONSISTENCY,
+    MIN_REVISION,
+    MAX_STALE_MS,
+    TIMEOUT_MS,
+    REQUEST_ID,
+    INSTANCE_REVISIONS,
+    IF_MATCH,
+    IF_NONE_MATCH,
+)
+
+_WANTED = frozenset(
+    (b"accept", b"accept-encoding", b"content-type", b"content-encoding", b"content-length", *OPTION_HEADERS)
+)
+_QUERY_FIELDS_MAX = 64
+
+_GZIP = zlib.MAX_WBITS | 16
+_ZLIB = zlib.MAX_WBITS
+_RAW_DEFLATE = -zlib.MAX_WBITS
+_GZIP_MEMBERS_MAX = 16
+_INFLATED_AT_ONCE = 128 * 1024
+"""Bytes of each part but the last one."""
+
+
+class Request:
+    """One HTTP request. ``headers`` has only the headers in ``_WANTED``. ``spoken``: the dialects of the path.
+    ``names``: the variable parts of the path, decoded."""
+
+    __slots__ = ("_budgets", "_query", "about", "dialect", "headers", "names", "receive", "scope", "spoken")
+
+    def __init__(
+        self, scope: Scope, receive: Receive, spoken: Spoken, budgets: Budgets, names: tuple[str, ...] = ()
+    ) -> None:
+        self.scope = scope
+        self.receive = receive
+        self.spoken = spoken
+        self.dialect = spoken.unhinted
+        """That of the answer. ``HandlerContext.dialect`` chooses it when the spelling of the request is known."""
+        self.names = names
+        self._budgets = budgets
+        self.headers: dict[bytes, bytes] = {name: value for name, value in scope["headers"] if name in _WANTED}
+        self._query: list[tuple[str, str]] | None = None
+        self.about: Callable[[], Mapping[str, object]] = dict
+        """What a handler changes, for the audit log. Called when there is one."""
+
+    @property
+    def query(self) -> list[tuple[str, str]]:
+        """Names and values in order. Raises ``HttpFault`` (400) for too many parameters."""
+        if self._query is None:
+            self._query = query_of(self.scope)
+        return self._query
+
+    @property
+    def address(self) -> str | None:
+        """IP address of the client, or of the proxy in front of it."""
+        client = self.scope.get("client")
+        return None if client is None else str(client[0])
+
+    @property
+    def caller(self) -> Caller | None:
+        """Who asks. None: everybody may do everything."""
+        return self.scope.get(CALLER)
+
+    def check_accept(self) -> None:
+        """Raise ``HttpFault`` (406) if the client does not take JSON."""
+        accept = self.headers.get(b"accept")
+        if accept is not None and not _accepts_json(accept):
+            raise HttpFault(
+                HTTPStatus.NOT_ACCEPTABLE,
+                f"Accept: must include application/json, not {shown(accept.decode('latin-1'))}",
+            )
+
+    @property
+    def is_xml(self) -> bool:
+        """Whether the client calls its body XML."""
+        media_type = self.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+        return media_type in (b"application/xml", b"text/xml")
+
+    async def body(self, bytes_max: int, items_max: int = 0, values_per_item: int = VALUES_PER_ITEM) -> BoundedJson:
+        """The decompressed JSON body. Raises ``HttpFault`` (400, 413, 415, 503) and ``ClientGone``.
+
+        ``bytes_max`` as in ``content``. ``items_max``: maximum number of elements in its list; 0 if it has none.
+        ``values_per_item``: JSON values that each element has room for.
+        """
+        content_type = self.headers.get(b"content-type", b"")
+        if not _is_json(content_type):
+            raise HttpFault(
+                HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
+                f"Content-Type: must be application/json, not {shown(content_type.decode('latin-1'))}",
+            )
+        data = await self.content(bytes_max)
+        if not data:
+            raise bad_request("body: must be a JSON object, not empty")
+        return bounded(data, items_max, values_per_item)
+
+    async def content(self, bytes_max: int) -> bytes:
+        """The decompressed body, of whatever type. Raises ``HttpFault`` (400, 413, 415, 503) and ``ClientGone``.
+
+        ``bytes_max`` limits both the received and the decompressed size, so a gzip bomb costs no more than a large
+        body.
+        """
+        encoding = self.headers.get(b"content-encoding")
+        inflate = None if encoding is None else _inflater(encoding)
+        declared = self.headers.get(b"content-length")
+        # A number with more than 18 digits is too large, and slow to convert.
+        if declared is not None and declared.isdigit() and (len(declared) > 18 or int(declared) > bytes_max):
+            raise _too_large(bytes_max)
+        message = await self.receive()
+        if message["type"] == "http.disconnect":
+            raise ClientGone
+        data: bytes = message.get("body", b"")
+        if message.get("more_body", False):
+            data = await self._joined(data, bytes_max)
+        if len(data) > bytes_max:
+            raise _too_large(bytes_max)
+        return data if inflate is None else await self._inflated(inflate(data), bytes_max)
+
+    async def _joined(self, data: bytes, bytes_max: int) -> bytes:
+        """``data`` and the following parts. Stops reading beyond ``bytes_max``."""
+        memory, client = self._budgets.memory, self._budgets.client_of(self.scope)
+        parts: list[bytes] = []
+        size = 0
+        more = True
+        try:
+            while True:
+                memory.take(client, len(data))
+                size += len(data)
+                parts.append(data)
+                if size > bytes_max:
+                    raise _too_large(bytes_max)
+                if not more:
+                    return b"".join(parts)
+                message = await self.receive()
+                if message["type"] == "http.disconnect":
+                    raise ClientGone
+                data = message.get("body", b"")
+                more = message.get("more_body", False)
+        finally:
+            memory.give(client, size)
+
+    async def _inflated(self, parts: Iterator[bytes], bytes_max: int) -> bytes:
+        """``parts`` together. Other work gets its turn between them."""
+        memory, client = self._budgets.memory, self._budgets.client_of(self.scope)
+        found: list[bytes] = []
+        size = 0
+        try:
+            for part in parts:
+                memory.take(client, len(part))
+                size += len(part)
+                if size > bytes_max:
+                    raise _too_large(bytes_max)
+                found.append(part)
+                if len(part) == _INFLATED_AT_ONCE:
+                    await asyncio.sleep(0)
+            return found[0] if len(found) == 1 else b"".join(found)
+        finally:
+            memory.give(client, size)
+
+
+def query_of(scope: Scope) -> list[tuple[str, str]]:
+    """As ``Request.query``, also for a WebSocket."""
+    raw: bytes = scope["query_string"]
+    try:
+        return parse_qsl(raw.decode("latin-1"), keep_blank_values=True, max_num_fields=_QUERY_FIELDS_MAX)
+    except ValueError as exc:
+        raise bad_request(f"query: must have at most {_QUERY_FIELDS_MAX} parameters") from exc
+
+
+def _too_large(bytes_max: int) -> HttpFault:
+    # The server reads and drops the rest. Closing with unread bytes would reset the connection, and many clients would
+    # never see this answer.
+    return too_large(f"body: must have at most {bytes_max} bytes, both as sent and decompressed")
+
+
+def _inflater(encoding: bytes) -> Callable[[bytes], Iterator[bytes]] | None:
+    name = encoding.strip().lower()
+    if name in (b"", b"identity"):
+        return None
+    if name in (b"gzip", b"x-gzip"):
+        return _gunzip
+    if name == b"deflate":
+        return _undeflate
+    raise HttpFault(
+        HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
+        f"Content-Encoding: must be gzip, deflate or identity, not {shown(encoding.decode('latin-1'))}",
+        headers=[(b"accept-encoding", b"gzip, deflate, identity")],
+    )
+
+
+def _gunzip(data: bytes) -> Iterator[bytes]:
+    """Decompress all members of a gzip stream (RFC 1952 allows several).
+
+    Each member costs a copy of the rest: 100,000 members of 20 bytes would copy 200 GB. So their number is limited.
+    """
+    members = 0
+    while data:
+        if members == _GZIP_MEMBERS_MAX:
+            raise bad_request(f"body: must have at most {_GZIP_MEMBERS_MAX} gzip members")
+        members += 1
+        inflater = zlib.decompressobj(_GZIP)
+        yield from _inflate(inflater, data)
+        data = inflater.unused_data
+
+
+def _undeflate(data: bytes) -> Iterator[bytes]:
+    """Decompress deflate. RFC 9110 means the zlib format, but some clients send raw deflate. The zlib header tells."""
+    wrapped = len(data) >= 2 and data[0] & 0x0F == 8 and (data[0] << 8 | data[1]) % 31 == 0
+    if data:
+        yield from _inflate(zlib.decompressobj(_ZLIB if wrapped else _RAW_DEFLATE), data)
+
+
+def _inflate(inflater: zlib._Decompress, data: bytes) -> Iterator[bytes]:
+    while not inflater.eof:
+        try:
+            part = inflater.decompress(data, _INFLATED_AT_ONCE)
+        except zlib.error as exc:
+            raise bad_request(f"body: does not match its Content-Encoding ({exc})") from exc
+        if len(part) < _INFLATED_AT_ONCE and not inflater.eof:
+            raise bad_request("body: the compressed data is truncated")
+        data = inflater.unconsumed_tail
+        yield part
+
+
+@reads_header
+def _is_json(content_type: bytes) -> bool:
+    media_type = content_type.partition(b";")[0].strip().lower()
+    return media_type == b"application/json" or (
+        media_type.startswith(b"application/") and media_type.endswith(b"+json")
+    )
+
+
+@reads_header
+def _accepts_json(accept: bytes) -> bool:
+    ranges = accept.decode("latin-1").lower().split(",")
+    for media_range in ranges:
+        media_type, _, parameters = media_range.partition(";")
+        refused = any(
+            part.strip().replace(" ", "") in ("q=0", "q=0.0", "q=0.00", "q=0.000") for part in parameters.split(";")
+        )
+        if media_type.strip() in ("*/*", "application/*", "application/json", "") and not refused:
+            return True
+    return False

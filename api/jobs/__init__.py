@@ -1,0 +1,1 @@
+"""Background work and child processes of a node."""

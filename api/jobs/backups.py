@@ -1,0 +1,136 @@
+"""Backups as files: ``write`` makes one, ``BackupSchedule`` keeps a directory of them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import TypeVar
+
+from artemis import backup
+from artemis.api.config.settings import BackupSettings
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.errors import DataDamaged
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+VERSION = version("artemis-registry")
+READ_BYTES = 1 << 20
+READY_SECONDS = 1.0
+"""Pause between two looks whether the node is ready."""
+RETRY_SECONDS = 60.0
+"""Pause after a backup that could not be written."""
+
+
+def write(path: Path, pieces: Iterable[bytes], check: Callable[[Path], T]) -> T:
+    """Write a backup under another name, ``check`` that file, and give it its name. Only its owner may read it.
+
+    Returns what ``check`` returns. After an exception, of ``check`` too, a former file is still there.
+    """
+    aside = path.with_name(f"{path.name}.tmp")
+    try:
+        with open(os.open(aside, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
+            file.writelines(pieces)
+            file.flush()
+            os.fsync(file.fileno())
+        found = check(aside)
+        aside.rename(path)
+    except BaseException:
+        with suppress(OSError):
+            aside.unlink()
+        raise
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+    return found
+
+
+def _check(path: Path) -> None:
+    with path.open("rb") as file:
+        if not backup.is_whole(iter(partial(file.read, READ_BYTES), b"")):
+            raise DataDamaged(f"{path}: the disk returns other bytes than were written")
+
+
+def label_of(node: ReplicatedRegistry, cluster: str, now_ms: int) -> backup.Label:
+    """The label of a backup that ``node`` makes now."""
+    status = node.status()
+    return backup.Label(cluster, status.node_id, VERSION, now_ms)
+
+
+class BackupSchedule:
+    """Writes the state of one node into a directory at intervals, and deletes old files."""
+
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        settings: BackupSettings,
+        directory: Path,
+        cluster: str,
+        now_ms: Callable[[], int],
+    ) -> None:
+        self.failures = 0
+        """Backups that could not be written."""
+        self.interval_s = settings.every_s
+        self._node = node
+        self._keep = settings.keep
+        self._directory = directory
+        self._cluster = cluster
+        self._now_ms = now_ms
+        # A shared directory may have the backups of several members, and each deletes its own only.
+        self._name = f"{cluster}-{node.status().node_id}-"
+        files = self._files()
+        self._saved_s = files[-1].stat().st_mtime if files else 0.0
+        self._began_s = now_ms() / 1000
+
+    @property
+    def age_s(self) -> float:
+        """Time since the last backup. Without one, since the start of this process."""
+        return max(0.0, self._now_ms() / 1000 - (self._saved_s or self._began_s))
+
+    async def run(self) -> None:
+        """Write a backup whenever one is due, until cancelled."""
+        while True:
+            if self._saved_s and self.age_s < self.interval_s:
+                await asyncio.sleep(self.interval_s - self.age_s)
+            elif not self._node.status().ready:
+                await asyncio.sleep(READY_SECONDS)
+            elif not await self.save():
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def save(self) -> bool:
+        """Write a backup now. False if that failed."""
+        now_ms = self._now_ms()
+        label, frozen = label_of(self._node, self._cluster, now_ms), self._node.registry.freeze()
+        time = datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
+        path = self._directory / f"{self._name}{time}.backup"
+        try:
+            await asyncio.to_thread(self._write, path, backup.encode(label, frozen))
+        except (OSError, DataDamaged) as exc:
+            self.failures += 1
+            logger.error("backup not written: %s", exc)
+            return False
+        self._saved_s = now_ms / 1000
+        logger.info("backup %s written", path)
+        return True
+
+    def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for left in self._directory.glob(f"{self._name}*.tmp"):  # by a process that was killed
+            left.unlink()
+        write(path, pieces, _check)
+        for old in self._files()[: -self._keep]:
+            old.unlink()
+
+    def _files(self) -> list[Path]:
+        """This member's backups, the oldest first."""
+        return sorted(self._directory.glob(f"{self._name}????????T??????Z.backup"))

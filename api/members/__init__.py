@@ -1,1 +1,0 @@
-"""``/api/members/change``: who belongs to the cluster, and who leads it."""

@@ -1,0 +1,1 @@
+"""Operator routes: traffic, history, members, tokens and backups."""

@@ -1,0 +1,87 @@
+"""``POST …/api/members/change``: who belongs to the cluster. ``/api/status/report`` lists the members.
+
+Each change is a state: asking for it again changes nothing more. So a request whose outcome is unknown can be repeated.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Annotated
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from artemis.api.config.addresses import NAME, Address
+from artemis.api.http.answers import NOT_APPLIED, Answer
+from artemis.api.http.context import HandlerContext, not_acknowledged
+from artemis.api.http.faults import HttpFault, bad_request
+from artemis.api.http.requests import Request
+from artemis.api.server.arrivals import budget_left
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.consensus.members import Change, Verb
+from artemis.errors import InvalidInput, Unavailable
+
+
+class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What shall become of one member. `add` needs an address."""
+
+    id: Annotated[str, Meta(pattern=rf"^{NAME}\Z", description="Its `node_id`.")]
+    change: Annotated[
+        Verb,
+        Meta(
+            description="`add` it without a vote, `promote` it to one with a vote, `move` it to another address, "
+            "`remove` it, or let it `lead`.",
+            extra_json_schema={"type": "string"},
+        ),
+    ]
+    address: Annotated[str, Meta(max_length=300, description="host:port at which the others reach it.")] | UnsetType = (
+        UNSET
+    )
+
+
+def members_of(node: ReplicatedRegistry) -> dict[str, object]:
+    """All members as ``node`` knows them, in order of their ids, and the ids of former ones."""
+    status, found, announced = node.status(), node.members(), node.registry.members
+    rows = []
+    for member in found.members:
+        place = announced.get(member.node_id)
+        rows.append(
+            {
+                "nodeId": member.node_id,
+                "votes": member.votes,
+                "leads": status.known_leader and member.node_id == status.leader_id,
+                "connected": member.connected,
+                "behind": member.behind,
+                "address": member.address,
+                "url": place.url if place else "",
+                "regionId": place.region_id if place else "",
+                "zoneId": place.zone_id if place else "",
+            }
+        )
+    return {"members": rows, "removed": list(found.removed)}
+
+
+async def change_members(context: HandlerContext, request: Request) -> Answer:
+    """Answers with the members when the change is committed. Raises ``HttpFault``."""
+    change = _change_of(await context.sent(request, ChangeMember))
+    request.about = lambda: {"member": change.node_id, "change": change.verb}
+    timeout_ms = context.options.write(request).timeout_ms
+    try:
+        await context.node.change_members(change, timeout_ms=budget_left(request.scope, timeout_ms))
+    except InvalidInput as exc:
+        raise HttpFault(HTTPStatus.BAD_REQUEST, exc.message, headers=NOT_APPLIED) from exc
+    except Unavailable as exc:
+        raise not_acknowledged(exc) from exc
+    return context.told(request, members_of(context.node))
+
+
+def _change_of(wanted: ChangeMember) -> Change:
+    if (wanted.address is UNSET) == (wanted.change in ("add", "move")):
+        raise bad_request("address: belongs to add and move, and to no other change")
+    if wanted.address is UNSET:
+        return Change(wanted.change, wanted.id)
+    try:
+        address = Address(wanted.address)
+    except ValueError as exc:
+        raise bad_request(f"address: {exc}") from exc
+    return Change(wanted.change, wanted.id, (address.host, address.port))

@@ -1,0 +1,1 @@
+"""The HTTP and WebSocket API of the Java and Rust servers, in its dialects."""

@@ -1,0 +1,256 @@
+"""Request bodies, read from any dialect."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from artemis.api.http.faults import WrongShape, too_many
+from artemis.api.protocols.artemis.dialects import shapes
+from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
+from artemis.api.protocols.artemis.dialects.reading import Document, Fields, Naming, parse
+from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX, SentInstance, SentKey
+
+INT64_MIN = -(2**63)
+
+READ_AT_ONCE = 3_000
+"""Fields with unusual names read before other work gets its turn: those of 230 instances, about 5 ms."""
+
+Shape = TypeVar("Shape")
+Item = TypeVar("Item")
+
+
+class WriteBody(msgspec.Struct, frozen=True):
+    """``{instances: […]}`` or ``{instance_keys: […]}``. A field is None if absent or null."""
+
+    instances: Sequence[SentInstance | None] | None
+    keys: Sequence[SentKey] | None
+    naming: Naming | None
+
+
+class LookupBody(msgspec.Struct, frozen=True):
+    """``{discovery_configs: […], region_id, zone_id}``. A service id is None if its config is null or has none."""
+
+    service_ids: list[str | None] | None
+    region_id: str | None
+    zone_id: str | None
+    naming: Naming | None
+
+
+class ServiceBody(msgspec.Struct, frozen=True):
+    """``{discovery_config, region_id, zone_id, version, strategy}``: one service, or a place. Each request has some."""
+
+    service_id: str | None
+    region_id: str | None
+    zone_id: str | None
+    naming: Naming | None
+    version: int = 0
+    strategy: str | None = None
+
+
+class LeasesBody(msgspec.Struct, frozen=True):
+    """``{service_ids: […]}``; empty where absent: all services."""
+
+    service_ids: Sequence[str]
+    naming: Naming | None
+
+
+Decoders = dict[Naming, msgspec.json.Decoder[Shape]]
+
+
+def _decoders(snake: type[Shape], camel: type[Shape]) -> Decoders[Shape]:
+    return {"snake": msgspec.json.Decoder(snake), "camel": msgspec.json.Decoder(camel)}
+
+
+_write = _decoders(shapes.Write, shapes.CamelWrite)
+_lookup = _decoders(shapes.Lookup, shapes.CamelLookup)
+_service = _decoders(shapes.Service, shapes.CamelService)
+
+
+def _exact(decoders: Decoders[Shape], body: BoundedJson) -> tuple[Shape | None, Naming]:
+    """The body, if it has exactly this shape, and its spelling."""
+    # A wrong guess costs time but never changes the result.
+    naming: Naming = "camel" if b'"serviceId"' in body.content else "snake"
+    try:
+        return decoders[naming].decode(body.content), naming
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        # Another shape, or no JSON at all. The lenient reader finds out and names the error.
+        return None, naming
+
+
+def _check_number(field: str, items: Sequence[object] | None, body: BoundedJson) -> None:
+    """Raise ``HttpFault`` (413) if the request may not have so many ``items``."""
+    if items is not None and len(items) > body.items_max:
+        raise too_many(field, body.items_max, len(items))
+
+
+async def read_write(body: BoundedJson) -> WriteBody:
+    """Raises ``HttpFault`` (400, 413) naming the field. Unusual spellings are read in several turns."""
+    found, naming = _exact(_write, body)
+    if found is not None and (found.instances or found.instance_keys):
+        _check_number("instances", found.instances, body)
+        _check_number("instanceKeys", found.instance_keys, body)
+        return WriteBody(found.instances, found.instance_keys, naming)
+    return await _read_write_leniently(body)
+
+
+async def _read_write_leniently(body: BoundedJson) -> WriteBody:
+    document = Document()
+    top = document.fields(parse(body), "")
+    for name in ("expected_revision", "expected_epoch"):
+        # Unknown names are ignored, but the client relies on this one.
+        if top.get(name) is not None:
+            raise WrongShape(f"{top.path(name)}: must be inside an instance or key")
+    # Counted before any is converted, which costs many times as much.
+    _check_number("instances", top.items("instances"), body)
+    _check_number("instanceKeys", top.items("instance_keys"), body)
+    return WriteBody(
+        await _read_each(
+            top, "instances", lambda item, at: None if item is None else _instance(document.fields(item, at))
+        ),
+        await _read_each(top, "instance_keys", lambda item, at: _key(document.fields(item, at))),
+        document.naming,
+    )
+
+
+async def _read_each(top: Fields, name: str, read: Callable[[Any, str], Item]) -> list[Item] | None:
+    """The elements of a list, each read with its path. Other work gets its turn between them."""
+    items = top.items(name)
+    if items is None:
+        return None
+    path = top.path(name)
+    found: list[Item] = []
+    fields = 0
+    for position, item in enumerate(items):
+        fields += len(item) if isinstance(item, dict) else 1
+        if fields > READ_AT_ONCE:
+            fields = 0
+            await asyncio.sleep(0)
+        found.append(read(item, f"{path}[{position}]"))
+    return found
+
+
+def _instance(fields: Fields) -> SentInstance:
+    try:
+        return msgspec.convert(fields.values, SentInstance)
+    except msgspec.ValidationError:
+        # A value needs a lenient conversion, or is wrong and gets its error message there.
+        return _instance_leniently(fields)
+
+
+def _instance_leniently(fields: Fields) -> SentInstance:
+    return SentInstance(
+        service_id=fields.text("service_id"),
+        instance_id=fields.text("instance_id"),
+        region_id=fields.text("region_id"),
+        zone_id=fields.text("zone_id"),
+        group_id=fields.text("group_id"),
+        machine_name=fields.text("machine_name"),
+        ip=fields.text("ip"),
+        port=fields.integer("port", shapes.INT32_MIN, shapes.INT32_MAX) or 0,
+        protocol=fields.text("protocol"),
+        url=fields.text("url"),
+        health_check_url=fields.text("health_check_url"),
+        status=fields.text("status"),
+        metadata=fields.texts("metadata"),
+        lease_ttl_ms=fields.integer("lease_ttl_ms", INT64_MIN, INT64_MAX),
+        expected_revision=fields.count("expected_revision", INT64_MAX),
+        expected_epoch=fields.count("expected_epoch", INT64_MAX),
+    )
+
+
+def _key(fields: Fields) -> SentKey:
+    # The identity has three parts: without its region a key would name another instance.
+    return SentKey(
+        region_id=fields.required_text("region_id"),
+        service_id=fields.required_text("service_id"),
+        instance_id=fields.required_text("instance_id"),
+        zone_id=fields.text("zone_id"),
+        group_id=fields.text("group_id"),
+        expected_revision=fields.count("expected_revision", INT64_MAX),
+        expected_epoch=fields.count("expected_epoch", INT64_MAX),
+    )
+
+
+async def read_lookup(body: BoundedJson) -> LookupBody:
+    """Raises ``HttpFault`` (400) naming the field. Unusual spellings are read in several turns."""
+    found, naming = _exact(_lookup, body)
+    if found is not None and found.discovery_configs:
+        _check_number("discoveryConfigs", found.discovery_configs, body)
+        return LookupBody(
+            [config.service_id for config in found.discovery_configs], found.region_id, found.zone_id, naming
+        )
+    document = Document()
+    top = document.fields(parse(body), "")
+    _check_number("discoveryConfigs", top.items("discovery_configs"), body)
+    service_ids = await _read_each(
+        top, "discovery_configs", lambda item, at: None if item is None else _config(document.fields(item, at))
+    )
+    return LookupBody(service_ids, top.text("region_id"), top.text("zone_id"), document.naming)
+
+
+def read_pick(body: BoundedJson) -> ServiceBody | None:
+    """Read a look-up of one instance; None for any other body. Raises ``HttpFault`` (400) naming the field."""
+    document = Document()
+    top = document.fields(parse(body), "")
+    config = top.child("discovery_config")
+    if config is None:
+        return None
+    service_id, region_id, zone_id = config.text("service_id"), config.text("region_id"), config.text("zone_id")
+    return ServiceBody(service_id, region_id, zone_id, document.naming, strategy=top.text("strategy"))
+
+
+def read_service(body: BoundedJson) -> ServiceBody:
+    """Raises ``HttpFault`` (400) naming the field."""
+    found, naming = _exact(_service, body)
+    if found is not None:
+        return ServiceBody(found.discovery_config.service_id, found.region_id, found.zone_id, naming)
+    document = Document()
+    top = document.fields(parse(body), "")
+    config = top.child("discovery_config")
+    service_id = None if config is None else _config(config)
+    return ServiceBody(service_id, top.text("region_id"), top.text("zone_id"), document.naming)
+
+
+def _config(fields: Fields) -> str | None:
+    """The service id of a discovery config. The other fields are read only to report wrong types."""
+    fields.text("region_id")
+    fields.text("zone_id")
+    fields.texts("discovery_data")
+    return fields.text("service_id")
+
+
+def read_place(body: BoundedJson) -> ServiceBody:
+    """Raises ``HttpFault`` (400) naming the field."""
+    document = Document()
+    top = document.fields(parse(body), "")
+    version = top.integer("version", INT64_MIN, INT64_MAX) or 0
+    return ServiceBody(None, top.text("region_id"), top.text("zone_id"), document.naming, version)
+
+
+def read_query(query: list[tuple[str, str]]) -> ServiceBody:
+    """Read the query form of a service or place request: ``?serviceId=…&regionId=…&zoneId=…`` in either spelling."""
+    document = Document()
+    fields = document.fields(dict(query), "")
+    return ServiceBody(fields.text("service_id"), fields.text("region_id"), fields.text("zone_id"), document.naming)
+
+
+def read_leases(body: BoundedJson) -> LeasesBody:
+    """Raises ``HttpFault`` (400) naming the field."""
+    document = Document()
+    top = document.fields(parse(body), "")
+    _check_number("serviceIds", top.items("service_ids"), body)
+    return LeasesBody(tuple(top.plain_texts("service_ids")), document.naming)
+
+
+def read_leases_query(query: list[tuple[str, str]]) -> LeasesBody:
+    """``?appIds=a,b``, also repeated; ``serviceIds`` means the same. An empty element is ignored."""
+    document = Document()
+    service_ids: list[str] = []
+    for name, value in query:
+        if document.saw(name) in ("app_ids", "service_ids"):
+            service_ids += (item for item in value.split(",") if item)
+    return LeasesBody(tuple(service_ids), document.naming)

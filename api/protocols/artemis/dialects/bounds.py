@@ -1,0 +1,78 @@
+"""The bound that every JSON text from outside passes before it is decoded.
+
+Two kilobytes of gzip can hold a million empty objects. Decoding them takes seconds, and only then could they be
+counted. So the bytes are counted first, which takes a few milliseconds for the largest body.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import accumulate
+
+import msgspec
+
+from artemis.api.http.faults import HttpFault, too_large
+
+VALUES_PER_ITEM = 20
+"""An instance has 13 fields, and room for five entries of metadata."""
+SERVICES_MAX = 5_000
+"""Services that one request may name."""
+VALUES_PER_SERVICE = 6
+"""A service has four fields in a look-up."""
+VALUES_BESIDE_ITEMS = 1_000
+"""For the fields around the items. A request about a single thing has no more values than these."""
+
+_SEPARATORS = b"{[,"
+"""Each value of a document but the first follows one of them."""
+_ALL_BUT_SEPARATORS = bytes(set(range(256)) - set(_SEPARATORS))
+_ALL_BUT_SEPARATORS_AND_QUOTES = bytes(set(range(256)) - set(_SEPARATORS + b'"'))
+_NO_BACKSLASH = re.compile(rb"[^\\]")
+PART_BYTES = 64 * 1024
+"""Counted together."""
+
+
+class BoundedJson(msgspec.Struct, frozen=True):
+    """A JSON text that is cheap to decode. Only ``bounded`` makes one."""
+
+    content: bytes
+    items_max: int
+    """Maximum number of elements in the list of the request."""
+
+
+def bounded(content: bytes, items_max: int = 0, values_per_item: int = VALUES_PER_ITEM) -> BoundedJson:
+    """Check the number of values in ``content``. Raises ``HttpFault`` (413)."""
+    values_max = VALUES_BESIDE_ITEMS + values_per_item * items_max
+    if len(content) > values_max and _has_more_values(content, values_max):
+        raise too_many_values(values_max)
+    return BoundedJson(content, items_max)
+
+
+def too_many_values(most: int) -> HttpFault:
+    """HTTP 413 for a document with more than ``most`` values."""
+    return too_large(f"body: must have at most {most} JSON values")
+
+
+def _has_more_values(content: bytes, most: int) -> bool:
+    """As counted outside strings. Text may have any number of commas. Reads no further than it must."""
+    parts = (content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES))
+    if all(found <= most for found in accumulate(len(part.translate(None, _ALL_BUT_SEPARATORS)) for part in parts)):
+        return False  # as in most requests: the strings need not be found
+    found = start = 0
+    quote = b""
+    """Opens the string in which a part begins."""
+    while start < len(content):
+        # No escape is cut in two.
+        after = _NO_BACKSLASH.search(content, start + PART_BYTES)
+        end = len(content) if after is None else after.end()
+        part, start = content[start:end], end
+        if b"\\" in part:
+            # The first replacement leaves a backslash before a quote only where it escapes the quote.
+            part = part.replace(b"\\\\", b"").replace(b'\\"', b"")
+        # Two quotes without a separator between them do not change what is inside a string.
+        skeleton = (quote + part.translate(None, _ALL_BUT_SEPARATORS_AND_QUOTES)).replace(b'""', b"")
+        outside_and_inside = skeleton.split(b'"')
+        found += sum(map(len, outside_and_inside[::2]))
+        if found > most:
+            return True
+        quote = b"" if len(outside_and_inside) % 2 else b'"'
+    return False

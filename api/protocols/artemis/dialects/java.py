@@ -1,0 +1,235 @@
+"""camelCase with nulls and sorted keys (``java-http.md`` 2 to 4)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from operator import itemgetter
+
+import msgspec
+import orjson
+
+from artemis.api.http.cache import Form
+from artemis.api.protocols.artemis.dialects import Code, Data, Dialect, Failure, Kind
+from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.management.routes import Route, Routes
+from artemis.model import Change, Instance, Record
+from artemis.outcomes import Conflict
+
+_STATUS = {"success": "success", "partial_fail": "partial_fail"}
+_SUCCESS = b'"responseStatus":{"errorCode":"success","message":"","status":"success"}'
+_WRITTEN = b'{"failedInstances":null,' + _SUCCESS + b"}"
+
+_KEYS_FAILED: dict[Kind, str] = {"heartbeat": "Some heartbeats failed", "unregister": "Some unregistrations failed"}
+
+_EMPTY_PAYLOAD: dict[Kind, dict[str, object]] = {
+    "register": {"failedInstances": None},
+    "heartbeat": {"failedInstances": None},
+    "unregister": {"failedInstances": None},
+    "lookup": {"services": None},
+    "service": {"service": None},
+    "services": {"services": None, "version": 0},
+    "delta": {"delta": None, "version": 0},
+    "watch": {"changes": None},
+    "nodes": {"nodes": None},
+    "node-status": {"nodeStatus": None},
+    "cluster-status": {"nodeCount": 0, "nodesStatus": None},
+    "leases": {
+        "isSafe": False,
+        "isSafeCheckEnabled": False,
+        "leaseCount": 0,
+        "leaseUpdateCountLastTimeWindow": 0,
+        "leaseUpdateMaxCount": 0,
+        "leaseUpdateMaxCountLastUpdateTime": 0,
+        "leases": None,
+    },
+    "config": {"properties": None, "sources": None},
+    "deployment": {
+        "appId": None,
+        "ip": None,
+        "machineName": None,
+        "path": None,
+        "port": 0,
+        "properties": None,
+        "protocol": None,
+        "regionId": None,
+        "sources": None,
+        "zoneId": None,
+    },
+}
+
+
+class Java(Dialect):
+    """The dialect of Java clients."""
+
+    name = "java"
+    strict = False
+    success = _SUCCESS
+
+    def __init__(self) -> None:
+        self.service = self.listed_service = Form(_rows, _service)
+        self.revised_service = self.revised_listed_service = Form(_revised_rows, _service)
+
+    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+        return _dump({**_EMPTY_PAYLOAD.get(kind, {}), "responseStatus": response_status(code, message)})
+
+    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+        if not failures:
+            return _WRITTEN
+        answer: dict[str, object] = {
+            "failedInstances": [
+                {
+                    "errorCode": failure.code,
+                    "errorMessage": f"{instance_text(failure.sent)}: {failure.message}",
+                    "instance": instance_fields(failure.sent),
+                    **_present(failure.conflict),
+                }
+                for failure in failures
+                if isinstance(failure.sent, SentInstance)
+            ]
+            or None,
+            "responseStatus": response_status("partial_fail", ""),
+        }
+        if by_key:
+            answer["failedInstanceKeys"] = [_failed_key(each) for each in failures if isinstance(each.sent, SentKey)]
+            answer["responseStatus"] = {
+                "errorCode": "bad-request",
+                "errorMessage": _KEYS_FAILED[kind],
+                "message": _KEYS_FAILED[kind],
+                "status": "partial_fail",
+            }
+        return _dump(answer)
+
+    def unknown_service(self, service_id: str, routes: Routes | None = None) -> bytes:
+        return _service(service_id, None, routes)
+
+    def changed(self, delta: Data, version: int) -> bytes:
+        return b'{"delta":%b,%b,"version":%d}' % (_dump(delta), _SUCCESS, version)
+
+    def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
+        return _dump(_change_fields(change, epoch_offset_ms))
+
+    def change(self, change: Change, epoch_offset_ms: int) -> bytes:
+        because = {} if change.because is None else {"because": change.because}
+        return _dump({**_change_fields(change, epoch_offset_ms), "revision": change.revision, **because})
+
+    def fragment(self, fields: Mapping[str, object]) -> bytes:
+        return _dump(fields)
+
+    def reported(self, fields: Mapping[str, object]) -> bytes:
+        return _dump({**fields, "responseStatus": response_status("success", "")})
+
+
+def _change_fields(change: Change, epoch_offset_ms: int) -> dict[str, object]:
+    instance = orjson.Fragment(_row(change))
+    return {"changeTime": change.clock_ms + epoch_offset_ms, "changeType": change.type, "instance": instance}
+
+
+def _service(service_id: str, rows: bytes | None, routes: Routes | None) -> bytes:
+    return _dump(
+        {
+            "instances": None if rows is None else orjson.Fragment(b"[%b]" % rows),
+            "logicInstances": None if routes is None else [instance_fields(each) for each in routes.logical],
+            "metadata": None,
+            "routeRules": None if routes is None else [_route(rule) for rule in routes.rules],
+            "serviceId": service_id,
+        }
+    )
+
+
+def _route(rule: Route) -> dict[str, object]:
+    """A rule with its groups, as the SDK reads them."""
+    groups = [
+        {
+            "groupKey": group.key.path,
+            "instanceIds": group.instance_ids,
+            "instances": None if group.instances is None else [instance_fields(each) for each in group.instances],
+            "metadata": group.tags,
+            "weight": group.weight,
+        }
+        for group in rule.groups
+    ]
+    return {"groups": groups, "routeId": rule.name, "strategy": rule.strategy}
+
+
+def _shown(record: Record, held: Set[int]) -> dict[str, object]:
+    fields = instance_fields(record.instance)
+    if record.lease_id in held:
+        fields["held"] = True
+    return fields
+
+
+_NAMES = sorted(Instance.__struct_fields__)
+_Row = msgspec.defstruct("_Row", _NAMES, rename="camel", gc=False)
+_in_order = itemgetter(*map(Instance.__struct_fields__.index, _NAMES))
+_decode_values = msgspec.msgpack.Decoder(list).decode
+_encode_row = msgspec.json.Encoder(order="deterministic").encode
+
+
+def _row(stored: Record | Change) -> bytes:
+    """The JSON of ``instance_fields``. Look-ups and deltas need it most, and this way takes a third of the time."""
+    return _encode_row(_Row(*_in_order(_decode_values(stored.encoded))))
+
+
+def _rows(records: Iterable[Record], held: Set[int]) -> bytes:
+    return b",".join([_dump(_shown(each, held)) if each.lease_id in held else _row(each) for each in records])
+
+
+def _revised_rows(records: Iterable[Record], held: Set[int]) -> bytes:
+    return b",".join(
+        [_dump(_shown(each, held) | {"leaseEpoch": each.lease_id, "revision": each.revision}) for each in records]
+    )
+
+
+def instance_fields(instance: Instance | SentInstance) -> dict[str, object]:
+    """The JSON fields of an instance in alphabetical order, as the earlier servers wrote them."""
+    return {
+        "groupId": instance.group_id,
+        "healthCheckUrl": instance.health_check_url,
+        "instanceId": instance.instance_id,
+        "ip": instance.ip,
+        "machineName": instance.machine_name,
+        "metadata": instance.metadata,
+        "port": instance.port,
+        "protocol": instance.protocol,
+        "regionId": instance.region_id,
+        "serviceId": instance.service_id,
+        "status": instance.status,
+        "url": instance.url,
+        "zoneId": instance.zone_id,
+    }
+
+
+def instance_text(instance: Instance | SentInstance) -> str:
+    """``region/zone/service[/group]/instance`` in lower case, as error messages name an instance."""
+    parts = [instance.region_id, instance.zone_id, instance.service_id]
+    if instance.group_id and not instance.group_id.isspace():
+        parts.append(instance.group_id)
+    parts.append(instance.instance_id)
+    return "/".join("null" if part is None else part.lower() for part in parts)
+
+
+def _present(conflict: Conflict | None) -> dict[str, object]:
+    return {} if conflict is None else {"currentEpoch": conflict.epoch, "currentRevision": conflict.revision}
+
+
+def _failed_key(failure: Failure) -> dict[str, object]:
+    key = failure.sent
+    fields: dict[str, object] = {
+        "groupId": key.group_id,
+        "instanceId": key.instance_id,
+        "regionId": key.region_id,
+        "serviceId": key.service_id,
+        "zoneId": key.zone_id,
+    }
+    if failure.conflict is not None:
+        fields |= {"errorCode": failure.code, "errorMessage": failure.message, **_present(failure.conflict)}
+    return fields
+
+
+def response_status(code: Code, message: str) -> dict[str, object]:
+    """``responseStatus``, which every answer has."""
+    return {"errorCode": code, "message": message, "status": _STATUS.get(code, "fail")}
+
+
+def _dump(value: object) -> bytes:
+    return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)

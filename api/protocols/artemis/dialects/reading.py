@@ -1,0 +1,290 @@
+"""Lenient reading of JSON, as the earlier servers did it (``java-http.md`` 2).
+
+Names match in any case, with or without underscores. If a name occurs in two spellings, the last one wins. Unknown
+names are ignored. Numbers may come as strings, strings as numbers or booleans. A value that cannot be converted (an
+object for a string, ``"abc"`` for a port) raises ``WrongShape``, which names the field.
+
+One difference is deliberate: bytes after a complete JSON value are refused. The earlier servers ignored them, but no
+client sends them, and half of a damaged request would be acknowledged.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Literal, NamedTuple
+
+import msgspec
+import orjson
+
+from artemis.api.http.faults import SHOWN_CHARACTERS_MAX, HttpFault, WrongShape, bad_request, shown, too_large
+from artemis.api.protocols.artemis.dialects import shapes
+from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
+
+Naming = Literal["camel", "snake"]
+
+_NAMES = (
+    *("instances", "instance_keys", "discovery_config", "discovery_configs", "discovery_data", "service_id"),
+    *("instance_id", "region_id", "zone_id", "group_id", "machine_name", "ip", "port", "protocol", "url"),
+    *("health_check_url", "status", "metadata", "lease_ttl_ms", "expected_revision", "expected_epoch", "version"),
+    *("service_ids", "app_ids", "type", "strategy"),
+)
+_KNOWN = {name.replace("_", ""): name for name in _NAMES}
+_ALIKE = frozenset(("type", "strategy"))
+"""Known names that show no spelling."""
+NAME_CHARACTERS_MAX = 64
+"""A longer name is unknown, with whatever underscores."""
+_FLAGS = {"true": True, "false": False}
+FIELDS_MAX = 1_000
+"""Fields of an object that is not a map of texts."""
+
+
+class Known(NamedTuple):
+    """A name that the readers know."""
+
+    name: str
+    """In snake_case."""
+    naming: Naming | None
+    """The spelling that the name shows. None if both are the same (``port``)."""
+
+
+def is_blank(text: str | None) -> bool:
+    """None, empty or nothing but white space."""
+    return not text or text.isspace()
+
+
+def whole_number(text: str) -> int | None:
+    """The number that ASCII digits spell; None for any other text.
+
+    19 digits are enough for 64 bits, and bound the cost of a conversion that is quadratic in the length.
+    """
+    return int(text) if len(text) <= 19 and text.isascii() and text.isdigit() else None
+
+
+def _recognise(sent: str) -> Known | None:
+    name = _KNOWN.get(sent.replace("_", "").lower())
+    if name is None:
+        return None
+    if name in _ALIKE:
+        return Known(name, None)
+    if "_" in sent:
+        return Known(name, "snake")
+    return Known(name, None if sent == name else "camel")
+
+
+_USUAL = {name: _recognise(name) for shape in shapes.ALL for name in shape.__struct_encode_fields__}
+"""Spellings that need no work. Fixed: what clients send must not stay in memory."""
+
+
+def recognise(sent: str) -> Known | None:
+    """The known name that ``sent`` spells, in any case and with any underscores."""
+    usual = _USUAL.get(sent)
+    return usual if usual is not None or len(sent) > NAME_CHARACTERS_MAX else _recognise(sent)
+
+
+class Document:
+    """A body or query being read. ``naming`` is the spelling of the first known name that shows one."""
+
+    def __init__(self, recognise: Callable[[str], Known | None] = recognise) -> None:
+        """``recognise``: the names that are read."""
+        self.recognise = recognise
+        self.naming: Naming | None = None
+
+    def fields(self, value: object, where: str) -> Fields:
+        """The fields of a JSON object at the path ``where``. Raises ``WrongShape`` for other values."""
+        if not isinstance(value, dict):
+            raise mismatch(where or "body", "an object", value)
+        return Fields(self, value, where)
+
+    def saw(self, sent: str) -> str | None:
+        """The known name that ``sent`` spells. The first one that shows a spelling decides ``naming``."""
+        known = self.recognise(sent)
+        if known is None:
+            return None
+        if self.naming is None:
+            self.naming = known.naming
+        return known.name
+
+
+class Fields:
+    """The fields of one JSON object, by their names in snake_case. Unknown ones are left out."""
+
+    __slots__ = ("_document", "_source", "_where", "values")
+
+    def __init__(self, document: Document, source: dict[str, object], where: str) -> None:
+        """Raises ``HttpFault`` (413) for a source with too many fields."""
+        if len(source) > FIELDS_MAX:
+            raise too_large(f"{where or 'body'}: must have at most {FIELDS_MAX} fields, not {len(source)}")
+        self._document = document
+        self._source = source
+        self._where = where
+        self.values: dict[str, object] = {
+            name: value for sent, value in source.items() if (name := document.saw(sent)) is not None
+        }
+
+    def path(self, name: str) -> str:
+        """The path of the field, spelled as it was sent."""
+        names = {sent: self._document.recognise(sent) for sent in self._source}
+        spellings = [sent for sent, known in names.items() if known is not None and known.name == name]
+        return f"{self._where}." * bool(self._where) + (spellings[-1] if spellings else name)
+
+    def get(self, name: str) -> object:
+        """The value as decoded; None if absent or null."""
+        return self.values.get(name)
+
+    def text(self, name: str) -> str | None:
+        """A string; numbers and booleans are converted. Raises ``WrongShape``."""
+        value = self.values.get(name)
+        return value if value is None or isinstance(value, str) else _text(value, self, name)
+
+    def required_text(self, name: str) -> str:
+        """As ``text``, but not None."""
+        value = self.text(name)
+        if value is None:
+            raise WrongShape(f"{self.path(name)}: is required")
+        return value
+
+    def integer(self, name: str, least: int, most: int) -> int | None:
+        """An integer from ``least`` to ``most``. Raises ``WrongShape``."""
+        value = self.get(name)
+        if value is None:
+            return None
+        number = _integer(value)
+        if number is None or not least <= number <= most:
+            raise mismatch(self.path(name), f"an integer from {least} to {most}", value)
+        return number
+
+    def integers(self, name: str, least: int, most: int) -> list[int]:
+        """The integers of a list; null elements are left out. Raises ``WrongShape``."""
+        found: list[int] = []
+        for position, item in enumerate(self.items(name) or ()):
+            number = _integer(item)
+            if item is not None and (number is None or not least <= number <= most):
+                raise mismatch(f"{self.path(name)}[{position}]", f"an integer from {least} to {most}", item)
+            found += () if number is None else (number,)
+        return found
+
+    def flag(self, name: str) -> bool | None:
+        """A boolean, also as text. Raises ``WrongShape``."""
+        value = self.get(name)
+        if value is None or isinstance(value, bool):
+            return value
+        found = _FLAGS.get(value.strip().lower()) if isinstance(value, str) else None
+        if found is None:
+            raise mismatch(self.path(name), "true or false", value)
+        return found
+
+    def count(self, name: str, most: int) -> int | None:
+        """As ``integer``, but strict: the earlier servers did not have the field. ``""`` is not 0, and 1.9 not 1."""
+        value = self.get(name)
+        if (isinstance(value, str) and not value.strip()) or (
+            isinstance(value, bytes) and not float(value).is_integer()
+        ):
+            raise mismatch(self.path(name), f"an integer from 0 to {most}", value)
+        return self.integer(name, 0, most)
+
+    def texts(self, name: str) -> dict[str, str | None] | None:
+        """A map of texts. Its keys are data: they keep their spelling."""
+        value = self.get(name)
+        if value is None:
+            return None
+        if not isinstance(value, dict):
+            raise mismatch(self.path(name), "an object", value)
+        return {key: _text(item, self, name, key) for key, item in value.items()}
+
+    def items(self, name: str) -> list[object] | None:
+        """The elements of an array. Raises ``WrongShape``."""
+        value = self.get(name)
+        if value is not None and not isinstance(value, list):
+            raise mismatch(self.path(name), "an array", value)
+        return value
+
+    def plain_texts(self, name: str) -> list[str]:
+        """The texts of a list; null elements are left out."""
+        texts = [_text(item, self, name, str(position)) for position, item in enumerate(self.items(name) or ())]
+        return [text for text in texts if text is not None]
+
+    def child(self, name: str) -> Fields | None:
+        """The fields of a nested object. Raises ``WrongShape``."""
+        value = self.get(name)
+        return None if value is None else self._document.fields(value, self.path(name))
+
+    def children(self, name: str) -> list[Fields | None] | None:
+        """The objects of a list; a null element is None."""
+        items = self.items(name)
+        if items is None:
+            return None
+        path = self.path(name)
+        return [
+            None if item is None else self._document.fields(item, f"{path}[{position}]")
+            for position, item in enumerate(items)
+        ]
+
+
+_decoder = msgspec.json.Decoder(float_hook=str.encode)
+
+
+def parse(body: BoundedJson) -> object:
+    """Decode JSON. Raises ``HttpFault`` (400).
+
+    Integers are exact, because ids may have 21 digits. Other numbers are the bytes of their spelling: as a string,
+    ``1.10`` is not ``1.1``.
+    """
+    try:
+        return _decoder.decode(body.content)
+    except RecursionError as exc:
+        raise bad_request("body: not valid JSON: nested too deeply") from exc
+    except (msgspec.DecodeError, UnicodeDecodeError) as exc:
+        raise bad_request(f"body: not valid JSON: {_fault(body.content, exc)}") from exc
+
+
+def _fault(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
+    """The error in ``body``, with line and column if orjson finds one too."""
+    try:
+        orjson.loads(body)
+    except orjson.JSONDecodeError as located:
+        return located
+    return exc
+
+
+def mismatch(where: str, allowed: str, value: object) -> HttpFault:
+    """The error for a value of a wrong type or size."""
+    return WrongShape(f"{where}: must be {allowed}, not {_described(value)}")
+
+
+def _described(value: object) -> str:
+    if isinstance(value, dict):
+        return "an object"
+    if isinstance(value, list):
+        return "an array"
+    return shown(float(value) if isinstance(value, bytes) else value)
+
+
+def _integer(value: object) -> int | None:
+    """An integer, converted as Jackson does: ``"8080"`` -> 8080, ``""`` -> 0, ``80.9`` -> 80. None if impossible."""
+    if isinstance(value, bool):
+        return None
+    if isinstance(value, int):
+        return value
+    if isinstance(value, bytes):
+        fraction = float(value)
+        return int(fraction) if math.isfinite(fraction) else None
+    if not isinstance(value, str):
+        return None
+    text = value.strip()
+    if not text:
+        return 0
+    number = whole_number(text[1:] if text[0] in "+-" else text)
+    return -number if number and text[0] == "-" else number
+
+
+def _text(value: object, fields: Fields, name: str, key: str = "") -> str | None:
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, int):
+        return str(value)
+    if isinstance(value, bytes):
+        return value.decode()
+    raise mismatch(fields.path(name) + (f".{key[:SHOWN_CHARACTERS_MAX]}" if key else ""), "a string", value)

@@ -1,0 +1,265 @@
+"""JSON without nulls and with a closed set of codes (``rust-http.md`` 1).
+
+Names are in snake_case, or in camelCase for later clients of that server (``java-client-and-push.md`` 10.1).
+
+Clients decode strictly. They reject a whole answer for a missing string, a port beyond 16 bits or an unknown status. So
+instances from other dialects are fitted: missing strings are empty, a missing status is ``up``, a foreign one
+``unknown``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from functools import lru_cache, partial
+from http import HTTPStatus
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import orjson
+
+from artemis.api.http.cache import Form
+from artemis.api.protocols.artemis.dialects import Code, Data, Dialect, Failure, Kind
+from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.management.routes import Route, Routes
+from artemis.model import Change, Instance, Record
+
+PORT_MAX = 65_535
+
+_CODES: dict[Code, str] = {
+    "internal-service-error": "internal-error",
+    "service-unavailable": "service-unavailable",
+    "rate-limited": "rate-limited",
+}
+"""All other failures are ``bad-request``."""
+_STATUSES = frozenset(("starting", "up", "down", "unhealthy", "unknown"))
+_SOME_FAILED: dict[Kind, str] = {
+    "register": "Some registrations failed",
+    "heartbeat": "Some heartbeats failed",
+    "unregister": "Some unregistrations failed",
+}
+
+
+class Names(NamedTuple):
+    """The names that have two spellings. The defaults are snake_case."""
+
+    region_id: str = "region_id"
+    zone_id: str = "zone_id"
+    service_id: str = "service_id"
+    instance_id: str = "instance_id"
+    group_id: str = "group_id"
+    machine_name: str = "machine_name"
+    health_check_url: str = "health_check_url"
+    response_status: str = "response_status"
+    error_code: str = "error_code"
+    error_message: str = "error_message"
+    failed_instances: str = "failed_instances"
+    failed_instance_keys: str = "failed_instance_keys"
+    change_type: str = "change_type"
+    change_time: str = "change_time"
+    current_revision: str = "current_revision"
+    current_epoch: str = "current_epoch"
+    lease_epoch: str = "lease_epoch"
+    route_rules: str = "route_rules"
+    route_id: str = "route_id"
+    logic_instances: str = "logic_instances"
+    group_key: str = "group_key"
+    instance_ids: str = "instance_ids"
+
+
+def camel(name: str) -> str:
+    """``service_id`` -> ``serviceId``."""
+    first, *others = name.split("_")
+    return first + "".join(map(str.capitalize, others))
+
+
+@lru_cache(maxsize=256)
+def snake(name: str) -> str:
+    """``serviceId`` -> ``service_id``."""
+    return "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in name)
+
+
+SNAKE_NAMES = Names()
+CAMEL_NAMES = Names(*map(camel, Names._fields))
+
+
+class Snake(Dialect):
+    """The dialect of the earlier Rust server."""
+
+    strict = True
+    http_statuses = MappingProxyType({"rate-limited": HTTPStatus.TOO_MANY_REQUESTS})
+
+    def __init__(self, names: Names = SNAKE_NAMES) -> None:
+        self.name = "snake" if names is SNAKE_NAMES else "rust"
+        self._names = names
+        success = {names.response_status: {names.error_code: "success", "status": "success"}}
+        self._written = orjson.dumps(success)
+        self.success = self._written[1:-1]
+        self.service = Form(partial(self._rows, only_up=True), self._service)
+        self.listed_service = Form(self._rows, self._service)
+        self.revised_service = Form(partial(self._rows, only_up=True, revised=True), self._service)
+        self.revised_listed_service = Form(partial(self._rows, revised=True), self._service)
+
+    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+        answer: dict[str, object] = {self._names.response_status: self._status(code, message)}
+        if kind == "delta":
+            answer["version"] = 0
+        return orjson.dumps(answer)
+
+    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+        if not failures:
+            return self._written
+        names = self._names
+        answer: dict[str, Any] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
+        for failure in failures:
+            # The fields of the instance and the reason side by side, as the earlier server wrote them.
+            sent, reason = failure.sent, self._reason(failure)
+            if isinstance(sent, SentInstance):
+                answer.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
+            else:
+                fields = _key_fields(sent, names) | ({} if failure.conflict is None else reason)
+                answer.setdefault(names.failed_instance_keys, []).append(fields)
+        return orjson.dumps(answer)
+
+    def _reason(self, failure: Failure) -> dict[str, object]:
+        names = self._names
+        fields: dict[str, object] = {names.error_code: failure.code, names.error_message: failure.message}
+        if failure.conflict is not None:
+            fields[names.current_revision] = failure.conflict.revision
+            fields[names.current_epoch] = failure.conflict.epoch
+        return fields
+
+    def _rows(
+        self, records: Iterable[Record], held: Set[int], *, only_up: bool = False, revised: bool = False
+    ) -> bytes:
+        """``only_up``: leave out all others (``rust-http.md`` 1.2)."""
+        rows = []
+        for record in records:
+            fields = instance_fields(record.instance, self._names)
+            if only_up and fields["status"] != "up":
+                continue
+            if record.lease_id in held:
+                fields["held"] = True
+            if revised:
+                fields |= {"revision": record.revision, self._names.lease_epoch: record.lease_id}
+            rows.append(fields)
+        return orjson.dumps(rows)[1:-1]
+
+    def _service(self, service_id: str, rows: bytes, routes: Routes | None) -> bytes:
+        """Routes are new here. Clients of the earlier server ignore them."""
+        fields: dict[str, object] = {
+            self._names.service_id: service_id,
+            "instances": orjson.Fragment(b"[%b]" % rows),
+        }
+        if routes is not None and routes.rules:
+            fields[self._names.route_rules] = [self._route(rule) for rule in routes.rules]
+        if routes is not None and routes.logical:
+            fields[self._names.logic_instances] = [instance_fields(each, self._names) for each in routes.logical]
+        return orjson.dumps(fields)
+
+    def _route(self, rule: Route) -> dict[str, object]:
+        names = self._names
+        groups = [
+            {
+                names.group_key: group.key.path,
+                "weight": group.weight,
+                names.instance_ids: group.instance_ids,
+                "metadata": group.tags or {},
+            }
+            for group in rule.groups
+        ]
+        return {names.route_id: rule.name, "strategy": rule.strategy, "groups": groups}
+
+    def unknown_service(self, service_id: str) -> bytes:
+        return self._service(service_id, b"", None)
+
+    def changed(self, delta: Data, version: int) -> bytes:
+        return b'{%b,"delta":%b,"version":%d}' % (self.success, orjson.dumps(delta), version)
+
+    def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
+        names = self._names
+        return orjson.dumps(
+            {
+                "instance": instance_fields(change.instance, names),
+                names.change_type: change.type,
+                names.change_time: change.clock_ms + epoch_offset_ms,
+            }
+        )
+
+    def change(self, change: Change, epoch_offset_ms: int) -> bytes:
+        names = self._names
+        return orjson.dumps(
+            {
+                "revision": change.revision,
+                names.change_type: change.type,
+                names.change_time: change.clock_ms + epoch_offset_ms,
+                "instance": instance_fields(change.instance, names),
+                **({} if change.because is None else {"because": change.because}),
+            }
+        )
+
+    def is_up(self, instance: Instance) -> bool:
+        return _instance_status(instance.status) == "up"
+
+    def fragment(self, fields: Mapping[str, object]) -> bytes:
+        return orjson.dumps(self._fitted(fields))
+
+    def reported(self, fields: Mapping[str, object]) -> bytes:
+        body = self.fragment(fields)
+        return b"{%b,%b" % (self.success, body[1:]) if len(body) > 2 else self._written
+
+    def _fitted(self, value: object) -> object:
+        """``value`` without nulls, and with names respelled from camelCase."""
+        if isinstance(value, Data):
+            return {key: item if isinstance(item, str) else self._fitted(item) for key, item in value.items()}
+        if isinstance(value, Mapping):
+            spelled = snake if self._names is SNAKE_NAMES else str
+            return {spelled(key): self._fitted(item) for key, item in value.items() if item is not None}
+        return [self._fitted(item) for item in value] if isinstance(value, list) else value
+
+    def _status(self, code: Code, message: str) -> dict[str, object]:
+        names, status = self._names, code if code == "partial_fail" else "fail"
+        return {names.error_code: _CODES.get(code, "bad-request"), names.error_message: message, "status": status}
+
+
+def instance_fields(instance: Instance | SentInstance, names: Names = SNAKE_NAMES) -> dict[str, object]:
+    """The JSON fields of an instance, fitted to strict decoders."""
+    fields: dict[str, object] = {
+        names.region_id: instance.region_id or "",
+        names.zone_id: instance.zone_id or "",
+        names.service_id: instance.service_id or "",
+        names.instance_id: instance.instance_id or "",
+        "ip": instance.ip or "",
+        "port": instance.port if 0 <= instance.port <= PORT_MAX else 0,
+        "url": instance.url or "",
+        "status": _instance_status(instance.status),
+    }
+    if instance.group_id is not None:
+        fields[names.group_id] = instance.group_id
+    if instance.machine_name is not None:
+        fields[names.machine_name] = instance.machine_name
+    if instance.protocol is not None:
+        fields["protocol"] = instance.protocol
+    if instance.health_check_url is not None:
+        fields[names.health_check_url] = instance.health_check_url
+    if instance.metadata is not None:
+        fields["metadata"] = {key: value or "" for key, value in instance.metadata.items()}
+    return fields
+
+
+def _instance_status(status: str | None) -> str:
+    if not status:
+        return "up"
+    lowered = status.lower()
+    return lowered if lowered in _STATUSES else "unknown"
+
+
+def _key_fields(key: SentKey, names: Names) -> dict[str, object]:
+    """As it was sent, in the order in which the earlier server wrote it."""
+    fields: dict[str, object] = {names.region_id: key.region_id}
+    if key.zone_id is not None:
+        fields[names.zone_id] = key.zone_id
+    fields[names.service_id] = key.service_id
+    if key.group_id is not None:
+        fields[names.group_id] = key.group_id
+    fields[names.instance_id] = key.instance_id
+    return fields

@@ -1,0 +1,86 @@
+"""Look-up of one instance, chosen by the node (``rust-http.md`` 2.3).
+
+The earlier Rust server answered ``lookup`` so if the body had one ``discoveryConfig`` instead of a list. The answer has
+no status but ``success``. If there is no instance it is HTTP 404.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Sequence, Set
+from http import HTTPStatus
+from types import MappingProxyType
+
+import orjson
+
+from artemis.api.http.answers import Answer, Refusal
+from artemis.api.http.cache import ENTRY_OVERHEAD_BYTES, BoundedCache
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.options import ReadOptions
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.dialects import Code, Kind
+from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
+from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
+from artemis.model import Record, canonical
+from artemis.services import ServiceView, Version
+
+ROUND_ROBIN = "round-robin"
+UP_BYTES_MAX = 1024 * 1024
+
+
+class _Picked(Snake):
+    """The answers to such look-ups."""
+
+    http_statuses = MappingProxyType(
+        {
+            "no-permission": HTTPStatus.FORBIDDEN,
+            "data-not-found": HTTPStatus.NOT_FOUND,
+            "service-unavailable": HTTPStatus.SERVICE_UNAVAILABLE,
+        }
+    )
+
+    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+        return orjson.dumps({"success": False, "message": message})
+
+    def picked(self, record: Record, held: Set[int]) -> bytes:
+        return b'{"success":true,"instance":%b}' % self._rows((record,), held)
+
+
+_SNAKE, _CAMEL = _Picked(), _Picked(CAMEL_NAMES)
+
+
+class SingleLookup:
+    """Chooses an instance: ``round-robin``, or random for any other ``strategy``. All services share one counter."""
+
+    def __init__(self, context: HandlerContext) -> None:
+        self._context = context
+        self._turn = itertools.count()
+        self._up: BoundedCache[str, tuple[Version, Sequence[Record]]] = BoundedCache(
+            UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
+        )
+        """The instances of a service that are up, because it takes 1 µs to decode each."""
+
+    async def answer(self, request: Request, body: ServiceBody, options: ReadOptions) -> Answer:
+        """One instance that is up."""
+        form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
+        status, level = await self._context.consistency.reach(options)
+        self._context.check_place(body.region_id, body.zone_id)
+        service = self._context.node.registry.service(body.service_id or "")
+        if service is None:
+            raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=level)
+        revision = self._context.node.registry.revision
+        held, up = service.held, await self._up_in(service)
+        if not up:
+            text = f"No instances found for service: {canonical(body.service_id)}"
+            raise Refusal("data-not-found", text, consistency=level)
+        picked = up[next(self._turn) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
+        return Answer(form.picked(picked, held), "success", status, revision, level)
+
+    async def _up_in(self, service: ServiceView) -> Sequence[Record]:
+        version, kept = service.version, self._up.get(service.service_id)
+        if kept is not None and kept[0] == version:
+            return kept[1]
+        up = await self._context.services.chosen(service, _SNAKE.is_up)
+        self._up.keep(service.service_id, (version, up))
+        return up

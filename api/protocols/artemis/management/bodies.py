@@ -1,0 +1,178 @@
+"""Request bodies of the management plane (``management.md`` 2).
+
+Names match in any case, unknown ones are ignored, and texts are trimmed. ``Fields`` has the fields under the names of
+the contract.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from artemis.api.http.answers import Refusal
+from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
+from artemis.api.protocols.artemis.dialects.reading import NAME_CHARACTERS_MAX, Document, Fields, Known, is_blank, parse
+from artemis.api.protocols.artemis.dialects.shapes import INT32_MAX, INT32_MIN, INT64_MAX
+from artemis.management.edits import DeleteMembers, Edit, PutMembers
+from artemis.management.model import Author
+from artemis.model import Instance
+
+ITEMS_MAX = 1_000
+"""Things that one request may change. Every node applies them in one turn, which takes up to 40 ms."""
+
+_NAMES = {
+    name.lower(): name
+    for name in (
+        *("appId", "canaryIps", "complete", "description", "extensions", "groupId", "groupIds", "groupInstanceIds"),
+        *("groupInstances", "groupOperationsList", "groupTagsList", "groups", "healthCheckUrl", "instance"),
+        *("instanceId", "instanceKey", "ip", "limit", "machineName", "metadata", "name", "offset", "operation"),
+        *("operationComplete", "operations", "operatorId", "port", "protocol", "reason", "regionId", "routeRule"),
+        *("routeRuleGroupId", "routeRuleGroupIds", "routeRuleGroups", "routeRuleId", "routeRuleIds", "routeRules"),
+        *("serverId", "serverKey", "serviceId", "serviceInstanceIds", "serviceInstances", "status", "strategy", "tag"),
+        *("tags", "token", "unreleasedWeight", "url", "value", "weight", "zoneId", "zoneKey", "zoneOperationsList"),
+    )
+}
+
+
+class Refused(Refusal):
+    """A request that breaks a rule of the contract: HTTP 200 with ``bad-request`` and this message."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__("bad-request", message)
+
+
+def read(body: BoundedJson) -> Fields:
+    """The fields of a request. Raises ``HttpFault`` (400)."""
+    return Document(_recognise).fields(parse(body), "")
+
+
+def read_query(query: Iterable[tuple[str, str]]) -> Fields:
+    """The same for a request with GET."""
+    return Document(_recognise).fields(dict(query), "")
+
+
+def _recognise(sent: str) -> Known | None:
+    name = _NAMES.get(sent.lower()) if len(sent) <= NAME_CHARACTERS_MAX else None
+    return None if name is None else Known(name, None)
+
+
+def text(fields: Fields, name: str) -> str:
+    """A trimmed text, empty if it is missing."""
+    return (fields.text(name) or "").strip()
+
+
+def required(fields: Fields, name: str) -> str:
+    """A trimmed text. Raises ``Refused`` if it is blank."""
+    found = text(fields, name)
+    if not found:
+        raise Refused(f"{fields.path(name)} is null or empty")
+    return found
+
+
+def part_of(key: Fields | None, name: str) -> str:
+    """A part of an identity. Raises ``Refused`` with the texts of the earlier servers, which name the part only."""
+    found = "" if key is None else text(key, name)
+    if not found:
+        raise Refused(f"{name} is null or empty")
+    return found
+
+
+def integer(fields: Fields, name: str) -> int | None:
+    """A number of 64 bits."""
+    return fields.integer(name, -INT64_MAX, INT64_MAX)
+
+
+def required_id(fields: Fields, name: str) -> int:
+    """The id of a row. Raises ``Refused`` if it is missing."""
+    found = integer(fields, name)
+    if found is None:
+        raise Refused(f"{fields.path(name)} is null")
+    return found
+
+
+def children(fields: Fields, name: str) -> list[Fields]:
+    """The objects of a list. Raises ``Refused`` if there is none."""
+    found = [child for child in fields.children(name) or () if child is not None]
+    if not found:
+        raise Refused(f"{fields.path(name)} is null or empty")
+    return found
+
+
+def ids(fields: Fields, name: str) -> frozenset[int]:
+    """A list of row ids. Raises ``Refused`` if it is empty."""
+    found = fields.integers(name, -INT64_MAX, INT64_MAX)
+    if not found:
+        raise Refused(f"{fields.path(name)} is null or empty")
+    return frozenset(found)
+
+
+def texts(fields: Fields, name: str) -> list[str]:
+    """A list of trimmed texts, without blank ones."""
+    return [each.strip() for each in fields.plain_texts(name) if not is_blank(each)]
+
+
+def instance(fields: Fields) -> Instance:
+    """An instance as it was sent, with trimmed texts. What is missing is None, and empty for ids."""
+    return Instance(
+        service_id=text(fields, "serviceId"),
+        instance_id=text(fields, "instanceId"),
+        region_id=text(fields, "regionId") or None,
+        zone_id=text(fields, "zoneId") or None,
+        group_id=text(fields, "groupId") or None,
+        machine_name=text(fields, "machineName") or None,
+        ip=text(fields, "ip") or None,
+        port=fields.integer("port", INT32_MIN, INT32_MAX) or 0,
+        protocol=text(fields, "protocol") or None,
+        url=text(fields, "url") or None,
+        health_check_url=text(fields, "healthCheckUrl") or None,
+        metadata=fields.texts("metadata"),
+    )
+
+
+def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) -> Author:
+    """Who asks for the change: what the client says of itself, and what this node knows.
+
+    ``audited``: it must say who it is, and what it does. Raises ``Refused``.
+    """
+    by = Author(
+        text(fields, "operatorId"),
+        text(fields, "token"),
+        text(fields, "operation"),
+        fields.text("reason"),
+        "{}" if fields.text("extensions") is None else text(fields, "extensions"),
+        address or "",
+        at_ms,
+    )
+    if audited:
+        for name, value in (
+            ("operation", by.operation),
+            ("extensions", by.extensions),
+            ("operatorId", by.operator_id),
+            ("token", by.token),
+        ):
+            if not value:
+                raise Refused(f"{name} is null or empty")
+    return by
+
+
+def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
+    """All of ``edits``. Raises ``Refused`` if they are too many."""
+    found: list[Edit] = []
+    things = 0
+    for edit in edits:
+        things += len(edit.instance_ids) if isinstance(edit, PutMembers | DeleteMembers) else 1
+        if things > ITEMS_MAX:
+            raise Refused(f"one request must not change more than {ITEMS_MAX} things")
+        found.append(edit)
+    return tuple(found)
+
+
+def tags(fields: Fields) -> Mapping[str, str]:
+    """Tags of a group, without blank names and values. Raises ``Refused`` if none is left."""
+    found = {
+        name.strip(): value.strip()
+        for name, value in (fields.texts("tags") or {}).items()
+        if value is not None and not is_blank(name) and not is_blank(value)
+    }
+    if not found:
+        raise Refused(f"{fields.path('tags')} is null or empty")
+    return found

@@ -1,0 +1,314 @@
+"""The changes of the management plane: which edits each request asks for (``management.md`` 3.1, 4.2, 5 and 6).
+
+Clients name rows by id, edits by what identifies them. Ids are never used again, so an id that was found once stays
+right.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import groupby
+from typing import NamedTuple, TypeVar
+
+from artemis.api.protocols.artemis.dialects.reading import Fields
+from artemis.api.protocols.artemis.management.bodies import (
+    Refused,
+    children,
+    ids,
+    instance,
+    integer,
+    part_of,
+    required,
+    required_id,
+    tags,
+    text,
+    texts,
+)
+from artemis.management.edits import (
+    Begin,
+    DeleteGroup,
+    DeleteLink,
+    DeleteLogical,
+    DeleteMembers,
+    DeleteRule,
+    DeleteTags,
+    Edit,
+    End,
+    PutGroup,
+    PutLink,
+    PutLogical,
+    PutMembers,
+    PutRule,
+    PutTags,
+    ReleaseLink,
+)
+from artemis.management.model import Group, GroupKey, LogicalInstance, RouteRule, Target
+from artemis.management.routes import ACTIVE, CANARY_RULE, WEIGHT_UNSET
+from artemis.management.routing import Routing
+from artemis.model import canonical
+
+CANARY_ZONE = "canary"
+WEIGHTED = "weighted-round-robin"
+
+R = TypeVar("R", Group, RouteRule, LogicalInstance)
+
+
+class Place(NamedTuple):
+    """What the ids of a request are looked up in, and the region of this node."""
+
+    routing: Routing
+    region_id: str
+
+
+class Change(NamedTuple):
+    """One path of the contract."""
+
+    path: str
+    edits: Callable[[Fields, Place], Iterable[Edit]]
+    """Raises ``Refused``, and ``HttpFault`` for wrong types."""
+    by_id: bool = False
+    """Needs the current state to look up ids."""
+    audited: bool = True
+    """The client must say who it is, and what it does."""
+
+    @property
+    def failure(self) -> str:
+        """How messages about a broken rule begin."""
+        plane, _, name = self.path.rpartition("/")
+        if plane == "canary":
+            return "update canary ips: "
+        return f"{name.replace('-', ' ', 1)} failed. " if plane else ""
+
+
+def operate_instance(body: Fields, _: Place) -> Iterator[Edit]:
+    key = body.child("instanceKey")
+    if key is None:
+        raise Refused("request.instanceKey is null")
+    region_id, service_id, instance_id = (part_of(key, name) for name in ("regionId", "serviceId", "instanceId"))
+    yield from _checked(body, Target("instance", region_id, service_id, name=instance_id))
+
+
+def operate_server(body: Fields, _: Place) -> Iterator[Edit]:
+    key = body.child("serverKey")
+    if key is None:
+        raise Refused("request.serverKey is null")
+    region_id, server_id = (part_of(key, name) for name in ("regionId", "serverId"))
+    yield from _checked(body, Target("server", region_id, name=server_id))
+
+
+def operate_zones(body: Fields, _: Place) -> Iterator[Edit]:
+    for item in children(body, "zoneOperationsList"):
+        key = item.child("zoneKey")
+        region_id, service_id, zone_id = (part_of(key, name) for name in ("regionId", "serviceId", "zoneId"))
+        yield from _operate(body, Target("zone", region_id, service_id, zone_id), texts(item, "operations"))
+
+
+def operate_groups(body: Fields, place: Place) -> Iterator[Edit]:
+    # Unlike other lists, this one may be empty.
+    items = [item for item in body.children("groupOperationsList") or () if item is not None]
+    groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
+    for item in items:
+        yield from _operate(body, _named(groups, item, "groupId").key.target, texts(item, "operations"))
+
+
+def operate_group(body: Fields, place: Place) -> Iterator[Edit]:
+    key = _group_key(body)
+    group = place.routing.groups.get(key.canonical)
+    if group is None or group.deleted:
+        yield _put_group(body, create_only=True)
+    yield from _operate(body, key.target, [required(body, "operation")])
+
+
+def _checked(body: Fields, target: Target) -> Iterator[Edit]:
+    operation, _ = part_of(body, "operation"), part_of(body, "operatorId")
+    return _operate(body, target, [operation])
+
+
+def _operate(body: Fields, target: Target, operations: Iterable[str]) -> Iterator[Edit]:
+    """``operationComplete`` means that the operation is over."""
+    edit = End if body.flag("operationComplete") else Begin
+    return (edit(target, operation) for operation in operations)
+
+
+def put_groups(body: Fields, _: Place) -> Iterator[Edit]:
+    return (_put_group(item) for item in children(body, "groups"))
+
+
+def _put_group(fields: Fields, *, create_only: bool = False) -> Edit:
+    app_id, status = required(fields, "appId"), required(fields, "status")
+    return PutGroup(_group_key(fields), app_id, fields.text("description"), status, create_only)
+
+
+def _group_key(fields: Fields) -> GroupKey:
+    return GroupKey(*(required(fields, name) for name in ("serviceId", "regionId", "zoneId", "name")))
+
+
+def delete_groups(body: Fields, place: Place) -> Iterator[Edit]:
+    groups = _by_id(place.routing.groups.values(), ids(body, "groupIds"))
+    return (DeleteGroup(group.key) for group in groups.values())
+
+
+def put_tags(body: Fields, place: Place) -> Iterator[Edit]:
+    for group, items in _items_of_groups(body, place, "groupTagsList"):
+        yield PutTags(group.key, {name: value for item in items for name, value in tags(item).items()})
+
+
+def delete_tags(body: Fields, place: Place) -> Iterator[Edit]:
+    group_id, tag, value = integer(body, "groupId"), text(body, "tag"), text(body, "value")
+    if group_id is None and not tag and not value:
+        raise Refused("groupId, tag and value are null or empty")
+    for group in place.routing.groups.values():
+        if group_id in (None, group.id):
+            names = tuple(name for name, held in group.tags.items() if tag in ("", name) and value in ("", held))
+            if names:
+                yield DeleteTags(group.key, names)
+
+
+def put_members(body: Fields, place: Place) -> Iterator[Edit]:
+    for group, items in _items_of_groups(body, place, "groupInstances"):
+        yield PutMembers(group.key, tuple(required(item, "instanceId") for item in items))
+
+
+def delete_members(body: Fields, place: Place) -> Iterator[Edit]:
+    wanted = ids(body, "groupInstanceIds")
+    for group in place.routing.groups.values():
+        named = tuple(member.instance_id for member in group.members if member.id in wanted)
+        if named:
+            yield DeleteMembers(group.key, named)
+
+
+def put_rules(body: Fields, _: Place) -> Iterator[Edit]:
+    return (_put_rule(item) for item in children(body, "routeRules"))
+
+
+def _put_rule(fields: Fields, *, create_only: bool = False) -> PutRule:
+    service_id, name, status, strategy = (
+        required(fields, name) for name in ("serviceId", "name", "status", "strategy")
+    )
+    return PutRule(service_id, name, fields.text("description"), status, strategy, create_only)
+
+
+def delete_rules(body: Fields, place: Place) -> Iterator[Edit]:
+    rules = _by_id(place.routing.rules.values(), ids(body, "routeRuleIds"))
+    return (DeleteRule(rule.service_id, rule.name) for rule in rules.values())
+
+
+def put_links(body: Fields, place: Place) -> Iterator[Edit]:
+    for item, rule, group in _links(body, place):
+        yield PutLink(rule.name, group.key, integer(item, "unreleasedWeight"))
+
+
+def release_links(body: Fields, place: Place) -> Iterator[Edit]:
+    return (ReleaseLink(rule.name, group.key) for _, rule, group in _links(body, place))
+
+
+def _links(body: Fields, place: Place) -> Iterator[tuple[Fields, RouteRule, Group]]:
+    items = children(body, "routeRuleGroups")
+    rules = _by_id(place.routing.rules.values(), {required_id(item, "routeRuleId") for item in items})
+    groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
+    for item in items:
+        rule, group = _named(rules, item, "routeRuleId"), _named(groups, item, "groupId")
+        if canonical(group.key.service_id) != canonical(rule.service_id):
+            raise Refused(f"{item.path('groupId')} must be a group of {rule.service_id}, the service of the rule")
+        yield item, rule, group
+
+
+def delete_links(body: Fields, place: Place) -> Iterator[Edit]:
+    wanted = ids(body, "routeRuleGroupIds")
+    for rule in place.routing.rules.values():
+        for link in rule.links:
+            if link.id in wanted:
+                yield DeleteLink(rule.name, link.group)
+
+
+def create_rule(body: Fields, _: Place) -> Iterator[Edit]:
+    """A rule, its groups, and the links between them. Those that exist keep their fields."""
+    sent = body.child("routeRule")
+    if sent is None:
+        raise Refused("routeRule is null")
+    rule = _put_rule(sent, create_only=True)
+    yield rule
+    for item in children(body, "groups"):
+        group, weight = _group_key(item), integer(item, "weight")
+        if canonical(group.service_id) != canonical(rule.service_id):
+            raise Refused(f"{item.path('serviceId')} must be {rule.service_id}, the service of the rule")
+        if weight is None:
+            raise Refused(f"{item.path('weight')} is null")
+        yield _put_group(item, create_only=True)
+        yield PutLink(rule.name, group, weight)
+
+
+def put_logical(body: Fields, _: Place) -> Iterator[Edit]:
+    for item in children(body, "serviceInstances"):
+        for name in ("serviceId", "instanceId", "url", "ip", "machineName", "protocol", "regionId", "zoneId"):
+            required(item, name)
+        for name in ("healthCheckUrl", "groupId"):
+            required(item, name)
+        if item.get("metadata") is None:
+            raise Refused(f"{item.path('metadata')} is null")
+        yield PutLogical(instance(item), item.text("description"))
+
+
+def delete_logical(body: Fields, place: Place) -> Iterator[Edit]:
+    rows = _by_id(place.routing.logical.values(), ids(body, "serviceInstanceIds"))
+    return (DeleteLogical(row.instance.service_id, row.instance.instance_id) for row in rows.values())
+
+
+def update_canary_ips(body: Fields, place: Place) -> Iterator[Edit]:
+    """A group with exactly these instances, in a rule of its own."""
+    service_id, app_id = required(body, "serviceId"), required(body, "appId")
+    if body.get("canaryIps") is None:
+        raise Refused("canaryIps is null")
+    group = GroupKey(service_id, place.region_id, CANARY_ZONE, app_id)
+    yield PutRule(service_id, CANARY_RULE, None, ACTIVE, WEIGHTED, create_only=True)
+    yield PutGroup(group, app_id, None, ACTIVE, create_only=True)
+    yield PutLink(CANARY_RULE, group, WEIGHT_UNSET, create_only=True)
+    yield PutMembers(group, tuple(texts(body, "canaryIps")), exact=True)
+
+
+def _items_of_groups(body: Fields, place: Place, name: str) -> Iterator[tuple[Group, Iterable[Fields]]]:
+    """The items of a list, those that follow each other and name the same group together: an edit copies its group."""
+    items = children(body, name)
+    groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
+    for group_id, of_group in groupby(items, lambda item: _named(groups, item, "groupId").id):
+        yield groups[group_id], of_group
+
+
+def _by_id(rows: Iterable[R], wanted: Collection[int]) -> dict[int, R]:
+    return {row.id: row for row in rows if row.id in wanted}
+
+
+def _named(found: Mapping[int, R], item: Fields, name: str) -> R:
+    """The row that ``item`` names. Raises ``Refused`` if it never existed."""
+    number = required_id(item, name)
+    if number not in found:
+        raise Refused(f"{item.path(name)}: nothing has the id {number}")
+    return found[number]
+
+
+CHANGES = (
+    Change("operate-instance", operate_instance, audited=False),
+    Change("operate-server", operate_server, audited=False),
+    Change("group/insert-groups", put_groups),
+    Change("group/update-groups", put_groups),
+    Change("group/delete-groups", delete_groups, by_id=True),
+    Change("group/insert-group-tags", put_tags, by_id=True, audited=False),
+    Change("group/update-group-tags", put_tags, by_id=True, audited=False),
+    Change("group/delete-group-tags", delete_tags, by_id=True, audited=False),
+    Change("group/insert-group-instances", put_members, by_id=True),
+    Change("group/delete-group-instances", delete_members, by_id=True),
+    Change("group/operate-group-operations", operate_groups, by_id=True),
+    Change("group/operate-group-operation", operate_group, by_id=True),
+    Change("group/insert-route-rules", put_rules),
+    Change("group/update-route-rules", put_rules),
+    Change("group/delete-route-rules", delete_rules, by_id=True),
+    Change("group/insert-route-rule-groups", put_links, by_id=True),
+    Change("group/update-route-rule-groups", put_links, by_id=True),
+    Change("group/release-route-rule-groups", release_links, by_id=True),
+    Change("group/delete-route-rule-groups", delete_links, by_id=True),
+    Change("group/create-route-rule", create_rule),
+    Change("group/insert-service-instances", put_logical),
+    Change("group/delete-service-instances", delete_logical, by_id=True),
+    Change("zone/operate-zone-operations", operate_zones, audited=False),
+    Change("canary/update-canary-ips", update_canary_ips),
+)

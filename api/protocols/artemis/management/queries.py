@@ -1,0 +1,211 @@
+"""The queries of the management plane: where their rows come from, and what they can be filtered by (``management.md``
+3.2, 4.3, 5 and 7)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from heapq import merge
+from operator import itemgetter
+from typing import NamedTuple
+
+from artemis.api.protocols.artemis.dialects.reading import Fields
+from artemis.api.protocols.artemis.management.bodies import Refused, instance, integer, text
+from artemis.api.protocols.artemis.management.views import (
+    KEYS,
+    Row,
+    group_operations_row,
+    group_row,
+    link_rows,
+    log_row,
+    logical_row,
+    member_rows,
+    operations_row,
+    rule_row,
+    tags_row,
+)
+from artemis.management.model import Group, LogKind, Target, TargetKind
+from artemis.management.plane import Management
+from artemis.model import canonical
+
+Rows = Callable[[Fields, Management], Iterable[Row | None]]
+"""All rows of a list in order of their ids; None for those that are not shown. The state may change before the rows are
+taken, so it must be copied at once."""
+
+
+class Query(NamedTuple):
+    """A path that answers one value. Raises ``Refused``."""
+
+    path: str
+    field: str
+    """Name of the value in the answer."""
+    value: Callable[[Fields, Management], object]
+    otherwise: object = None
+    """The value in answers that report an error."""
+
+
+class ListQuery(NamedTuple):
+    """A path that answers a list."""
+
+    path: str
+    field: str
+    rows: Rows
+    filters: tuple[str, ...] = ()
+    """Fields of a row that must have the value of the request, in any case. A missing value admits all."""
+    get: bool = False
+    """Works with GET too."""
+    limited_as: str | None = None
+    """Name of its rate limit."""
+
+
+def _target(kind: TargetKind, body: Fields) -> Target | None:
+    """The target that the request names, in canonical form."""
+    name, parts = KEYS[kind]
+    key = body.child(name)
+    if key is None:
+        return None
+    return Target(kind, **{attribute: text(key, part) for part, attribute in parts.items()}).canonical
+
+
+def _operations_of(kind: TargetKind, body: Fields, management: Management) -> Row | None:
+    target = _target(kind, body)
+    if target is None:
+        raise Refused(f"request.{KEYS[kind][0]} is null")
+    held = management.operations.get(target)
+    return None if held is None else operations_row(held)
+
+
+def _operations(
+    kind: TargetKind, compared: Callable[[str], str], body: Fields, management: Management
+) -> Iterable[Row | None]:
+    """The operations on all targets of a kind. The request may name a part of their keys."""
+    wanted = [(attribute, compared(text(body, part))) for part, attribute in KEYS[kind][1].items() if text(body, part)]
+    return (
+        operations_row(held)
+        if held.target.kind == kind
+        and all(compared(getattr(held.target, attribute)) == value for attribute, value in wanted)
+        else None
+        for held in list(management.operations.values())
+    )
+
+
+def _instance_down(body: Fields, management: Management) -> bool:
+    sent = body.child("instance")
+    if sent is None:
+        raise Refused("request.instance is null")
+    named = instance(sent)
+    return management.hides(named, named.key)
+
+
+def _server_down(body: Fields, management: Management) -> bool:
+    target = _target("server", body)
+    if target is None:
+        raise Refused("request.serverKey null")
+    return target in management.operations
+
+
+def _zone_down(body: Fields, management: Management) -> bool:
+    return _target("zone", body) in management.operations
+
+
+def _group(body: Fields, management: Management) -> Group | None:
+    group_id = integer(body, "groupId")
+    return next((group for group in management.routing.groups.values() if group.id == group_id), None)
+
+
+def _group_tags(body: Fields, management: Management) -> Row | None:
+    group = _group(body, management)
+    return None if group is None else tags_row(group)
+
+
+def _group_operations(body: Fields, management: Management) -> Row | None:
+    group = _group(body, management)
+    return None if group is None else _with_operations(group, management)
+
+
+def _with_operations(group: Group, management: Management) -> Row | None:
+    return group_operations_row(group, management.operations.get(group.key.canonical.target))
+
+
+def _groups(shown: Callable[[Group], Row | None]) -> Rows:
+    return lambda _, management: map(shown, list(management.routing.groups.values()))
+
+
+def _all_group_operations(_: Fields, management: Management) -> Iterable[Row | None]:
+    return [_with_operations(group, management) for group in management.routing.groups.values()]
+
+
+def _members(_: Fields, management: Management) -> Iterable[Row]:
+    return merge(*map(member_rows, management.routing.groups.values()), key=itemgetter("id"))
+
+
+def _rules(_: Fields, management: Management) -> Iterable[Row | None]:
+    return map(rule_row, list(management.routing.rules.values()))
+
+
+def _links(_: Fields, management: Management) -> Iterable[Row]:
+    ids = {key: group.id for key, group in management.routing.groups.items()}
+    return merge(
+        *(link_rows(rule, ids) for rule in management.routing.rules.values()), key=itemgetter("routeRuleGroupId")
+    )
+
+
+def _logical(_: Fields, management: Management) -> Iterable[Row]:
+    return map(logical_row, list(management.routing.logical.values()))
+
+
+def _log(name: LogKind, *filters: str) -> ListQuery:
+    def rows(_: Fields, management: Management) -> Iterable[Row | None]:
+        return (log_row(row, name) for row in management.log.rows())
+
+    return ListQuery(f"log/{name}-logs", "logs", rows, (*filters, "operation", "operatorId"), limited_as="get-logs")
+
+
+QUERIES = (
+    Query("instance-operations", "operations", partial(_operations_of, "instance")),
+    Query("server-operations", "operations", partial(_operations_of, "server")),
+    Query("instance-down", "down", _instance_down, otherwise=False),
+    Query("server-down", "down", _server_down, otherwise=False),
+    Query("group/get-group-tags", "groupTags", _group_tags),
+    Query("group/get-group-operations", "groupOperations", _group_operations),
+    Query("zone/get-zone-operations", "operations", partial(_operations_of, "zone")),
+    Query("zone/is-zone-down", "down", _zone_down, otherwise=False),
+)
+
+_GROUP_FILTERS = ("groupId", "serviceId", "regionId", "zoneId", "name", "appId", "status")
+_LINK_FILTERS = ("routeRuleGroupId", "routeRuleId", "groupId")
+
+LIST_QUERIES = (
+    # Unlike all others, these two compare the region exactly.
+    ListQuery("all-instance-operations", "allInstanceOperations", partial(_operations, "instance", str), get=True),
+    ListQuery("all-server-operations", "allServerOperations", partial(_operations, "server", str), get=True),
+    ListQuery("group/get-groups", "groups", _groups(group_row), _GROUP_FILTERS, limited_as="get-groups"),
+    ListQuery("group/get-all-groups", "groups", _groups(group_row), ("regionId",)),
+    ListQuery("group/get-all-group-tags", "allGroupTags", _groups(tags_row)),
+    ListQuery("group/get-all-group-operations", "allGroupOperations", _all_group_operations),
+    ListQuery("group/get-group-instances", "groupInstances", _members, ("groupId", "instanceId")),
+    ListQuery(
+        "group/get-route-rules",
+        "routeRules",
+        _rules,
+        ("routeRuleId", "serviceId", "name", "status"),
+        limited_as="get-route-rules",
+    ),
+    ListQuery("group/get-all-route-rules", "routeRules", _rules),
+    ListQuery(
+        "group/get-route-rule-groups", "routeRuleGroups", _links, _LINK_FILTERS, limited_as="get-route-rule-groups"
+    ),
+    ListQuery("group/get-all-route-rule-groups", "routeRuleGroups", _links),
+    ListQuery("group/get-service-instances", "serviceInstances", _logical, ("serviceId", "instanceId")),
+    ListQuery("zone/get-all-zone-operations", "allZoneOperations", partial(_operations, "zone", canonical)),
+    ListQuery("zone/get-zone-operations-list", "zoneOperationsList", partial(_operations, "zone", canonical)),
+    _log("instance-operation", "regionId", "serviceId", "instanceId", "complete"),
+    _log("server-operation", "regionId", "serverId", "complete"),
+    _log("zone-operation", "regionId", "serviceId", "zoneId", "complete"),
+    _log("group-operation", "groupId", "complete"),
+    _log("group", "serviceId", "regionId", "zoneId", "name", "appId"),
+    _log("route-rule", "serviceId", "name"),
+    _log("route-rule-group", "routeRuleId", "groupId"),
+    _log("group-instance", "groupId", "instanceId"),
+    _log("service-instance", "serviceId", "instanceId"),
+)

@@ -1,0 +1,230 @@
+"""Handlers of the management plane for tools of the earlier Java servers (``management.md``).
+
+A change becomes one command, so all of it takes effect or nothing. It is answered when it is applied here. Queries are
+as current as look-ups. A request that breaks a rule is HTTP 200 with ``bad-request``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+import orjson
+
+from artemis.api.http.answers import Answer
+from artemis.api.http.cache import joined_by_turn, parts_of
+from artemis.api.http.context import JAVA, Handler, HandlerContext
+from artemis.api.http.faults import Headers, bad_request
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.dialects import Code, Kind, in_pieces
+from artemis.api.protocols.artemis.dialects.java import Java, response_status
+from artemis.api.protocols.artemis.dialects.reading import Fields
+from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
+from artemis.api.protocols.artemis.management.bodies import (
+    ITEMS_MAX,
+    Refused,
+    author,
+    bounded_edits,
+    integer,
+    read,
+    read_query,
+    text,
+)
+from artemis.api.protocols.artemis.management.changes import CHANGES, Change, Place
+from artemis.api.protocols.artemis.management.queries import LIST_QUERIES, QUERIES, ListQuery, Query
+from artemis.api.protocols.artemis.management.services import encoded_service, encoded_services
+from artemis.api.protocols.artemis.management.views import Row, routed_group
+from artemis.api.protocols.artemis.management.work import check_work, in_turn
+from artemis.api.protocols.artemis.registry.instances import name_request
+from artemis.api.protocols.artemis.registry.writes import propose
+from artemis.api.server.arrivals import budget_left
+from artemis.commands import Manage
+from artemis.model import canonical
+from artemis.outcomes import Managed
+from artemis.registry import Registry
+
+ROWS_AT_ONCE = 500
+"""Rows looked at before other work gets its turn: about 8 ms."""
+NO_SERVICE_ID = "Request is null or request.servcieId is null."
+"""Misspelled as by the earlier servers."""
+LOG_COMPLETE_SINCE = b"x-artemis-log-complete-since"
+"""Time of the newest row that the operation log has dropped, in milliseconds since 1970. 0: it has all rows."""
+_IDS = frozenset(("groupId", "routeRuleId", "routeRuleGroupId"))
+
+
+Find = Callable[[Fields, Registry], Awaitable[Row]]
+"""Finds the fields of an answer. Raises ``Refused``."""
+
+
+class Pieces(msgspec.Struct, frozen=True):
+    """A long list in an answer, in pieces that are JSON already. They are not joined: 100,000 rows are 20 MB."""
+
+    json: list[bytes]
+
+
+class Served(NamedTuple):
+    """One path below ``management/``."""
+
+    path: str
+    kind: Kind
+    handler: Handler
+    get: bool
+    """Works with GET too."""
+    limited_as: str | None
+    dialect: Java
+
+
+class _Fixed(Java):
+    """The dialect of one path, in which all answers have the same fields."""
+
+    def __init__(self, nothing: Row) -> None:
+        """``nothing``: those of an answer that reports an error."""
+        self._nothing = nothing
+
+    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+        return _encoded(self._nothing, code, message)
+
+
+class ManagementRoutes:
+    """The handlers. They raise ``Refusal`` and ``ArtemisError``, and ``HttpFault`` for requests that cannot be read."""
+
+    def __init__(self, context: HandlerContext) -> None:
+        self._context = context
+        self._node = context.node
+        self._changing = asyncio.Lock()
+
+    def served(self) -> Iterator[Served]:
+        """All paths of the contract."""
+        for change in CHANGES:
+            yield Served(change.path, "operate", partial(self._change, change), False, "manage", _Fixed({}))
+        for value in QUERIES:
+            yield self._finding(value.path, {value.field: value.otherwise}, partial(_value, value))
+        for rows in LIST_QUERIES:
+            yield self._finding(rows.path, {rows.field: None}, partial(_rows, rows), rows.limited_as, get=rows.get)
+        yield self._finding("services", {"services": None, "version": 0}, self._services, "get-services", get=True)
+        yield self._finding("service", {"groups": None, "service": None}, self._service)
+
+    def _finding(
+        self, path: str, nothing: Row, find: Find, limited_as: str | None = None, *, get: bool = False
+    ) -> Served:
+        """A query. ``nothing``: the fields of an answer that reports an error."""
+        return Served(path, "management", partial(self._query, find), get, limited_as, _Fixed(nothing))
+
+    async def _change(self, change: Change, request: Request) -> Answer:
+        options = self._context.options.write(request)
+        if options.expected_revision is not None:
+            raise bad_request("If-Match, If-None-Match: the management plane has no conditions")
+        body = await self._read(request)
+        if change.by_id:
+            await self._node.barrier(timeout_ms=budget_left(request.scope, options.timeout_ms))
+        place = Place(self._node.registry.management.routing, self._context.settings.region_id)
+        try:
+            by = author(body, request.address, self._context.now_ms(), audited=change.audited)
+            command = Manage(bounded_edits(change.edits(body, place)), by)
+            name = name_request(options.request_id, (change.path, body.values))
+            async with in_turn(self._changing, budget_left(request.scope, options.timeout_ms)):
+                check_work(command, self._node.registry.management)
+                left_ms = budget_left(request.scope, options.timeout_ms)
+                outcome = await propose(self._node, command, Managed, name, left_ms, request.address)
+        except Refused as exc:
+            raise Refused(f"{change.failure}{exc}") from exc
+        return Answer(_encoded({}), "success", self._node.status(), outcome.revision, "linearizable")
+
+    async def _query(self, find: Find, request: Request) -> Answer:
+        options = self._context.options.read(request)
+        body = await self._read(request)
+        status, level = await self._context.consistency.reach(options)
+        registry = self._node.registry
+        revision, complete_since_ms = registry.revision, registry.management.log.complete_since_ms
+        found = await find(body, registry)
+        headers: Headers = [(LOG_COMPLETE_SINCE, b"%d" % complete_since_ms)] if "logs" in found else []
+        first, *rest = _pieces(found)
+        return Answer(first, "success", status, revision, level, headers, rest=rest)
+
+    async def _services(self, body: Fields, registry: Registry) -> Row:
+        first, last = _range(body)
+        views = [view async for some in parts_of(registry.frozen_services()) for view in some if len(view)][first:last]
+        found = await joined_by_turn(encoded_services(registry, views, self._context.epoch_offset_ms()))
+        return {"services": Pieces(found), "version": self._context.now_ms()}
+
+    async def _service(self, body: Fields, registry: Registry) -> Row:
+        service_id = text(body, "serviceId")
+        if not service_id:
+            raise Refused(NO_SERVICE_ID)
+        groups = [
+            shown
+            for group in registry.management.routing.groups.of_service(canonical(service_id))
+            if (shown := routed_group(group)) is not None
+        ]
+        view = registry.whole_service(service_id)
+        if view is None:
+            return {"groups": groups, "service": orjson.Fragment(JAVA.unknown_service(service_id))}
+        found = await encoded_service(registry, view, self._context.epoch_offset_ms())
+        return {"groups": groups, "service": orjson.Fragment(found)}
+
+    async def _read(self, request: Request) -> Fields:
+        if request.scope["method"] == "GET":
+            return read_query(request.query)
+        return read(await request.body(self._context.settings.body_bytes_max, ITEMS_MAX))
+
+
+async def _value(query: Query, body: Fields, registry: Registry) -> Row:
+    return {query.field: query.value(body, registry.management)}
+
+
+async def _rows(query: ListQuery, body: Fields, registry: Registry) -> Row:
+    return {query.field: Pieces(await joined_by_turn(_encoded_rows(query, body, registry)))}
+
+
+async def _encoded_rows(query: ListQuery, body: Fields, registry: Registry) -> AsyncIterator[list[bytes]]:
+    """The rows that the request asks for, those of one turn of the event loop at a time."""
+    wanted = {name: value for name in query.filters if (value := _filter(body, name)) not in (None, "")}
+    first, last = _range(body)
+    found: list[bytes] = []
+    position = 0
+    for looked_at, row in enumerate(query.rows(body, registry.management), 1):
+        if row is not None and all(_compared(row[name]) == value for name, value in wanted.items()):
+            if first <= position < last:
+                found.append(orjson.dumps(row, option=orjson.OPT_SORT_KEYS))
+            position += 1
+        if position >= last:
+            break
+        if looked_at % ROWS_AT_ONCE == 0:
+            yield found
+            found = []
+            await asyncio.sleep(0)
+    yield found
+
+
+def _filter(body: Fields, name: str) -> object:
+    if name == "complete":
+        return body.flag(name)
+    return integer(body, name) if name in _IDS else canonical(text(body, name))
+
+
+def _compared(value: object) -> object:
+    return canonical(value) if isinstance(value, str) else value
+
+
+def _range(body: Fields) -> tuple[int, int]:
+    """The positions of the first row of the answer, and of the one after the last (``offset``, ``limit``)."""
+    first, limit = body.count("offset", INT64_MAX) or 0, body.count("limit", INT64_MAX)
+    return first, sys.maxsize if limit is None else first + limit
+
+
+def _encoded(fields: Row, code: Code = "success", message: str = "") -> bytes:
+    return orjson.dumps({**fields, "responseStatus": response_status(code, message)}, option=orjson.OPT_SORT_KEYS)
+
+
+def _pieces(fields: Row) -> list[bytes]:
+    """The answer of a query, which has at most one long list."""
+    long = next((value for value in fields.values() if isinstance(value, Pieces)), None)
+    encoded = _encoded({name: [] if isinstance(value, Pieces) else value for name, value in fields.items()})
+    if long is None:
+        return [encoded]
+    head, tail = encoded.split(b"[]", 1)
+    return in_pieces(head + b"[", long.json, b"]" + tail)

@@ -1,0 +1,61 @@
+"""Services as operators see them: with the instances that are out of traffic, and with leases (``management.md``
+3.6)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Set
+
+import msgspec
+
+from artemis.api.http.cache import LINES_AT_ONCE, parts_of, weight_of, with_members
+from artemis.api.http.context import JAVA
+from artemis.model import Record, encode_instance
+from artemis.registry import Registry
+from artemis.services import ServiceView
+
+
+async def encoded_services(
+    registry: Registry, views: Iterable[ServiceView], epoch_offset_ms: int
+) -> AsyncIterator[list[bytes]]:
+    """The JSON of each service, those of one turn of the event loop at a time. ``views`` must be frozen, because the
+    registry goes on between the turns."""
+    found: list[bytes] = []
+    work = 0
+    for view in views:
+        found.append(await encoded_service(registry, view, epoch_offset_ms))
+        work += weight_of(view.all_records) + 1
+        if work >= LINES_AT_ONCE:
+            yield found
+            found, work = [], 0
+            await asyncio.sleep(0)
+    yield found
+
+
+async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms: int) -> bytes:
+    """The JSON of a service. ``epoch_offset_ms`` turns lease clock times into wall clock times."""
+    routes = await with_members(view.routes, view.records)
+    if not (all_records := view.all_records):
+        return JAVA.unknown_service(view.service_id, routes)
+    service_id, held, hidden = view.service_id, view.held, frozenset(view.hidden)
+    parts = [
+        JAVA.service.rows([_with_lease(record, registry, hidden, epoch_offset_ms) for record in some], held)
+        async for some in parts_of(all_records, LINES_AT_ONCE)
+    ]
+    return JAVA.service.framed(service_id, b",".join(parts), routes)
+
+
+def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offset_ms: int) -> Record:
+    """The record with ``down`` or ``up`` as its status, and the times of its lease in the metadata."""
+    lease = registry.lease(record.lease_id)
+    renewed_ms = record.granted_ms if lease is None else lease.renewed_ms
+    times = {
+        "creationTime": str(record.granted_ms + epoch_offset_ms),
+        "renewalTime": str(renewed_ms + epoch_offset_ms),
+        "ttl": str(record.ttl_ms),
+    }
+    instance = record.instance
+    shown = instance.replace(
+        status="down" if record.lease_id in hidden else "up", metadata={**(instance.metadata or {}), **times}
+    )
+    return msgspec.structs.replace(record, encoded=encode_instance(shown))

@@ -1,0 +1,169 @@
+"""Rows of the management plane as the contract shows them (``management.md`` 3.2, 4.1, 5 and 7). None: not shown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import orjson
+
+from artemis.api.protocols.artemis.dialects.java import instance_fields
+from artemis.management.model import (
+    Group,
+    GroupKey,
+    GroupOperation,
+    LinkChange,
+    LogicalInstance,
+    LogKind,
+    LogRow,
+    MemberChange,
+    Operations,
+    RouteRule,
+    Target,
+    TargetKind,
+)
+from artemis.model import Instance
+
+Row = dict[str, object]
+
+KEYS: Mapping[TargetKind, tuple[str, Mapping[str, str]]] = {
+    "instance": ("instanceKey", {"regionId": "region_id", "serviceId": "service_id", "instanceId": "name"}),
+    "server": ("serverKey", {"regionId": "region_id", "serverId": "name"}),
+    "zone": ("zoneKey", {"regionId": "region_id", "serviceId": "service_id", "zoneId": "zone_id"}),
+}
+"""How a target is named: the field with its key, and the attribute for each part of the key."""
+
+
+def operations_row(held: Operations) -> Row:
+    """The operations on an instance, a server or a zone."""
+    return {KEYS[held.target.kind][0]: _key(held.target), "operations": _names(held)}
+
+
+def _key(target: Target) -> Row:
+    return {part: getattr(target, attribute) for part, attribute in KEYS[target.kind][1].items()}
+
+
+def _names(held: Operations) -> list[str]:
+    return [operation.name for operation in held.operations]
+
+
+def group_operations_row(group: Group, held: Operations | None) -> Row | None:
+    """The operations on a group."""
+    return None if held is None else {"groupId": group.id, "operations": _names(held)}
+
+
+def group_row(group: Group) -> Row | None:
+    """A group that is not deleted."""
+    if group.deleted:
+        return None
+    return {
+        **_place(group.key),
+        "appId": group.app_id,
+        "description": group.description,
+        "groupId": group.id,
+        "groupKey": group.key.path,
+        "metadata": None,
+        "status": group.status,
+    }
+
+
+def _place(key: GroupKey) -> Row:
+    return {"name": key.name, "regionId": key.region_id, "serviceId": key.service_id, "zoneId": key.zone_id}
+
+
+def routed_group(group: Group) -> Row | None:
+    """The same as look-ups show a group, but without a weight."""
+    if group.deleted:
+        return None
+    return {
+        "groupKey": group.key.path,
+        "instanceIds": [member.instance_id for member in group.members],
+        "instances": None,
+        "metadata": group.tags or None,
+        "weight": None,
+    }
+
+
+def tags_row(group: Group) -> Row | None:
+    """The tags of a group that has some."""
+    return {"groupId": group.id, "tags": group.tags} if group.tags else None
+
+
+def member_rows(group: Group) -> Iterator[Row]:
+    """The instances that belong to a group by id."""
+    return ({"groupId": group.id, "id": each.id, "instanceId": each.instance_id} for each in group.members)
+
+
+def rule_row(rule: RouteRule) -> Row | None:
+    """A rule that is not deleted."""
+    if rule.deleted:
+        return None
+    return {
+        "description": rule.description,
+        "name": rule.name,
+        "routeRuleId": rule.id,
+        "serviceId": rule.service_id,
+        "status": rule.status,
+        "strategy": rule.strategy,
+    }
+
+
+def link_rows(rule: RouteRule, group_ids: Mapping[GroupKey, int]) -> Iterator[Row]:
+    """The groups of a rule. ``group_ids``: the ids of all groups."""
+    return (
+        {
+            "groupId": group_ids[link.group],
+            "routeRuleGroupId": link.id,
+            "routeRuleId": rule.id,
+            "unreleasedWeight": link.unreleased_weight,
+            "weight": link.weight,
+        }
+        for link in rule.links
+    )
+
+
+def logical_row(row: LogicalInstance) -> Row:
+    """A logical instance."""
+    return {**_instance(row.instance), "description": row.description, "id": row.id}
+
+
+def _instance(instance: Instance) -> Row:
+    """Without a status: only registered instances have one."""
+    return {name: value for name, value in instance_fields(instance).items() if name != "status"}
+
+
+def log_row(row: LogRow, kind: LogKind) -> Row | None:
+    """A line of the operation log, if it is in the log ``kind``."""
+    if row.kind != kind:
+        return None
+    shown: Row = {
+        **_subject(row),
+        "createTime": row.by.at_ms,
+        "id": row.id,
+        "operation": row.operation,
+        "operatorId": row.by.operator_id,
+        "token": row.by.token,
+        "updateTime": row.by.at_ms,
+    }
+    if kind not in ("zone-operation", "group-instance", "service-instance"):
+        shown["extensions"] = row.by.extensions
+    if kind not in ("instance-operation", "server-operation", "zone-operation", "service-instance"):
+        shown["reason"] = row.by.reason
+    return shown
+
+
+def _subject(row: LogRow) -> Row:
+    match row.subject:
+        case Target() as target:
+            return {**_key(target), "complete": row.complete}
+        case GroupOperation(group_id=group_id):
+            return {"complete": row.complete, "groupId": group_id}
+        case Group() as group:
+            return {**_place(group.key), "appId": group.app_id, "status": group.status}
+        case RouteRule() as rule:
+            return {"complete": False, "name": rule.name, "serviceId": rule.service_id, "status": rule.status}
+        case LinkChange() as link:
+            return {"groupId": link.group_id, "routeRuleId": link.rule_id, "weight": link.weight}
+        case MemberChange() as member:
+            return {"groupId": member.group_id, "instanceId": member.instance_id}
+        case LogicalInstance(instance=instance):
+            return {**_instance(instance), "metadata": orjson.dumps(instance.metadata).decode()}

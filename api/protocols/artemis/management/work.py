@@ -1,0 +1,128 @@
+"""The bound on the work that one change of the management plane makes.
+
+Each edit writes its whole row again, and a copy of who asked for it and why. So a small request could make every node
+write gigabytes in one turn: a thousand operations on one zone, with a long reason. The routes of each service in it
+are made again too, with a copy of a group for each rule that uses it. A later pull-out of a machine makes those of all
+services with a logical instance there. It must not be refused, so they count when any of them changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Hashable, Iterator
+from contextlib import asynccontextmanager
+from itertools import accumulate
+
+from msgspec.msgpack import encode
+
+from artemis.api.protocols.artemis.management.bodies import Refused
+from artemis.commands import Manage
+from artemis.errors import Unavailable
+from artemis.management.edits import (
+    REMOVING,
+    Begin,
+    DeleteGroup,
+    DeleteLink,
+    DeleteLogical,
+    DeleteMembers,
+    DeleteRule,
+    Edit,
+    End,
+    PutGroup,
+    PutLink,
+    PutLogical,
+    PutMembers,
+    PutRule,
+    ReleaseLink,
+)
+from artemis.management.model import Group, GroupKey
+from artemis.management.plane import Management
+from artemis.management.routing import Name
+from artemis.model import canonical
+
+WRITTEN_BYTES_MAX = 2 * 1024 * 1024
+ROUTED_BYTES = 400
+"""Counted for each rule, link and logical instance in routes, beside its size."""
+LOGICAL_MAX = 50_000
+"""Logical instances of all services. An operation on a machine looks at each."""
+
+
+@asynccontextmanager
+async def in_turn(lock: asyncio.Lock, timeout_ms: int) -> AsyncIterator[None]:
+    """One change at a time: several would be checked against the same state, and applied in the same entry."""
+    try:
+        async with asyncio.timeout(timeout_ms / 1000):
+            await lock.acquire()
+    except TimeoutError:
+        raise Unavailable("other changes of the management plane took the whole time budget", definite=True) from None
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def check_work(command: Manage, management: Management) -> None:
+    """Raise ``Refused`` if ``command`` would write too much in this state. Nothing is too large to shrink."""
+    logical = management.routing.logical
+    put = [edit for edit in command.edits if isinstance(edit, PutLogical)]
+    added = sum(_row_of(edit, management)[0] not in logical for edit in put)
+    if added and len(logical) + added > LOGICAL_MAX:
+        raise Refused(f"serviceInstances: the registry has room for {LOGICAL_MAX} logical instances")
+    if any(written > WRITTEN_BYTES_MAX for written in accumulate(_written(command, management))):
+        raise Refused(
+            f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason, its "
+            "whole group, rule or list of operations, and the routes of its service and of all that have logical "
+            "instances at the same addresses; send fewer at once"
+        )
+
+
+def _written(command: Manage, management: Management) -> Iterator[int]:
+    """Bytes, piece by piece."""
+    author, routing = len(encode(command.by)), management.routing
+    sizes: dict[Hashable, int] = {}
+    services = set[str]()
+    for edit in command.edits:
+        key, row = _row_of(edit, management)
+        if len(command.edits) == 1 and isinstance(edit, REMOVING):
+            row = None
+        elif isinstance(key, Name | GroupKey):
+            services.add(key.service_id)
+        before = sizes.get(key) or len(encode(row))
+        sizes[key] = before + len(encode(edit)) + (author if isinstance(edit, Begin) else 0)
+        logged = len(edit.instance_ids) if isinstance(edit, PutMembers | DeleteMembers) else 1
+        if isinstance(edit, PutMembers) and edit.exact and isinstance(row, Group):
+            logged += len(row.members)
+        yield sizes[key] + author * logged
+
+    def linked(group: GroupKey) -> int:
+        return ROUTED_BYTES + (sizes.get(group) or len(encode(routing.groups.get(group))))
+
+    yield from (linked(edit.group.canonical) for edit in command.edits if isinstance(edit, PutLink))
+    hosted = [edit.instance for edit in command.edits if isinstance(edit, PutLogical)]
+    hosted += (row.instance for service_id in services for row in routing.logical.of_service(service_id))
+    services.update(routing.services_at({canonical(each.ip) for each in hosted} - {""}))
+    for service_id in services:
+        yield from (ROUTED_BYTES + len(encode(row)) for row in routing.logical.of_service(service_id))
+        for rule in routing.rules.of_service(service_id):
+            if not rule.deleted or Name(service_id, canonical(rule.name)) in sizes:
+                yield ROUTED_BYTES
+                yield from (linked(link.group) for link in rule.links)
+
+
+def _row_of(edit: Edit, management: Management) -> tuple[Hashable, object]:
+    """What identifies the row that ``edit`` changes, and what it keeps of it."""
+    match edit:
+        case Begin() | End():
+            target = edit.target.canonical
+            return target, management.operations.get(target)
+        case PutLogical() | DeleteLogical():
+            named = edit.instance if isinstance(edit, PutLogical) else edit
+            return Name(canonical(named.service_id), canonical(named.instance_id)), None
+        case PutRule() | DeleteRule():
+            rule = Name(canonical(edit.service_id), canonical(edit.name))
+        case PutLink() | ReleaseLink() | DeleteLink():
+            rule = Name(canonical(edit.group.service_id), canonical(edit.rule))
+        case _:
+            group = (edit.key if isinstance(edit, PutGroup | DeleteGroup) else edit.group).canonical
+            return group, management.routing.groups.get(group)
+    return rule, management.routing.rules.get(rule)

@@ -1,0 +1,147 @@
+"""Change pushes to Java clients (``java-client-and-push.md`` 7.3, 8 and 9).
+
+Every node pushes the changes in its own log to its own sessions, each committed change once and in order.
+
+A client that subscribes is asked to look the service up again. Its last look-up was earlier, maybe at another node. The
+new look-up contains all changes up to now, and later changes are pushed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import NoReturn
+
+from starlette.types import Message
+from websockets.frames import CloseCode
+
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.sockets import Socket
+from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
+from artemis.api.protocols.artemis.push.reloads import Cause, Reloads
+from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, End, Session, Sessions
+from artemis.api.server.limits import LimitReached
+from artemis.api.service.feed import Behind, Subscription
+from artemis.model import Change
+
+
+class ChangeMessages:
+    """Changes as messages, each made once for all sessions."""
+
+    def __init__(self, context: HandlerContext, sessions: Sessions) -> None:
+        self._context = context
+        self._reloads = sessions.reloads
+        self._bytes_max = context.settings.push.message_bytes_max
+        self._form = self._encode
+
+    def of(self, change: Change) -> bytes:
+        """Empty if it is too long for the client, who is to look up."""
+        return self._context.changes.one(self._form, change)
+
+    def reload(self, service_id: str, cause: Cause) -> bytes:
+        """``service_id`` is canonical."""
+        self._reloads[cause] += 1
+        return reload_message(service_id, self._context.now_ms(), self._context.node.registry.revision)
+
+    def lost_canaries(self, changes: Iterable[Change]) -> Iterator[str]:
+        """The services whose canary groups lose a member by ``changes``.
+
+        They need a reload: the client applies ``delete`` to its list of instances only, and goes on routing to the
+        copy in the group. The present routes suffice, because a change of routes is a reload by itself.
+        """
+        deleted: dict[str, list[Change]] = {}
+        for change in changes:
+            if change.type == "delete":
+                deleted.setdefault(change.key.service_id, []).append(change)
+        for service_id, gone in deleted.items():
+            view = self._context.node.registry.service(service_id)
+            is_member = None if view is None or view.routes is None else view.routes.member_test()
+            if is_member is not None and any(is_member(change.instance) for change in gone):
+                yield service_id
+
+    def _encode(self, change: Change) -> bytes:
+        return change_message(change, self._context.epoch_offset_ms(), self._bytes_max) or b""
+
+
+class ServiceChanges:
+    """The socket instance-change. Each message subscribes to one more service; there is no acknowledgement."""
+
+    def __init__(self, context: HandlerContext, sessions: Sessions, messages: ChangeMessages) -> None:
+        self._context = context
+        self._sessions = sessions
+        self._settings = context.settings.push
+        self._messages = messages
+
+    async def __call__(self, socket: Socket) -> None:
+        """Serve one socket until its session ends."""
+        reloads = Reloads(lambda: self._context.node.registry, self._messages.reload)
+        with self._context.feed.subscribe(services=(), client=socket.client) as subscription:
+            async with self._sessions.accept(socket, "discovery") as session:
+                reading = session.read(partial(self._subscribe, subscription, reloads))
+                await session.run(reading, self._push(session, subscription, reloads), reloads.tell(session))
+
+    async def _subscribe(self, subscription: Subscription, reloads: Reloads, message: Message) -> End | None:
+        service_id = read_subscription(message["text"])
+        if service_id is None:
+            return None
+        known = subscription.services or frozenset()
+        if service_id not in known:
+            if len(known) >= self._settings.subscriptions_max:
+                return SUBSCRIPTIONS
+            try:
+                subscription.add((service_id,))
+            except LimitReached as reached:  # another node may have room
+                return End("subscriptions", CloseCode.TRY_AGAIN_LATER, reached.message)
+        if self._settings.reload_on_subscribe:
+            reloads.add(service_id, "subscribed")
+        return None
+
+    async def _push(self, session: Session, subscription: Subscription, reloads: Reloads) -> NoReturn:
+        while True:
+            found = await subscription.next()
+            if isinstance(found, Behind):
+                # Before the reloads are sent: changes from now on are pushed after them.
+                subscription.seek(self._context.feed.revision)
+                for service_id in subscription.services or ():
+                    reloads.add(service_id, "behind")
+            else:
+                for change in found.changes:
+                    message = self._messages.of(change)
+                    if message:
+                        await session.send(message)
+                    else:
+                        reloads.add(change.key.service_id, "too-large")
+                for service_id in self._messages.lost_canaries(found.changes):
+                    reloads.add(service_id, "canary")
+
+
+class AllChanges:
+    """The socket all-instance-change: every change of every service. Messages of the client are ignored.
+
+    A session that fell behind is closed: services whose last instance is gone could not be named in a reload.
+    """
+
+    def __init__(self, context: HandlerContext, sessions: Sessions, messages: ChangeMessages) -> None:
+        self._context = context
+        self._sessions = sessions
+        self._messages = messages
+
+    async def __call__(self, socket: Socket) -> None:
+        """Serve one socket until its session ends."""
+        with self._context.feed.subscribe() as subscription:
+            async with self._sessions.accept(socket, "discoveries") as session:
+                await session.run(session.read(self._ignore), self._push(session, subscription))
+
+    async def _ignore(self, _message: Message) -> None:
+        """There is nothing to subscribe to."""
+
+    async def _push(self, session: Session, subscription: Subscription) -> End:
+        while True:
+            found = await subscription.next()
+            if isinstance(found, Behind):
+                return BEHIND
+            for change in found.changes:
+                message = self._messages.of(change)
+                await session.send(message or self._messages.reload(change.key.service_id, "too-large"))
+            for service_id in self._messages.lost_canaries(found.changes):
+                await session.send(self._messages.reload(service_id, "canary"))

@@ -1,0 +1,118 @@
+"""Heartbeats of Java clients over WebSocket (``java-client-and-push.md`` 7.2 and 8).
+
+A Java client renews its leases only here. It registers only when a heartbeat answers ``data-not-found``, and sends the
+instance as the answer shows it. So that code means that the log has no such instance, never that no leader could be
+asked. Bad input does not close the session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import NoReturn
+
+from starlette.types import Message
+
+from artemis.api.http.context import JAVA, HandlerContext
+from artemis.api.http.faults import HttpFault
+from artemis.api.http.rate_limits import LIMITED
+from artemis.api.http.sockets import Socket
+from artemis.api.protocols.artemis.dialects import Code
+from artemis.api.protocols.artemis.dialects.bodies import read_write
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.push.java_messages import heartbeat_answers
+from artemis.api.protocols.artemis.push.sessions import Session, Sessions
+from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
+from artemis.api.protocols.artemis.registry.writes import NOTHING_SENT, Places
+from artemis.api.server.arrivals import budget_left
+from artemis.api.server.limits import Client, LimitReached
+from artemis.api.service.auth import CALLER, Caller
+from artemis.errors import ArtemisError
+
+WAITING_MAX = 4
+"""Waiting heartbeats of one session. A client sends one every 5 s."""
+
+
+class HeartbeatSocket:
+    """Answers heartbeats. A long answer is split into several messages."""
+
+    def __init__(self, context: HandlerContext, sessions: Sessions) -> None:
+        self._context = context
+        self._settings = context.settings.push
+        self._items_max = context.settings.items_max
+        self._sessions = sessions
+        self._heartbeats = Heartbeats(context.node, Places(context))
+        self._limit = context.limits.of("heartbeat")
+        self._budgets = context.budgets
+
+    async def __call__(self, socket: Socket) -> None:
+        """Serve one socket until its session ends."""
+        waiting: asyncio.Queue[Message] = asyncio.Queue(WAITING_MAX)
+        try:
+            async with self._sessions.accept(socket, "registry") as session:
+                await session.run(session.read(partial(self._take, session, waiting)), self._work(session, waiting))
+        finally:
+            while not waiting.empty():
+                self._budgets.memory.give(socket.client, len(waiting.get_nowait()["text"]))
+
+    async def _take(self, session: Session, waiting: asyncio.Queue[Message], message: Message) -> None:
+        """Messages are taken while answers wait for the log, so that pings are answered in time."""
+        refusal = LIMITED if waiting.full() else self._refusal(session.socket.client, len(message["text"]))
+        if refusal is None:
+            waiting.put_nowait(message)
+        else:
+            await session.send(*self._failed("rate-limited", refusal))
+
+    def _refusal(self, client: Client, characters: int) -> str | None:
+        """Take memory for a heartbeat, and apply the rate limit shared with those over HTTP (``java-http.md`` 4.3).
+
+        None if it is admitted, else the reason.
+        """
+        try:
+            self._budgets.memory.take(client, characters)
+        except LimitReached as reached:
+            return reached.message
+        if self._limit is None or self._limit.admits(asyncio.get_running_loop().time(), client):
+            return None
+        self._budgets.memory.give(client, characters)
+        return LIMITED
+
+    async def _work(self, session: Session, waiting: asyncio.Queue[Message]) -> NoReturn:
+        while True:
+            await self._answer(session, await waiting.get())
+
+    async def _answer(self, session: Session, message: Message) -> None:
+        caller = session.socket.scope.get(CALLER)  # its rights may have changed
+        try:
+            for number, answer in enumerate(await self._answers(message, caller)):
+                if number:
+                    # The client registers missing instances in its receiving thread and reads no pong meanwhile.
+                    await session.caught_up()
+                await session.send(answer)
+        finally:
+            self._budgets.memory.give(session.socket.client, len(message["text"]))
+
+    async def _answers(self, message: Message, caller: Caller | None) -> list[bytes]:
+        text: str = message["text"]
+        if text.strip() == "null":
+            return self._failed("bad-request", "request is null")
+        try:
+            body = await read_write(bounded(text.encode(), self._items_max))
+        except HttpFault as fault:
+            return self._failed("bad-request", fault.message)
+        if not body.instances and not body.keys:
+            return self._failed("bad-request", NOTHING_SENT)
+        try:
+            left_ms = budget_left(message, self._settings.heartbeat_timeout_ms)
+            beat = await self._heartbeats.beat(body, JAVA, left_ms, caller)
+        except ArtemisError as exc:
+            refusal = self._context.refusal(exc, "registry")
+            return self._failed(refusal.code, refusal.message)
+        self._sessions.heartbeats["partial_fail" if beat.failures else "success"] += 1
+        bytes_max = self._settings.message_bytes_max
+        return list(heartbeat_answers(beat.failures, by_key=bool(body.keys), bytes_max=bytes_max))
+
+    def _failed(self, code: Code, message: str) -> list[bytes]:
+        self._sessions.heartbeats[code] += 1
+        # The message may quote the request, and the client's buffer is small.
+        return [JAVA.failed("heartbeat", code, message[: self._settings.message_bytes_max // 8])]

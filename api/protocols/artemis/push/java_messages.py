@@ -1,0 +1,102 @@
+"""Messages of the WebSockets of Java clients (``java-client-and-push.md`` 3, 8 and 9).
+
+The client's buffer holds 8 KiB. A longer message closes the connection, and comes again after the client reconnects. So
+long answers are split, and a change that is too long is sent as a ``reload``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+import orjson
+
+from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
+from artemis.api.http.context import JAVA
+from artemis.api.http.faults import HttpFault
+from artemis.api.protocols.artemis.dialects import Failure
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.dialects.java import instance_fields
+from artemis.api.protocols.artemis.dialects.reading import Document, is_blank, parse
+from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.model import Change, canonical, reload_of
+
+
+def read_subscription(text: str) -> str | None:
+    """The canonical service id in a DiscoveryConfig; None if there is none, or one that is too long to remember."""
+    try:
+        value = parse(bounded(text.encode()))
+        service_id = None if value is None else Document().fields(value, "").text("service_id")
+    except HttpFault:
+        return None
+    if service_id is None or is_blank(service_id) or len(service_id) > SERVICE_ID_CHARACTERS_MAX:
+        return None
+    return canonical(service_id)
+
+
+def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> bytes | None:
+    """One change as a message; None if it is longer than ``bytes_max``.
+
+    The service id is in lower case, as the client stores it. A repeated registration is ``new``: the earlier servers
+    never sent ``change``.
+    """
+    service_id = change.key.service_id
+    change_time_ms = change.clock_ms + epoch_offset_ms
+    change_type = "new" if change.type == "change" else change.type
+    fields = instance_fields(change.instance) | {"serviceId": service_id}
+    text = _message(fields, change_type, change_time_ms, change.revision)
+    return text if len(text) <= bytes_max else None
+
+
+def reload_message(service_id: str, change_time_ms: int, revision: int) -> bytes:
+    """A request to look the service up again. Clients read only the service id and the type."""
+    return _message(instance_fields(reload_of(service_id)), "reload", change_time_ms, revision)
+
+
+def _message(instance: dict[str, object], change_type: str, change_time_ms: int, revision: int) -> bytes:
+    """The JSON of a change. ``version`` is new; these clients ignore unknown names."""
+    return orjson.dumps(
+        {"changeTime": change_time_ms, "changeType": change_type, "instance": instance, "version": revision}
+    )
+
+
+def heartbeat_answers(failures: Sequence[Failure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
+    """The answer to a heartbeat as complete messages of at most ``bytes_max``.
+
+    An instance that is longer by itself gets a longer message, which comes last. Its client must have a larger buffer,
+    and could not register without the message.
+    """
+    encode = partial(JAVA.written, "heartbeat", by_key=by_key)
+    if not failures:
+        yield encode(())
+    for kind in (SentInstance, SentKey):  # each has a list of its own
+        yield from _split([each for each in failures if isinstance(each.sent, kind)], encode, bytes_max)
+
+
+def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes], bytes_max: int) -> Iterator[bytes]:
+    """``items`` encoded in as few parts as possible. Items that are too long come last, each alone."""
+    if not items:
+        return
+    whole = encode(items)
+    if len(whole) <= bytes_max:
+        yield whole
+        return
+    alone = [len(encode((item,))) for item in items]
+    # Two answers of one element have two envelopes. One answer with both has one, and a comma.
+    envelope = len(encode((items[0],))) + len(encode((items[-1],))) - len(encode((items[0], items[-1]))) + 1
+    part: list[Failure] = []
+    size = envelope
+    for item, item_alone in zip(items, alone, strict=True):
+        if item_alone > bytes_max:
+            continue
+        grown = size + item_alone - envelope + (1 if part else 0)
+        if part and grown > bytes_max:
+            yield encode(part)
+            part, grown = [], item_alone
+        part.append(item)
+        size = grown
+    if part:
+        yield encode(part)
+    for item, item_alone in zip(items, alone, strict=True):
+        if item_alone > bytes_max:
+            yield encode((item,))

@@ -1,0 +1,93 @@
+"""Messages of the Rust server's WebSocket ``/ws`` (``java-client-and-push.md`` 10.2, ``rust-http.md`` 4).
+
+That server declared ``service_change`` but never sent it. Its field names were snake_case first and are camelCase now.
+Decoders ignore unknown names and need all of their own, so a change has both spellings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Literal, NamedTuple
+
+import orjson
+
+from artemis.api.http.faults import HttpFault, shown
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.dialects.reading import Document, parse
+from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
+from artemis.model import Change, Instance, reload_of
+
+RequestType = Literal["subscribe", "unsubscribe", "ping"]
+TYPES: tuple[RequestType, ...] = ("subscribe", "unsubscribe", "ping")
+PONG = b'{"type":"pong"}'
+
+
+class Request(NamedTuple):
+    """A message of the client."""
+
+    type: RequestType
+    service_id: str
+    """Spelled as sent; empty for a ping."""
+
+
+def read_request(text: str) -> Request | str:
+    """The request, or what is wrong with it and what is allowed."""
+    try:
+        fields = Document().fields(parse(bounded(text.encode())), "")
+        kind = fields.text("type")
+        for known in TYPES:
+            if kind == known:
+                return Request(known, "" if known == "ping" else fields.required_text("service_id"))
+    except HttpFault as fault:
+        return fault.message
+    return f"type: must be one of {', '.join(TYPES)}, not {'null' if kind is None else shown(kind)}"
+
+
+def acknowledgement(kind: Literal["subscribed", "unsubscribed"], service_id: str, revision: int) -> bytes:
+    """``version``: every change of the service with a greater one follows."""
+    return orjson.dumps({"type": kind, "service_id": service_id, "version": revision})
+
+
+def error(message: str) -> bytes:
+    """The answer to a message that cannot be read."""
+    return orjson.dumps({"type": "error", "message": message})
+
+
+def change_fragment(change: Change, epoch_offset_ms: int) -> bytes:
+    """One change as an element of ``service_change``."""
+    change_type = "new" if change.type == "change" else change.type
+    return _fragment(change.instance, change_type, change.clock_ms + epoch_offset_ms, change.revision)
+
+
+def reload_fragment(service_id: str, now_ms: int, revision: int) -> bytes:
+    """An element that asks the client to look the service up again."""
+    return _fragment(reload_of(service_id), "reload", now_ms, revision)
+
+
+def service_change(service_id: str, fragments: Sequence[bytes]) -> bytes:
+    """The message with all changes of one service."""
+    return b'{"type":"service_change","service_id":%b,"changes":[%b]}' % (
+        orjson.dumps(service_id),
+        b",".join(fragments),
+    )
+
+
+def _fragment(instance: Instance, change_type: str, epoch_ms: int, revision: int) -> bytes:
+    time = rfc3339(epoch_ms)
+    return orjson.dumps(
+        {
+            "instance": instance_fields(instance, SNAKE_NAMES) | instance_fields(instance, CAMEL_NAMES),
+            "changeType": change_type,
+            "change_type": change_type,
+            "changeTime": time,
+            "change_time": time,
+            "version": revision,
+        }
+    )
+
+
+def rfc3339(epoch_ms: int) -> str:
+    """A time in UTC with milliseconds."""
+    seconds, ms = divmod(epoch_ms, 1000)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03d}Z"

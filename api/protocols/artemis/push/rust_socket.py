@@ -1,0 +1,107 @@
+"""The WebSocket ``/ws`` of the Rust server (``java-client-and-push.md`` 10.2).
+
+The answer to a subscription names the revision from which changes follow, so a client that then looks the service up
+misses nothing. Service ids are compared without case, and spelled as in the subscription.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import NoReturn
+
+from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.sockets import Socket
+from artemis.api.protocols.artemis.dialects.reading import is_blank
+from artemis.api.protocols.artemis.push.rust_messages import (
+    PONG,
+    acknowledgement,
+    change_fragment,
+    error,
+    read_request,
+    reload_fragment,
+    service_change,
+)
+from artemis.api.protocols.artemis.push.sessions import Session, Sessions
+from artemis.api.server.limits import LimitReached
+from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.model import Change, canonical
+
+CHANGES_PER_MESSAGE = 100
+
+
+class RustSocket:
+    """The endpoint ``/ws``."""
+
+    def __init__(self, context: HandlerContext, sessions: Sessions) -> None:
+        self._context = context
+        self._sessions = sessions
+        self._subscriptions_max = context.settings.push.subscriptions_max
+        self._form = self._encode
+
+    async def __call__(self, socket: Socket) -> None:
+        """Serve one socket until its session ends."""
+        spelled: dict[str, str] = {}
+        """Services of this session: canonical id -> as subscribed."""
+        with self._context.feed.subscribe(services=(), client=socket.client) as subscription:
+            async with self._sessions.accept(socket, "rust") as session:
+                await session.run(
+                    session.read(lambda message: session.send(self._answer(message["text"], subscription, spelled))),
+                    self._push(session, subscription, spelled),
+                )
+
+    def _answer(self, text: str, subscription: Subscription, spelled: dict[str, str]) -> bytes:
+        request = read_request(text)
+        if isinstance(request, str):
+            return error(request)
+        if request.type == "ping":
+            return PONG
+        if len(request.service_id) > SERVICE_ID_CHARACTERS_MAX:
+            return error(f"service_id: must have at most {SERVICE_ID_CHARACTERS_MAX} characters")
+        service_id = canonical(request.service_id)
+        if request.type == "unsubscribe":
+            spelled.pop(service_id, None)
+            subscription.remove((service_id,))
+            return acknowledgement("unsubscribed", request.service_id, subscription.revision)
+        if is_blank(service_id):
+            return error("service_id: must not be blank")
+        if service_id not in spelled and len(spelled) >= self._subscriptions_max:
+            return error(f"service_id: a connection can subscribe to at most {self._subscriptions_max} services")
+        try:
+            subscription.add((service_id,))
+        except LimitReached as reached:
+            return error(reached.message)
+        spelled[service_id] = request.service_id
+        return acknowledgement("subscribed", request.service_id, subscription.revision)
+
+    async def _push(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> NoReturn:
+        while True:
+            found = await subscription.next()
+            if isinstance(found, Behind):
+                await self._reload(session, subscription, spelled)
+            else:
+                await self._changes(session, found, spelled)
+
+    async def _reload(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> None:
+        # Before the reloads are sent: changes from now on are pushed after them.
+        revision = self._context.feed.revision
+        subscription.seek(revision)
+        for service_id, as_subscribed in sorted(spelled.items()):
+            self._sessions.reloads["behind"] += 1
+            fragment = reload_fragment(service_id, self._context.now_ms(), revision)
+            await session.send(service_change(as_subscribed, (fragment,)))
+
+    async def _changes(self, session: Session, batch: Batch, spelled: dict[str, str]) -> None:
+        one = self._context.changes.one
+        for service_id, group in groupby(batch.changes, key=lambda change: change.key.service_id):
+            changes = list(group)
+            for start in range(0, len(changes), CHANGES_PER_MESSAGE):
+                await session.socket.room()
+                as_subscribed = spelled.get(service_id)
+                if as_subscribed is None:
+                    break  # unsubscribed since the batch was taken
+                part = changes[start : start + CHANGES_PER_MESSAGE]
+                await session.send(service_change(as_subscribed, [one(self._form, change) for change in part]))
+
+    def _encode(self, change: Change) -> bytes:
+        return change_fragment(change, self._context.epoch_offset_ms())

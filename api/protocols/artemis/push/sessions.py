@@ -1,0 +1,245 @@
+"""Sessions: the WebSocket connections of existing clients, from handshake to end.
+
+::
+
+    handshake ──denied, not current──> HTTP 403 or 503
+        └─> open ──client closes, or is lost──> gone
+             ├──too old──> lifetime            ├──does not read──> slow
+             ├──node not current──> not-current └──breaks a rule──> binary, subscriptions, behind
+             └──internal error──> fault
+
+Reading never waits for work. The server answers pings only while messages are taken from it, and a Java client leaves
+after a second without a pong.
+
+Sending waits for a slow client and holds one batch meanwhile. All sessions together send a limited number of messages
+in one turn of the event loop (``Pace``). A send that finds room in the socket's buffer does not end the turn. If a
+thousand instances of a service with a thousand subscribers end in one entry, a million messages would follow each
+other. No pong and no heartbeat would get through, and the cluster would elect a new leader.
+
+A node that lags closes its sessions, because its clients would wait for changes that others have long seen. They
+reconnect, are refused here, and go to another node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+from http import HTTPStatus
+from typing import Any, Literal, NamedTuple
+
+from starlette.types import Message
+from uvicorn.protocols.utils import ClientDisconnected
+from websockets.frames import CloseCode
+
+from artemis.api.config.settings import PushSettings
+from artemis.api.http.faults import HttpFault
+from artemis.api.http.sockets import Socket, SocketStalled, text_frame
+from artemis.api.service.consistency import is_current
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+
+Kind = Literal["registry", "discovery", "discoveries", "rust"]
+"""Heartbeats of Java clients, their changes of some services, of all services, and ``/ws``."""
+KINDS: tuple[Kind, ...] = ("registry", "discovery", "discoveries", "rust")
+JAVA_KINDS = frozenset(("registry", "discovery", "discoveries"))
+PUSHED_KINDS = frozenset(("discovery", "discoveries", "rust"))
+
+Reason = Literal["gone", "lifetime", "slow", "not-current", "behind", "binary", "subscriptions", "fault"]
+Part = Coroutine[Any, Any, "End"]
+"""One of the tasks of a session. The first one that returns ends it."""
+
+MESSAGES_PER_TURN = 128
+"""About 4 ms of sending."""
+SWEEP_S = 0.5
+
+
+class Pace:
+    """Limits the messages that all sessions together send in one turn of the event loop."""
+
+    def __init__(self, messages_per_turn: int = MESSAGES_PER_TURN) -> None:
+        self._per_turn = messages_per_turn
+        self._left = messages_per_turn
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._scheduled = False
+
+    async def turn(self) -> None:
+        """Return when one more message may be sent, in the order of the calls."""
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._next_turn)
+        if self._left and not self._waiting:
+            self._left -= 1
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
+        await waiter
+
+    def _next_turn(self) -> None:
+        self._left = self._per_turn
+        while self._left and self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                self._left -= 1
+                waiter.set_result(None)
+        self._scheduled = bool(self._waiting)
+        if self._scheduled:
+            asyncio.get_running_loop().call_soon(self._next_turn)
+
+
+class End(NamedTuple):
+    """The end of a session and its close frame."""
+
+    reason: Reason
+    code: int | None
+    """The code of the close frame; None if the connection is closed already."""
+    text: str = ""
+
+
+GONE = End("gone", None)
+SLOW = End("slow", None)
+LIFETIME = End("lifetime", CloseCode.GOING_AWAY, "the session has reached its maximum age; reconnect")
+NOT_CURRENT = End("not-current", CloseCode.TRY_AGAIN_LATER, "this node may have stale data; try another one")
+BEHIND = End("behind", CloseCode.TRY_AGAIN_LATER, "changes were missed; reconnect and read again")
+BINARY = End("binary", CloseCode.UNSUPPORTED_DATA, "only text messages are allowed")
+SUBSCRIPTIONS = End("subscriptions", CloseCode.POLICY_VIOLATION, "too many subscriptions")
+FAULT = End("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+
+
+class Session:
+    """An accepted connection. Its methods raise as those of ``Socket``."""
+
+    def __init__(self, socket: Socket, kind: Kind, pace: Pace, sent: Counter[Kind]) -> None:
+        """``sent``: where messages are counted."""
+        self.socket = socket
+        self.kind = kind
+        self._pace = pace
+        self._sent = sent
+        self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
+
+    async def read(self, take: Callable[[Message], Awaitable[End | None]]) -> End:
+        """The part that gives each text message to ``take``, until that returns an end."""
+        end = None
+        while end is None:
+            message = await self.socket.receive()
+            if "text" in message:
+                end = await take(message)
+            elif self.kind in JAVA_KINDS:
+                end = BINARY
+            del message
+        return end
+
+    async def send(self, text: bytes) -> None:
+        """Send a text message, when it is this session's turn and the client has room."""
+        await self._pace.turn()
+        await self.socket.room()
+        self.socket.connection.write_frame(text_frame(text))
+        self._sent[self.kind] += 1
+
+    async def caught_up(self) -> None:
+        """Return when the client has received all messages: it answers pings in order."""
+        await self.socket.connection.round_trip()
+
+    def end(self, end: End) -> None:
+        """End the session. Only the first call counts."""
+        if not self._ended.done():
+            self._ended.set_result(end)
+
+    async def run(self, *parts: Part) -> None:
+        """Run ``parts`` until one of them or ``end`` ends the session, then close it."""
+        tasks = [self.socket.connection.begin(part) for part in parts]
+        for task in tasks:
+            task.add_done_callback(self._on_part_done)
+        try:
+            end = await asyncio.shield(self._ended)
+        finally:
+            for task in tasks:
+                task.cancel()
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        if end.code is not None:
+            await self.socket.close(end.code, end.text)
+        for outcome in outcomes:
+            if isinstance(outcome, Exception) and not isinstance(outcome, ClientDisconnected):
+                raise outcome
+
+    def _on_part_done(self, task: asyncio.Task[End]) -> None:
+        if task.cancelled():
+            return
+        exc = task.exception()
+        if isinstance(exc, ClientDisconnected):
+            self.end(SLOW if isinstance(exc, SocketStalled) else GONE)
+        else:
+            self.end(task.result() if exc is None else FAULT)
+
+    @property
+    def reason(self) -> Reason:
+        """The reason for the end. A cancelled session ended with the server."""
+        return self._ended.result().reason if self._ended.done() else "gone"
+
+
+class Sessions:
+    """The open sessions of a node, and what is counted of all of them."""
+
+    def __init__(self, node: ReplicatedRegistry, settings: PushSettings) -> None:
+        self._node = node
+        self._session_s = settings.session_ms / 1000
+        self._denied: dict[Kind, frozenset[str]] = {
+            "registry": frozenset(settings.heartbeat_denied),
+            "discovery": frozenset(settings.discovery_denied),
+            "discoveries": frozenset(settings.discoveries_denied),
+            "rust": frozenset(),
+        }
+        self._open: dict[Session, float] = {}
+        """When each was accepted, on the clock of the event loop."""
+        self._sweeping = False
+        self._pace = Pace()
+        self.sent: Counter[Kind] = Counter()
+        self.opened: Counter[Kind] = Counter()
+        self.closed: Counter[tuple[Kind, Reason]] = Counter()
+        self.refused: Counter[tuple[Kind, str]] = Counter()
+        self.reloads: Counter[str] = Counter()
+        self.heartbeats: Counter[str] = Counter()
+
+    def count(self, kind: Kind) -> int:
+        """Open sessions."""
+        return sum(session.kind == kind for session in self._open)
+
+    @asynccontextmanager
+    async def accept(self, socket: Socket, kind: Kind) -> AsyncIterator[Session]:
+        """Begin a session. Raises ``HttpFault`` to refuse the handshake."""
+        self._check_admission(socket, kind)
+        await socket.accept()
+        loop = asyncio.get_running_loop()
+        session = Session(socket, kind, self._pace, self.sent)
+        self.opened[kind] += 1
+        self._open[session] = loop.time()
+        if not self._sweeping:
+            self._sweeping = True
+            loop.call_later(SWEEP_S, self._sweep)
+        try:
+            yield session
+        finally:
+            del self._open[session]
+            self.closed[kind, session.reason] += 1
+
+    def _check_admission(self, socket: Socket, kind: Kind) -> None:
+        peer = socket.scope["client"]
+        if peer is not None and peer[0] in self._denied[kind]:
+            self.refused[kind, "denied"] += 1
+            raise HttpFault(HTTPStatus.FORBIDDEN, f"{peer[0]} is not allowed to open a WebSocket here")
+        if kind in PUSHED_KINDS and not is_current(self._node.status()):
+            self.refused[kind, "not-current"] += 1
+            raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT.text)
+
+    def _sweep(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        current = is_current(self._node.status())
+        for session, since in self._open.items():
+            if not current and session.kind in PUSHED_KINDS:
+                session.end(NOT_CURRENT)
+            elif session.kind in JAVA_KINDS and now - since >= self._session_s:
+                session.end(LIFETIME)
+        self._sweeping = bool(self._open)
+        if self._sweeping:
+            loop.call_later(SWEEP_S, self._sweep)

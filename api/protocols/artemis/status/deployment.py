@@ -1,0 +1,68 @@
+"""Settings and place of a node, for ``status/config.json`` and ``status/deployment.json``."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from artemis.api.config.rules import weaknesses
+from artemis.api.config.settings import Config, HttpSettings
+from artemis.api.config.sources import Reloaded
+from artemis.api.config.table import shown, values
+
+HIDDEN = "(hidden)"
+_SECRET = re.compile(r"secret|password|token|key")
+
+SOURCES: Mapping[str, int] = {"flags": 1, "environment": 2, "file": 3, "defaults": 4}
+"""Sources of settings, numbered as by the earlier servers: the lower number wins."""
+
+
+@dataclass(slots=True)
+class Deployment:
+    """The place and the settings of a node."""
+
+    place: Mapping[str, str | int | None]
+    """Where it runs, as the earlier servers name it: ``appId``, ``ip``, …."""
+    properties: Mapping[str, str]
+    """Every setting by name, as a string. Secrets are hidden."""
+    weaknesses: Sequence[str] = ()
+    """What other machines can do because of the settings."""
+
+    reload: Callable[[], Awaitable[Reloaded]] | None = None
+    """Reads the settings again. Raises ``ConfigError``."""
+
+    def become(self, other: Deployment) -> None:
+        """The settings have changed."""
+        self.place, self.properties, self.weaknesses = other.place, other.properties, other.weaknesses
+
+
+def of_config(config: Config) -> Deployment:
+    """For a node that runs with ``config``."""
+    url = urlsplit(config.advertise)
+    properties = {key: HIDDEN if _SECRET.search(key) else shown(value) for key, value in values(config).items()}
+    place = {
+        "appId": config.cluster_name,
+        "ip": url.hostname,
+        "path": url.path or None,
+        "port": url.port or (443 if url.scheme == "https" else 80),
+        "protocol": url.scheme,
+    }
+    return _deployment(place, properties, config.http, weaknesses(config))
+
+
+def of_http_settings(node_id: str, given: HttpSettings) -> Deployment:
+    """For an application that runs without a configured process around it."""
+    place = {"appId": None, "ip": None, "path": None, "port": 0, "protocol": "http"}
+    return _deployment(place, {"node_id": node_id}, given, ())
+
+
+def _deployment(
+    place: Mapping[str, str | int | None], properties: Mapping[str, str], given: HttpSettings, weak: Sequence[str]
+) -> Deployment:
+    region_id, zone_id = given.region_id, given.zone_id
+    own = {"machineName": socket.gethostname(), "regionId": region_id or None, "zoneId": zone_id or None}
+    # Scripts for the earlier servers expect these names.
+    return Deployment({**place, **own}, {**properties, "region_id": region_id, "zone_id": zone_id}, weak)

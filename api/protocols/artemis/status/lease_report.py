@@ -1,0 +1,82 @@
+"""The list of leases for ``status/leases.json`` (``java-http.md`` 4.5).
+
+The state has times of the lease clock only, which stands still while leases cannot be renewed. They are shown as that
+clock plus its present difference to the wall clock. So recent times are right, and older ones are late by any
+standstill since.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from datetime import datetime
+from functools import lru_cache
+from typing import NamedTuple
+
+import orjson
+
+from artemis.api.http.cache import weight
+from artemis.api.protocols.artemis.dialects import Dialect
+from artemis.api.protocols.artemis.dialects.java import instance_text
+from artemis.api.protocols.artemis.registry.lease_ttl import is_legacy
+from artemis.registry import Registry
+
+LEASES_AT_ONCE = 500
+"""Leases encoded before other work gets its turn: about 4 ms."""
+
+
+class Leases(NamedTuple):
+    """Encoded leases and their number."""
+
+    total: int
+    pieces: list[bytes]
+    """The members of a JSON object, service id -> list of its leases, in pieces of any length."""
+
+
+async def report(
+    registry: Registry, service_ids: Iterable[str], dialect: Dialect, epoch_offset_ms: int, *, legacy: bool
+) -> Leases:
+    """Encode the leases of ``service_ids``, or of all services if there are none.
+
+    ``legacy``: those with the ``java_registry`` mark, else the others. Leases that end meanwhile are left out.
+    """
+    views = [registry.service(service_id) for service_id in service_ids]
+    named = {view.service_id: view.frozen() for view in views if view is not None}
+    pieces: list[bytes] = []
+    encoded: list[bytes] = []
+    total = waiting = 0
+    for view in named.values() if views else registry.services():
+        # The list of another service is still open if there was one.
+        before = b"%b%b:[" % (b"]," if total else b"", orjson.dumps(view.service_id))
+        for record in view.records:
+            term = registry.lease(record.lease_id)
+            if term is not None and is_legacy(record.instance.metadata) == legacy:
+                row = {
+                    "creationTime": local_time(term.granted_ms + epoch_offset_ms),
+                    # The lease has not ended. The name is misspelled as by the earlier servers.
+                    "evitionTime": local_time(0),
+                    "instance": instance_text(record.instance),
+                    "renewalTime": local_time(term.renewed_ms + epoch_offset_ms),
+                    "ttl": term.ttl_ms,
+                }
+                encoded += (before, dialect.fragment(row))
+                before = b","
+                total += 1
+            waiting += weight(record)
+            if waiting >= LEASES_AT_ONCE:
+                pieces.append(b"".join(encoded))
+                encoded.clear()
+                waiting = 0
+                await asyncio.sleep(0)
+    return Leases(total, [*pieces, *encoded, b"]" if total else b""])
+
+
+def local_time(epoch_ms: int) -> str:
+    """``yyyy-MM-dd HH:mm:ss.SSS`` in this machine's zone."""
+    seconds, ms = divmod(epoch_ms, 1000)
+    return f"{_second(seconds)}.{ms:03d}"
+
+
+@lru_cache(maxsize=4096)
+def _second(epoch_s: int) -> str:
+    return datetime.fromtimestamp(epoch_s).strftime("%Y-%m-%d %H:%M:%S")

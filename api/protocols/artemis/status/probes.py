@@ -1,0 +1,152 @@
+"""The probes /health, /livez and /readyz, and /metrics.
+
+``/health`` and ``/livez`` report that the process answers. They ignore the cluster, because restarting a node does not
+restore a lost majority. ``/readyz`` reports whether the node should get requests (``is_ready``).
+
+A change of leader is no reason to send requests elsewhere: it concerns all nodes at once, and requests wait for the new
+leader. Balancers would drop every node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+
+from prometheus_client import CollectorRegistry, Metric, generate_latest
+from prometheus_client.exposition import CONTENT_TYPE_LATEST
+from prometheus_client.registry import Collector
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+
+from artemis.api.protocols.artemis.status.deployment import Deployment
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
+from artemis.state import RegistryState
+
+QUOTA_WARNING = 0.8
+SAMPLES_AT_ONCE = 500
+"""Lines of ``/metrics`` written before other work gets its turn: about 4 ms."""
+
+
+def operation_routes(
+    node: ReplicatedRegistry, registry: CollectorRegistry, request_timeout_ms: int, deployment: Deployment
+) -> list[Route]:
+    """The routes of the probes and of ``/metrics``. ``request_timeout_ms``: how long requests wait for a leader."""
+
+    async def health(_request: Request) -> Response:
+        return PlainTextResponse("OK")
+
+    async def readyz(request: Request) -> Response:
+        status = node.status()
+        ready = is_ready(status, request_timeout_ms)
+        verbose = request.query_params.get("verbose", "false").lower() not in ("false", "0")
+        text = (
+            "".join(_report(status, ready, node.registry, deployment.weaknesses))
+            if verbose
+            else ("ok" if ready else "not ready")
+        )
+        return PlainTextResponse(text, 200 if ready else 503)
+
+    async def metrics(_request: Request) -> Response:
+        return Response(await written(registry), headers={"content-type": CONTENT_TYPE_LATEST})
+
+    return [
+        Route("/health", health),
+        Route("/livez", health),
+        Route("/readyz", readyz),
+        Route("/metrics", metrics),
+    ]
+
+
+async def written(registry: CollectorRegistry) -> bytes:
+    """All metrics as text. Many take several turns of the event loop."""
+    parts, pieces = _Parts(registry.collect()), list[bytes]()
+    while piece := generate_latest(parts):
+        if parts.goes_on:
+            piece = piece.split(b"\n", 2)[2]  # its HELP and TYPE were written before
+        pieces.append(piece)
+        await asyncio.sleep(0)
+    return b"".join(pieces)
+
+
+class _Parts(Collector):
+    """Gives out metrics, those of one turn of the event loop at a time. A large family comes in parts."""
+
+    def __init__(self, families: Iterable[Metric]) -> None:
+        self._families = iter(families)
+        self._rest: Metric | None = None
+        self.goes_on = False
+        """What was given out last began with the rest of a family."""
+
+    def collect(self) -> Iterator[Metric]:
+        left, self.goes_on = SAMPLES_AT_ONCE, self._rest is not None
+        while left > 0 and (family := self._rest or next(self._families, None)) is not None:
+            samples, self._rest = family.samples, None
+            if len(samples) > left:
+                self._rest = copy(family)
+                self._rest.samples = samples[left:]
+                family.samples = samples[:left]
+            left -= len(family.samples)
+            yield family
+
+
+def is_ready(status: NodeStatus, request_timeout_ms: int) -> bool:
+    """The answer of ``/readyz``: the node can serve, or will within the timeout of a request.
+
+    The reasons against it come from ``consensus/readiness.py``. Without a leader, the age of the state tells how long
+    ago there was one.
+    """
+    if not status.ready or any(reason != NO_LEADER for reason in status.reasons):
+        return False
+    return status.known_leader or status.apply_lag_ms <= request_timeout_ms
+
+
+def summary(status: NodeStatus, request_timeout_ms: int) -> str:
+    """The verbose answer of ``/readyz`` in one line."""
+    state = "ready" if is_ready(status, request_timeout_ms) else "not ready"
+    place = f"{status.role} in term {status.term}, leader {_leader(status)}"
+    return f"{state}: {'; '.join(status.reasons) or place}"
+
+
+def nearly_full(registry: RegistryState) -> list[str]:
+    """A warning for each quota that is used to more than 80 %."""
+    quota = registry.quota
+    used = {
+        "quota_instances": registry.instance_count / quota.instances,
+        "quota_bytes": registry.size_bytes / quota.bytes,
+    }
+    return [f"{share:.0%} of {name} are used" for name, share in used.items() if share >= QUOTA_WARNING]
+
+
+def _report(status: NodeStatus, ready: bool, registry: RegistryState, weaknesses: Sequence[str]) -> list[str]:
+    """The verbose answer: a line for each condition and each reason, as in etcd and Kubernetes."""
+    lines = [
+        f"[{'+' if status.ready else '-'}]caught up since start\n",
+        f"[{'+' if status.known_leader else '-'}]leader known ({_leader(status)}, term {status.term})\n",
+        f"[{'-' if status.quarantined else '+'}]state compared with the others' {_compared(status)}\n",
+        *(f"[-]{reason}\n" for reason in status.reasons),
+        *(f"[!]{warning}\n" for warning in nearly_full(registry)),
+        *(f"[!]insecure: {weakness}\n" for weakness in weaknesses),
+        f"role {status.role}, applied {status.applied_index} of {status.commit_index} committed, {_age(status)}\n",
+        f"log format {registry.log_format}\n",
+    ]
+    return [*lines, "readyz check passed\n" if ready else "readyz check failed\n"]
+
+
+def _leader(status: NodeStatus) -> str:
+    if status.leader_id is None:
+        return "none"
+    return status.leader_id if status.known_leader else f"none; the last was {status.leader_id}"
+
+
+def _compared(status: NodeStatus) -> str:
+    found = f"(equal to a majority's at entry {status.verified_index})" if status.verified_index else "(not yet)"
+    return f"{found}; {', '.join(status.differing)} differs from it" if status.differing else found
+
+
+def _age(status: NodeStatus) -> str:
+    if status.apply_lag_ms >= UNKNOWN_MS:
+        return "of unknown age: no round trip with the leader yet"
+    return f"at most {status.apply_lag_ms} ms old"

@@ -1,0 +1,227 @@
+"""The status plane (``java-http.md`` 4.5 and 8, ``rust-http.md`` 2.3).
+
+Every answer is the view of this node alone, without waiting, because it is needed most when the cluster has trouble.
+The earlier Rust server had this plane in camelCase only. So that is the default spelling under ``/api/`` too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from http import HTTPStatus
+from importlib.metadata import version
+from itertools import islice
+from pathlib import PurePath
+from types import FrameType
+from typing import Any
+
+import orjson
+
+from artemis.api.config.table import ConfigError
+from artemis.api.http.answers import Answer
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import HttpFault, bad_request
+from artemis.api.http.requests import Request
+from artemis.api.http.sockets import Sockets
+from artemis.api.protocols.admin.members import members_of
+from artemis.api.protocols.artemis.dialects import Data, Dialect
+from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
+from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
+from artemis.api.protocols.artemis.status.deployment import SOURCES, Deployment
+from artemis.api.protocols.artemis.status.lease_report import report
+from artemis.api.protocols.artemis.status.peer_health import Health, health_of
+from artemis.api.protocols.artemis.status.probes import is_ready, nearly_full
+from artemis.api.protocols.artemis.status.up_nodes import node_fields
+from artemis.api.server.logs import recent
+from artemis.consensus.status import UNKNOWN_MS, NodeStatus
+from artemis.model import Member
+from artemis.registry import Registry
+
+TASKS_MAX = 2_000
+"""Tasks looked at: some milliseconds."""
+DEPTH_MAX = 20
+
+
+class StatusRoutes:
+    """Handlers of the status plane. They raise ``HttpFault`` for requests that cannot be read."""
+
+    def __init__(self, context: HandlerContext, deployment: Deployment, sockets: Sockets) -> None:
+        self._context = context
+        self._deployment = deployment
+        self._sockets = sockets
+        self._bytes_max = context.settings.body_bytes_max
+        self._version = version("artemis-registry")
+        # One listing at a time: 100,000 leases take some 20 MB.
+        self._listing = asyncio.Lock()
+
+    async def node(self, request: Request) -> Answer:
+        """This node."""
+        own, *_ = await self._nodes(request)
+        return self._context.told(request, {"nodeStatus": own}, "stale")
+
+    async def cluster(self, request: Request) -> Answer:
+        """Every member, also those that cannot be reached; this node first."""
+        nodes = await self._nodes(request)
+        return self._context.told(request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
+
+    async def _nodes(self, request: Request) -> list[dict[str, object]]:
+        await self._context.place(request)
+        status, any_zone = self._context.node.status(), self._context.settings.any_zone
+        members, health = self._members(status), health_of(status)
+        return [_node_status(request.dialect, members[name], health[name], status, any_zone) for name in members]
+
+    async def report(self, request: Request) -> Answer:
+        """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
+        registry, status = self._context.node.registry, self._context.node.status()
+        insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
+        answer: dict[str, object] = {
+            "nodeId": status.node_id,
+            "version": self._version,
+            "ready": is_ready(status, self._context.settings.request_timeout_ms),
+            "reasons": status.reasons,
+            "warnings": [*nearly_full(registry), *insecure],
+            "role": status.role,
+            "leaderId": status.leader_id if status.known_leader else None,
+            "term": status.term,
+            "stateAgeMs": None if status.apply_lag_ms >= UNKNOWN_MS else status.apply_lag_ms,
+            "appliedIndex": status.applied_index,
+            "committedIndex": status.commit_index,
+            "revision": registry.revision,
+            "logFormat": registry.log_format,
+            "services": registry.service_count,
+            "instances": registry.instance_count,
+            "differing": status.differing,
+            "protection": registry.protected_scope,
+            **members_of(self._context.node),
+        }
+        return self._context.told(request, answer, "stale")
+
+    async def debug(self, request: Request) -> Answer:
+        """The end of this node's log, and where its tasks are."""
+        return self._context.told(request, {"log": list(recent), "tasks": tasks()}, "stale")
+
+    async def config(self, request: Request) -> Answer:
+        """Every setting, secrets hidden."""
+        await self._context.place(request)
+        answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
+        return self._context.told(request, answer, "stale")
+
+    async def deployment(self, request: Request) -> Answer:
+        """The place of this node."""
+        await self._context.place(request)
+        place = self._deployment.place
+        names = {
+            "app.id": "appId",
+            "app.port": "port",
+            "app.protocol": "protocol",
+            "region.id": "regionId",
+            "zone.id": "zoneId",
+        }
+        properties = {name: str(place[own]) for name, own in names.items() if place[own] is not None}
+        answer = {**place, "properties": Data(properties), "sources": Data(SOURCES)}
+        return self._context.told(request, dict(sorted(answer.items())), "stale")
+
+    async def reload(self, request: Request) -> Answer:
+        """Take over changed settings."""
+        if self._deployment.reload is None:
+            raise HttpFault(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to read again")
+        try:
+            reloaded = await self._deployment.reload()
+        except ConfigError as exc:
+            raise bad_request(f"the settings stay as they were: {exc}") from exc
+        request.about = reloaded._asdict
+        return self._context.told(request, reloaded._asdict(), "stale")
+
+    async def connections(self, _request: Request) -> Answer:
+        """Open WebSockets of Java clients, as strings and without a response status."""
+        count = self._sockets.open
+        counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
+        status = self._context.node.status()
+        return Answer(orjson.dumps(counts), "success", status, self._context.node.registry.revision)
+
+    async def leases(self, request: Request, *, legacy: bool = False) -> Answer:
+        """Leases of all instances without the ``java_registry`` mark. ``legacy``: of those with it."""
+        body = await self._which_leases(request)
+        dialect = self._context.dialect(body.naming, request)
+        async with self._listing:
+            registry = self._context.node.registry
+            status, revision = self._context.node.status(), registry.revision
+            offset_ms = self._context.epoch_offset_ms()
+            leases = await report(registry, body.service_ids, dialect, offset_ms, legacy=legacy)
+            # The two client families use different names for the list.
+            name = "leasesStatus" if dialect.strict else "leases"
+            answer = {**safety(registry), "leaseCount": leases.total, name: Data()}
+            head, tail = dialect.reported(answer).split(b"{}")
+            rest = [*leases.pieces, b"}" + tail]
+            return Answer(head + b"{", "success", status, revision, "stale", rest=rest)
+
+    async def _which_leases(self, request: Request) -> LeasesBody:
+        if request.scope["method"] == "GET":
+            return read_leases_query(request.query)
+        return read_leases(await request.body(self._bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
+
+    def _members(self, status: NodeStatus) -> Mapping[str, Member]:
+        """Every member. Those that have not announced their address yet have empty strings."""
+        nameless = (status.node_id, *(peer.node_id for peer in status.peers))
+        announced = self._context.node.registry.members
+        return {
+            node_id: announced.get(node_id) or Member(node_id=node_id, url="", region_id="", zone_id="")
+            for node_id in nameless
+        }
+
+
+def safety(registry: Registry) -> dict[str, object]:
+    """Protection against mass eviction, in the fields of the earlier servers' safe check.
+
+    ``isSafe`` is false while anything is protected. Their check compared numbers of renewals. Ours does not, so those
+    are 0.
+    """
+    return {
+        "isSafe": not registry.protecting,
+        "isSafeCheckEnabled": registry.protection_settings.enabled,
+        "leaseUpdateCountLastTimeWindow": 0,
+        "leaseUpdateMaxCount": 0,
+        "leaseUpdateMaxCountLastUpdateTime": 0,
+    }
+
+
+def _node_status(
+    dialect: Dialect, member: Member, health: Health, status: NodeStatus, any_zone: bool
+) -> dict[str, object]:
+    """One member as JSON fields. Java's form has exactly the fields of the earlier Java server.
+
+    The other form adds the leader and that server's names for the place of a node.
+    """
+    node = node_fields(member)
+    allows = None if health.status == "unknown" else any_zone  # the others are assumed to have this setting too
+    more: dict[str, object] = {}
+    if dialect.strict:
+        node |= {"nodeId": member.node_id, "regionId": member.region_id, "zoneId": member.zone_id}
+        more["leader"] = member.node_id == status.leader_id if status.known_leader else None
+    return {
+        **more,
+        "allowDiscoveryFromOtherZone": allows,
+        "allowRegistryFromOtherZone": allows,
+        "canServiceDiscovery": health.can_service_discovery,
+        "canServiceRegistry": health.can_service_registry,
+        "node": node,
+        "status": health.status,
+    }
+
+
+def tasks() -> list[dict[str, object]]:
+    """The stacks of all tasks with their number, the most frequent first."""
+    stacks = Counter(tuple(_stack(task.get_coro())) for task in islice(asyncio.all_tasks(), TASKS_MAX))
+    return [{"count": count, "stack": list(stack)} for stack, count in stacks.most_common()]
+
+
+def _stack(awaited: Any) -> Iterator[str]:
+    """``routes.py:120 debug`` for each coroutine, the outermost first. ``awaited``: a coroutine, or what it awaits."""
+    for _ in range(DEPTH_MAX):
+        frame: FrameType | None = getattr(awaited, "cr_frame", None)
+        if frame is None:
+            return
+        code = frame.f_code
+        yield f"{PurePath(code.co_filename).name}:{frame.f_lineno} {code.co_name}"
+        awaited = awaited.cr_await

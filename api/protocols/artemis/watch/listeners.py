@@ -1,0 +1,46 @@
+"""``GET …/api/status/listeners``: who listens to the changes of which services, and how far behind."""
+
+from __future__ import annotations
+
+from ipaddress import IPv6Address, IPv6Network, ip_address
+from itertools import islice
+
+from artemis.api.http.answers import Answer
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.options import read_parameters
+from artemis.api.http.requests import Request
+from artemis.api.server.limits import Client
+from artemis.model import canonical
+
+ROWS_MAX = 1_000
+SERVICES_SHOWN = 20
+
+
+async def listeners(context: HandlerContext, request: Request) -> Answer:
+    """The first listeners to ``service``, or of all. Raises ``HttpFault`` for unknown parameters."""
+    wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
+    revision, count, rows = context.node.registry.revision, 0, []
+    for reader in context.feed.readers:
+        if reader.services is not None and (wanted not in reader.services if wanted else not reader.services):
+            continue
+        count += 1
+        if count <= ROWS_MAX:
+            services = None if reader.services is None else sorted(islice(reader.services, SERVICES_SHOWN))
+            rows.append(
+                {
+                    "address": _address(reader.client),
+                    "services": services,
+                    "serviceCount": None if reader.services is None else len(reader.services),
+                    "behind": max(0, revision - reader.revision),
+                }
+            )
+    return context.told(request, {"count": count, "listeners": rows, "truncated": count > len(rows)})
+
+
+def _address(client: Client) -> str | None:
+    """An IPv4 address, or the network of an IPv6 address. None: behind a balancer or proxy."""
+    if client is None:
+        return None
+    if len(client) == 4:
+        return str(ip_address(client))
+    return str(IPv6Network((IPv6Address(client + bytes(8)), 64)))

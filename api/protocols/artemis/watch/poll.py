@@ -1,0 +1,96 @@
+"""``GET …/api/watch``: a long poll.
+
+``since`` (required): a revision, or ``now``. ``services``: ids separated by commas; all services if absent. ``wait``:
+milliseconds until an answer without changes. ``naming``: ``snake`` or ``camel``. Other parameters are HTTP 400: a
+misspelled filter would otherwise watch everything.
+
+Changes of the type ``reload`` (the routes of a service changed) are only for requests with ``x-artemis-reloads: true``.
+
+The answer has ``changes`` and the ``revision`` to continue from, also without changes. If changes after ``since`` are
+no longer kept, ``compacted`` is true and ``oldest`` is the oldest revision that works. The client then reads the
+services and continues from the revision of that answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from artemis.api.config.settings import Consistency
+from artemis.api.http.answers import Answer
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.options import read_number, read_parameters
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.dialects import Dialect
+from artemis.api.protocols.artemis.watch.shared import NOW, Watches, read_asked, read_naming
+from artemis.api.service.feed import Batch, Behind, Subscription
+
+WAIT_MS = 30_000
+COMPACTED = "changes after since are no longer kept; read the services again"
+
+_PARAMETERS = ("since", "services", "wait", "naming", "timeout-ms")
+
+
+class WatchPoll:
+    """Handler of the long poll."""
+
+    def __init__(self, context: HandlerContext, watches: Watches) -> None:
+        self._context = context
+        self._node = context.node
+        self._watches = watches
+
+    async def get(self, request: Request) -> Answer:
+        """Answer when something has changed, or after ``wait`` milliseconds."""
+        given = read_parameters(request.query, _PARAMETERS)
+        asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
+        request.dialect = read_naming(given.get("naming"), request.spoken)
+        options = self._context.options.read(request, names_revision=True)
+        most = self._context.settings.watch_wait_ms_max
+        wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
+        level: Consistency = "linearizable" if asked.since == NOW else "session"
+        since = await self._watches.reach(asked.since, options.timeout_ms)
+        with self._watches.subscribe(request.scope, since, asked.services) as subscription:
+            got = await next_changes(subscription, request, wait_ms)
+        self._context.door.admit(request.scope, "read")  # the token may have ended meanwhile
+        if isinstance(got, Behind):
+            return self._compacted(request.dialect, got, level)
+        self._watches.check_ready()
+        if not got.changes:
+            # No changes: either nothing happened, or this node does not hear of changes.
+            self._watches.check_well()
+        self._watches.counters.sent("poll", got)
+        body = b"".join(self._watches.encoders[request.dialect].pieces(b"{" + request.dialect.success, got))
+        return Answer(body, "success", self._node.status(), got.revision, level)
+
+    def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> Answer:
+        self._watches.counters.lost(begun=False)
+        revision = self._node.registry.revision
+        body = b'%b,"compacted":true,"oldest":%d,"revision":%d}' % (
+            dialect.failed("watch", "data-not-found", COMPACTED)[:-1],
+            behind.oldest,
+            revision,
+        )
+        headers = [(b"x-artemis-compacted", b"%d" % behind.oldest)]
+        return Answer(body, "data-not-found", self._node.status(), revision, level, headers)
+
+
+async def next_changes(subscription: Subscription, request: Request, wait_ms: int) -> Batch | Behind:
+    """Wait up to ``wait_ms`` for changes, and no longer than the client keeps its sending side open.
+
+    A client that closed it may be gone. If not, it gets an answer now.
+    """
+    got = await subscription.next(wait_s=0)
+    if isinstance(got, Behind) or got.changes or wait_ms == 0:
+        return got
+    waiting = asyncio.ensure_future(subscription.next(wait_ms / 1000))
+    gone = asyncio.ensure_future(_gone(request))
+    try:
+        await asyncio.wait((waiting, gone), return_when=asyncio.FIRST_COMPLETED)
+        return waiting.result() if waiting.done() else Batch((), subscription.revision)
+    finally:
+        waiting.cancel()
+        gone.cancel()
+
+
+async def _gone(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass

@@ -1,0 +1,148 @@
+"""``WS …/api/watch``: a stream of changes.
+
+The client sends ``{"type": "subscribe", "since": <revision or "now">, "services": [<id>, …]}``; without ``services`` it
+watches all. A further ``subscribe`` replaces the previous one. ``?since=…&services=…`` in the URL subscribes at once.
+``?naming=snake|camel`` sets the spelling of instances. The node sends:
+
+    {"type": "subscribed", "revision": 7}                  everything after this revision follows
+    {"type": "changes", "changes": […], "revision": 9}     all changes since the previous message
+    {"type": "bookmark", "revision": 12}                   no further changes up to this revision
+    {"type": "compacted", "oldest": 3, "revision": 12}     ``since`` is too old: read the services, subscribe again
+    {"type": "resync", "oldest": 3, "revision": 12}        the client fell too far behind: as ``compacted``
+    {"type": "error", "message": "…"}                      a message that cannot be read; the node then closes (1008)
+
+After ``compacted`` and ``resync`` nothing follows until the client subscribes again. The node closes with 1012 when it
+stops, and with 1013 when the client does not read or another node has fresher data. The client then continues at
+another node from the last revision it got.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import orjson
+from starlette.types import Message, Scope
+from uvicorn.protocols.utils import ClientDisconnected
+from websockets.frames import CloseCode
+
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.options import read_parameters
+from artemis.api.http.requests import query_of
+from artemis.api.http.sockets import Socket, SocketHandler, text_frame
+from artemis.api.protocols.artemis.dialects import Dialect, Spoken
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.watch.shared import SERVICES_MAX, Asked, Watches, read_asked, read_naming
+from artemis.api.server.limits import LimitReached
+from artemis.api.service.feed import Behind, Subscription
+from artemis.errors import Unavailable
+
+_PARAMETERS = ("since", "services", "naming")
+_FIELDS = ("type", "since", "services")
+
+
+class WatchSocket:
+    """Serves each socket with a task that reads and another that writes."""
+
+    def __init__(self, context: HandlerContext, watches: Watches) -> None:
+        self._context = context
+        self._watches = watches
+
+    def handler(self, spoken: Spoken) -> SocketHandler:
+        """The handler for a path with these dialects."""
+        return partial(self._serve, spoken)
+
+    async def _serve(self, spoken: Spoken, socket: Socket) -> None:
+        dialect, asked = _read_query(socket.scope, spoken)
+        await socket.accept()
+        try:
+            asked = asked or _read_message(await socket.receive())
+            while True:
+                writer = socket.connection.begin(self._write(socket, dialect, asked))
+                del asked  # its ids are in a budget only as long as the writer runs
+                try:
+                    asked = _read_message(await socket.receive())
+                finally:
+                    await _stop(writer)
+        except HttpFault as fault:
+            await socket.send(text_frame(orjson.dumps({"type": "error", "message": fault.message})))
+            await socket.close(CloseCode.POLICY_VIOLATION)
+
+    async def _write(self, socket: Socket, dialect: Dialect, asked: Asked) -> None:
+        """Stream until nothing more can be said of this subscription. The reader then waits for the client."""
+        try:
+            since = await self._watches.reach(asked.since, self._context.settings.request_timeout_ms)
+            with self._watches.subscribe(socket.scope, since, asked.services) as subscription:
+                await self._stream(socket, dialect, subscription)
+        except (LimitReached, Unavailable) as exc:
+            socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
+        except ClientDisconnected:
+            # The reader notices this by itself, and then sees the reason.
+            raise
+        except Exception:
+            socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+            raise
+
+    async def _stream(self, socket: Socket, dialect: Dialect, subscription: Subscription) -> None:
+        feed, watches, since = self._context.feed, self._watches, subscription.revision
+        bookmark_s = self._context.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
+        begun = False
+        while not feed.draining:
+            got = await subscription.next(bookmark_s if begun else 0)
+            if isinstance(got, Behind):
+                watches.counters.lost(begun=begun)
+                lost = {"type": "resync" if begun else "compacted", "oldest": got.oldest, "revision": feed.revision}
+                await socket.send(text_frame(orjson.dumps(lost)))
+                return
+            if not begun:
+                await socket.send(text_frame(b'{"type":"subscribed","revision":%d}' % since))
+            watches.check_ready()
+            if got.changes:
+                await socket.room()
+                socket.connection.write_frame(watches.encoders[dialect].message(got))
+                watches.counters.sent("socket", got)
+            elif begun:
+                watches.check_well()
+                await socket.send(text_frame(b'{"type":"bookmark","revision":%d}' % got.revision))
+                watches.counters.sent("socket", got)
+            begun = True
+
+
+async def _stop(writer: asyncio.Task[None]) -> None:
+    """Raises what the writer raised."""
+    writer.cancel()
+    await asyncio.wait((writer,))
+    if not writer.cancelled():
+        writer.result()
+
+
+def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
+    """Raises ``HttpFault``: the handshake is refused."""
+    given = read_parameters(query_of(scope), _PARAMETERS)
+    dialect = read_naming(given.get("naming"), spoken)
+    if "since" not in given:
+        if "services" in given:
+            raise bad_request("services: requires since")
+        return dialect, None
+    return dialect, read_asked(given["since"], given["services"].split(",") if "services" in given else None)
+
+
+def _read_message(message: Message) -> Asked:
+    """Raises ``HttpFault``."""
+    text = message.get("text")
+    try:
+        document = orjson.loads(bounded(message["bytes"] if text is None else text.encode(), SERVICES_MAX).content)
+    except orjson.JSONDecodeError as exc:
+        raise bad_request(f"message: must be a JSON object ({exc})") from exc
+    if not isinstance(document, dict):
+        raise bad_request("message: must be a JSON object")
+    for name in document:
+        if name not in _FIELDS:
+            raise bad_request(f"{shown(name)}: is unknown; the fields are {', '.join(_FIELDS)}")
+    if document.get("type") != "subscribe":
+        raise bad_request(f'type: must be "subscribe", not {shown(document.get("type"))}')
+    names = document.get("services")
+    if names is not None and not isinstance(names, list):
+        raise bad_request(f"services: must be an array of service ids, not {shown(names)}")
+    return read_asked(document.get("since"), names)

@@ -1,0 +1,169 @@
+"""Long lists, which many clients fetch: made once, and kept as long as nothing changes.
+
+A list of 100,000 instances has 100 MB and takes seconds to make. It is compressed while it grows, so only some
+megabytes are kept. Most clients take it like that; it is unpacked for the others.
+
+While a large registry changes all the time, no list would stay valid. So reads that accept any age may get one that is
+older than the last change, by ``AGE`` times the time that it took. Then a node never spends more than a part of its
+time on one list, however many clients start at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from artemis.api.http.cache import BoundedCache
+from artemis.api.http.compression import GZIP_HEADERS, Packer, accepts_gzip, unpacked
+from artemis.api.http.faults import Headers
+from artemis.api.http.requests import Request
+from artemis.api.protocols.common.targets import SEPARATOR
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+
+KEPT_BYTES_MAX = 32 * 1024 * 1024
+LARGE = 5_000
+"""Instances in a registry whose lists may be older than its last change. Smaller ones take some milliseconds."""
+AGE = 10
+
+Piece = bytes | memoryview
+Batch = list[tuple[str, bytes]]
+"""Service ids, each with the lines of its instances. Those of a large service come in parts, one after the other."""
+Frame = Callable[[str], tuple[bytes, bytes] | None]
+"""What stands before and after the instances of a service in a list; None: the list leaves it out."""
+
+
+def bare(_: str) -> tuple[bytes, bytes]:
+    """A ``Frame`` of nothing: the instances of all services follow each other."""
+    return b"", b""
+
+
+async def joined(
+    before: bytes,
+    batches: AsyncIterator[Batch],
+    frame: Frame,
+    after: bytes,
+    *,
+    separator: bytes = SEPARATOR,
+    nothing: bytes | None = None,
+) -> AsyncIterator[Piece]:
+    """A list in pieces: the lines of each service in its frame. Lines end with ``separator``, the last one does not.
+    ``nothing``: the list without services, if that is not ``before + after``."""
+    between, last, has_lines = before, None, False
+    async for batch in batches:
+        for name, lines in batch:
+            if name != last:
+                around = frame(name)
+                if around is None or not (lines or around[0]):
+                    continue
+                yield between + around[0]
+                between, last, has_lines = around[1] + separator, name, False
+            if lines:
+                if has_lines:
+                    yield separator
+                yield memoryview(lines)[: len(lines) - len(separator)]
+                has_lines = True
+    if last is None:
+        yield before + after if nothing is None else nothing
+    else:
+        yield between[: len(between) - len(separator)] + after
+
+
+class Found(NamedTuple):
+    """A list for one client."""
+
+    body: bytes
+    rest: Sequence[bytes]
+    headers: Headers
+    revision: int
+    """Of everything in it."""
+
+
+class _Kept(NamedTuple):
+    packed: bytes
+    revision: int
+    until: float
+    """Time up to which it may be given to readers that accept any age."""
+
+
+class _Making(NamedTuple):
+    task: asyncio.Task[_Kept]
+    revision: int
+    """Not newer than the state that it reads."""
+
+
+class Lists:
+    """The lists of one node by name."""
+
+    def __init__(self, node: ReplicatedRegistry) -> None:
+        self._node = node
+        self._kept: BoundedCache[Hashable, _Kept] = BoundedCache(KEPT_BYTES_MAX, lambda _, kept: len(kept.packed) + 500)
+        self._making: dict[Hashable, _Making] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes kept."""
+        return self._kept.size_bytes
+
+    async def find(
+        self,
+        request: Request,
+        name: Hashable,
+        make: Callable[[], AsyncIterator[Piece]],
+        *,
+        of_any_age: bool = False,
+        seconds: float | None = None,
+    ) -> Found:
+        """The list that ``make`` makes of the state at its first step.
+
+        ``name``: None for one that few clients ask for, which is not kept. ``seconds``: time to keep it for readers
+        that accept any age, instead of as long as nothing changes.
+        """
+        if name is None:
+            revision = self._node.registry.revision
+            return Found(b"", [bytes(piece) async for piece in make()], [], revision)
+        kept = await self._of_name(name, make, of_any_age=of_any_age, seconds=seconds)
+        if accepts_gzip(request.headers.get(b"accept-encoding", b"")):
+            return Found(kept.packed, (), GZIP_HEADERS, kept.revision)
+        return Found(b"", [piece async for piece in unpacked(kept.packed)], [], kept.revision)
+
+    async def rest(self, name: Hashable) -> None:
+        """Wait while readers that accept any age still get the present list. For those who wait for changes: in a large
+        registry, each change would cost as much as all services."""
+        kept = self._kept.get(name)
+        if kept is not None and self._node.registry.instance_count > LARGE:
+            await asyncio.sleep(kept.until - asyncio.get_running_loop().time())
+
+    async def _of_name(
+        self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], *, of_any_age: bool, seconds: float | None
+    ) -> _Kept:
+        registry = self._node.registry
+        shared = of_any_age and (seconds is not None or registry.instance_count > LARGE)
+        kept = self._kept.get(name)
+        if kept is not None:
+            is_present = seconds is None and kept.revision == registry.revision
+            if is_present or (shared and asyncio.get_running_loop().time() < kept.until):
+                return kept
+        making = self._making.get(name)
+        if making is None or not (shared or making.revision == registry.revision):
+            making = _Making(asyncio.ensure_future(self._make(name, make, seconds)), registry.revision)
+            self._making[name] = making
+            making.task.add_done_callback(partial(self._made, name))
+        return await asyncio.shield(making.task)
+
+    def _made(self, name: Hashable, task: asyncio.Task[_Kept]) -> None:
+        making = self._making.get(name)
+        if making is not None and making.task is task:
+            del self._making[name]
+
+    async def _make(self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], seconds: float | None) -> _Kept:
+        clock = asyncio.get_running_loop().time
+        began, revision = clock(), self._node.registry.revision
+        packer = Packer()
+        async for piece in make():
+            await packer.add(piece)
+        ended = clock()
+        kept = _Kept(packer.end(), revision, ended + (AGE * (ended - began) if seconds is None else seconds))
+        self._kept.keep(name, kept)
+        return kept

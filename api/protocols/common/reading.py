@@ -1,0 +1,125 @@
+"""What a request to a view asks for, and whether this node can tell.
+
+``services``, ``region``, ``zone`` (names separated by commas) and ``metadata`` (``key:value``, all must match) choose
+instances. ``all=true`` shows those that are not ``up`` too. An unknown parameter is HTTP 400: a misspelled filter would
+otherwise show everything.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
+from http import HTTPStatus
+from itertools import groupby
+from typing import NamedTuple
+
+from artemis.api.config.settings import Consistency
+from artemis.api.http.cache import ENCODED_AT_ONCE, EncodedServices, Form, Wanted
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.options import ReadOptions, option_named
+from artemis.api.http.requests import Request
+from artemis.api.protocols.common.lists import Batch
+from artemis.consensus.status import NodeStatus
+from artemis.errors import Unavailable
+from artemis.model import Instance, canonical
+from artemis.services import ServiceView
+
+_PARAMETERS = ("services", "region", "zone", "metadata", "all")
+
+
+class Reached(NamedTuple):
+    """The state may be read now."""
+
+    status: NodeStatus
+    level: Consistency
+    of_any_age: bool
+    """The request does not say how old the answer may be."""
+
+
+async def reach(context: HandlerContext, request: Request, options: ReadOptions | None = None) -> Reached:
+    """Wait until the read may be answered, as ``ReadConsistency.reach``. Raises ``HttpFault`` (503) if it may not.
+
+    Reads are ``stale`` unless the request asks for more: monitoring and load balancers must work best when the cluster
+    does not. But a node that cannot tell never answers with nothing. After an error, programs keep what they had; after
+    an empty list they drop everything. ``options`` replaces what the request says.
+    """
+    options = options or context.options.read(request, default="stale")
+    try:
+        status, level = await context.consistency.reach(options)
+        return Reached(status, level, level == "stale" and options.max_stale_ms is None and not options.min_revision)
+    except Unavailable as exc:
+        reasons = "".join(f"; {reason}" for reason in context.node.status().reasons)
+        raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, exc.message + reasons) from exc
+
+
+async def catch_up(context: HandlerContext, request: Request) -> None:
+    """Wait for all acknowledged writes, before an instance is called unknown: after 404 a client asks no other node."""
+    await reach(context, request, ReadOptions("linearizable", 0, None, context.settings.request_timeout_ms))
+
+
+class Selection(NamedTuple):
+    """The instances that a request asks for."""
+
+    services: Sequence[str] | None
+    """As the request spells them; None: all that have instances."""
+    wanted: Wanted | None
+    """None: every instance of these services."""
+    healthy: bool | None
+    """True: those that take requests. False: the others. None: both."""
+
+
+def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
+    """Raises ``HttpFault`` (400)."""
+    given: defaultdict[str, list[str]] = defaultdict(list)
+    for name, value in query:
+        if name in _PARAMETERS:
+            given[name] += [value] if name == "metadata" else value.split(",")
+        elif option_named(name) is None:
+            raise bad_request(f"{shown(name)}: is unknown; the parameters are {', '.join(_PARAMETERS)}")
+    for name, values in given.items():
+        if not all(map(str.strip, values)):
+            raise bad_request(f"{name}: must not be empty")
+    pairs = [pair.partition(":") for pair in given["metadata"]]
+    for key, colon, _ in pairs:
+        if not colon:
+            raise bad_request(f"metadata: must be key:value, not {shown(key)}")
+    for value in given["all"]:
+        if value not in ("true", "false"):
+            raise bad_request(f"all: must be true or false, not {shown(value)}")
+    services: dict[str, str] = {}
+    for name in given["services"]:
+        services.setdefault(canonical(name), name)
+    regions, zones = (frozenset(map(canonical, given[name])) for name in ("region", "zone"))
+    entries = frozenset((key, value) for key, _, value in pairs)
+
+    def wanted(instance: Instance) -> bool:
+        return (
+            (not regions or canonical(instance.region_id) in regions)
+            and (not zones or canonical(instance.zone_id) in zones)
+            and entries <= (instance.metadata or {}).items()
+        )
+
+    is_filter = bool(regions or zones or entries)
+    healthy = None if "true" in given["all"] else True
+    return Selection(tuple(services.values()) or None, wanted if is_filter else None, healthy)
+
+
+async def encoded(
+    kept: EncodedServices, form: Form, services: Sequence[ServiceView], wanted: Wanted | None = None
+) -> AsyncIterator[Batch]:
+    """The lines of all ``services``, those of one turn of the event loop at a time, and a large service in parts.
+
+    The views must be frozen, as for ``EncodedServices.many``. ``wanted``: only these instances, and no service without.
+    """
+    for is_large, group in groupby(services, lambda service: len(service) > ENCODED_AT_ONCE):
+        if is_large:
+            for service in group:
+                async for part in kept.parts(form, service, wanted):
+                    yield [(service.service_id, part)]
+        else:
+            some = tuple(group)
+            names = (service.service_id for service in some)
+            async for lines in kept.many(form, some, wanted):
+                # In this order, because zip takes one more from the first.
+                yield [(name, each) for each, name in zip(lines, names, strict=False) if each or wanted is None]

@@ -1,0 +1,210 @@
+"""Instances as other programs see them: with a host, a port, a weight and tags.
+
+Programs refuse a whole answer for one wrong value in it, and silently go on with what they had. So everything is
+checked here, and an instance that a view cannot show is left out of that view.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Iterable, Set
+from contextlib import suppress
+from ipaddress import IPv6Address, ip_address
+from socket import AF_INET, inet_pton
+from sys import getsizeof
+from typing import Literal
+
+import msgspec
+
+from artemis.api.http.cache import BoundedCache
+from artemis.api.http.faults import shown
+from artemis.api.protocols.artemis.dialects.reading import is_blank, whole_number
+from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
+from artemis.model import Instance, InstanceKey, Record, canonical, key_of
+
+logger = logging.getLogger(__name__)
+
+PORT_MAX = 65_535
+WEIGHT_MAX = 10_000
+REGION = "dc1"
+"""What DNS and Consul call the region of a node that has none."""
+CONSUL_FIELDS = "consul.agent"
+"""Metadata entry of the instances that clients of Consul registered."""
+HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
+"""No program is shown these as metadata."""
+
+UP, PULLED_OUT = "up", "pulled-out"
+"""Status of an instance that takes requests, and of one that an operator took out of traffic."""
+
+Scheme = Literal["http", "https"]
+Reason = Literal["no-host", "no-port", "host-name"]
+"""Why a view leaves an instance out: it has no usable host or port, or its host is a name where an IP address is
+needed."""
+NO_PORT: frozenset[Reason] = frozenset(("no-port",))
+
+_URL = re.compile(
+    r"([a-z][a-z0-9+.-]*)://(?:[^/?#]*@)?(?:\[([^]/?#]*)\]|([^]\[:/?#]*))(?::([0-9]{0,5}))?(?:[/?#].*)?", re.I | re.S
+)
+_LABEL = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
+_NAME = re.compile(rf"(?=.{{1,253}}\Z)(?:{_LABEL}\.)*(?![0-9]+\Z){_LABEL}", re.I)
+"""A host name. One that ends in a number would be read as a broken IPv4 address."""
+
+
+class Target(msgspec.Struct, frozen=True, gc=False):
+    """An instance and the place where it can be reached."""
+
+    record: Record
+    instance: Instance
+    """The instance of ``record``."""
+    host: str
+    """An IP address in its shortest spelling, IPv6 without brackets, or a host name."""
+    is_name: bool
+    port: int
+    """0 if the instance has none."""
+    scheme: Scheme
+    is_out: bool = False
+    """An operator took it out of traffic."""
+
+    @property
+    def status(self) -> str:
+        """In lower case: ``PULLED_OUT``, else as registered, or ``up`` if it was left open."""
+        return PULLED_OUT if self.is_out else canonical(self.instance.status) or UP
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether it takes requests. Its lease is alive, or it would not be in the registry."""
+        return self.status == UP
+
+    @property
+    def address(self) -> str:
+        """``host:port``, with IPv6 in brackets."""
+        return address_of(self.host, self.port)
+
+    @property
+    def metadata(self) -> dict[str, str]:
+        """The metadata as registered, without empty entries and ``HIDDEN`` ones."""
+        return metadata_of(self.instance)
+
+    @property
+    def weight(self) -> int:
+        """``weight`` in the metadata if that is an integer from 0 to 10,000, else 1."""
+        weight = whole_number(self.metadata.get("weight", ""))
+        return 1 if weight is None or weight > WEIGHT_MAX else weight
+
+    @property
+    def tags(self) -> list[str]:
+        """``tags`` in the metadata, split at commas, then every other entry as ``key=value``."""
+        return tags_of(self.instance)
+
+
+SEPARATOR = b",\n"
+JSON_LINE = b"%b" + SEPARATOR
+"""One element of a JSON list. A fragment of an answer has such a line for each instance."""
+
+
+def address_of(host: str, port: int) -> str:
+    """``host:port``, with IPv6 in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def metadata_of(instance: Instance) -> dict[str, str]:
+    """As ``Target.metadata``."""
+    entries = (instance.metadata or {}).items()
+    return {key: value for key, value in entries if value is not None and key not in HIDDEN}
+
+
+def tags_of(instance: Instance) -> list[str]:
+    """As ``Target.tags``."""
+    metadata = metadata_of(instance)
+    tags = [tag.strip() for tag in metadata.pop("tags", "").split(",") if not is_blank(tag)]
+    return tags + [f"{key}={value}" for key, value in metadata.items()]
+
+
+def is_up(instance: Instance) -> bool:
+    """Whether its status is ``up`` or was left open."""
+    return canonical(instance.status) in ("", UP)
+
+
+def target_of(record: Record, *, is_out: bool = False) -> Target | None:
+    """The target for an instance; None if it has no usable host.
+
+    The host is ``ip``, else that of ``url``. The port is ``port``, else that of ``url``, else that of its scheme.
+    """
+    instance = record.instance
+    url = _URL.fullmatch(instance.url or "")
+    scheme, bracketed, named, url_port = url.groups() if url else (None, None, None, None)
+    host = _host(instance.ip) or _host(bracketed or named)
+    if host is None:
+        return None
+    known: dict[str, Scheme] = {"http": "http", "https": "https"}
+    spoken = known.get(canonical(scheme)) or known.get(canonical(instance.protocol), "http")
+    port = instance.port
+    if port <= 0:
+        port = int(url_port) if url_port else {"http": 80, "https": 443}.get(canonical(scheme), 0)
+    return Target(record, instance, *host, port if port <= PORT_MAX else 0, spoken, is_out)
+
+
+def _host(text: str | None) -> tuple[str, bool] | None:
+    """The host, and whether it is a name. None if it is neither a name nor an address."""
+    text = (text or "").strip()
+    with suppress(OSError, ValueError):
+        inet_pton(AF_INET, text)
+        return text, False  # much faster than the rest, and the usual case
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return (text, True) if _NAME.fullmatch(text) else None
+    # The zone of an IPv6 address means something on one machine only.
+    return None if isinstance(address, IPv6Address) and address.scope_id else (str(address), False)
+
+
+class LeftOut:
+    """Instances that a view cannot show. Each is counted once for a reason, and the log names them."""
+
+    KEPT_BYTES_MAX = 4 * 1024 * 1024
+    """For what was counted already: some 10,000 instances. Beyond them, the oldest are counted again."""
+    NAMED_MAX = 5
+
+    def __init__(self) -> None:
+        self.counts: Counter[tuple[str, Reason]] = Counter()
+        """By view and reason."""
+        self._known: BoundedCache[tuple[str, Reason, InstanceKey], None] = BoundedCache(
+            self.KEPT_BYTES_MAX, lambda key, _: 300 + sum(map(getsizeof, msgspec.structs.astuple(key[2])))
+        )
+
+    def targets(
+        self, view: str, records: Iterable[Record], out: Set[int] = frozenset(), *, unfit: Set[Reason] = NO_PORT
+    ) -> list[Target]:
+        """The targets that have a host. Others, and those that are ``unfit``, are noted as left out of ``view``.
+        ``out``: leases of those that are out of traffic."""
+        found: list[Target] = []
+        lacking: dict[Reason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
+        for record in records:
+            target = target_of(record, is_out=record.lease_id in out)
+            if target is None:
+                lacking["no-host"].append(record.instance)
+            elif not target.port and "no-port" in unfit:
+                lacking["no-port"].append(record.instance)
+            elif target.is_name and "host-name" in unfit:
+                lacking["host-name"].append(record.instance)
+            else:
+                found.append(target)
+        for reason, instances in lacking.items():
+            self.add(view, reason, instances)
+        return found
+
+    def add(self, view: str, reason: Reason, instances: Iterable[Instance]) -> None:
+        """Note that ``view`` leaves out ``instances``. One line in the log names the first of those that are new."""
+        new: list[Instance] = []
+        for instance in instances:
+            key = (view, reason, key_of(instance))
+            if key not in self._known:
+                self._known.keep(key, None)
+                new.append(instance)
+        if new:
+            self.counts[view, reason] += len(new)
+            names = [f"{shown(each.service_id)} {shown(each.instance_id)}" for each in new[: self.NAMED_MAX]]
+            more = f" and {len(new) - len(names)} more" if len(new) > len(names) else ""
+            logger.warning("%s does not show %s%s: %s", view, ", ".join(names), more, reason)

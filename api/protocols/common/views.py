@@ -1,0 +1,128 @@
+"""Views: the registry with one line for each instance. ``LISTS`` has those that are one GET for all services."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable, Set
+from http import HTTPStatus
+from typing import NamedTuple
+
+from artemis.api.http.answers import Answer
+from artemis.api.http.cache import EncodedServices, Form, parts_of
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import HttpFault
+from artemis.api.http.requests import Request
+from artemis.api.protocols import prometheus, traefik
+from artemis.api.protocols.common.lists import Batch, Found, Frame, Lists, Piece, bare, joined
+from artemis.api.protocols.common.reading import Selection, encoded, reach, read_selection
+from artemis.api.protocols.common.targets import NO_PORT, LeftOut, Reason, Target
+from artemis.model import Record, canonical
+from artemis.services import ServiceView
+
+LINES_BYTES_MAX = 16 * 1024 * 1024
+"""For the lines of services that did not change. They have a cache of their own: those of 100,000 instances would
+displace all that look-ups need."""
+
+
+class View(NamedTuple):
+    """How one program reads instances."""
+
+    name: str
+    """In the path, the metrics and the log."""
+    line: Callable[[Target], bytes]
+    """One instance, with the line break."""
+    unfit: Set[Reason] = NO_PORT
+    """What an instance may not lack."""
+    before: bytes = b"["
+    frame: Frame = bare
+    after: bytes = b"]"
+    nothing: bytes | None = None
+    """These four make a list of the lines, as in ``joined``."""
+
+
+LISTS = (
+    View("prometheus", prometheus.line),
+    View("traefik", traefik.line, before=b'{"http":{"services":{', frame=traefik.frame, after=b"}}}", nothing=b"{}"),
+)
+
+
+class Views:
+    """The registry as other programs read it, with the instances that operators took out of traffic."""
+
+    def __init__(self, context: HandlerContext, left_out: LeftOut) -> None:
+        self.left_out = left_out
+        self.lists = Lists(context.node)
+        self.kept = EncodedServices(LINES_BYTES_MAX, context.shown)
+        self._node = context.node
+        self._forms: dict[tuple[View, bool | None], Form] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes kept."""
+        return self.kept.size_bytes + self.lists.size_bytes
+
+    async def services(self) -> list[ServiceView]:
+        """All services that have instances when this is called, frozen. ``held`` has the leases of those that are out
+        of traffic."""
+        present = self._node.registry.frozen_services()
+        return [service.with_hidden() async for some in parts_of(present) for service in some if len(service)]
+
+    def service(self, name: str) -> ServiceView | None:
+        """One of them."""
+        service = self._node.registry.whole_service(name)
+        return service.with_hidden() if service else None
+
+    async def lines(self, view: View, selection: Selection) -> AsyncIterator[Batch]:
+        """The lines of each service by its name, as they are at the first step, those of one turn of the event loop at
+        a time. Services without lines are left out if nobody asked for them by name, and come last otherwise."""
+        form = self._form(view, selection.healthy)
+        if selection.services is None:
+            async for batch in encoded(self.kept, form, await self.services(), selection.wanted):
+                yield [each for each in batch if each[1]]
+            return
+        asked = {canonical(name): name for name in selection.services}
+        services = [service for service in map(self.service, asked) if service is not None]
+        empty = dict(asked)
+        async for batch in encoded(self.kept, form, services, selection.wanted):
+            found = [(asked[canonical(name)], lines) for name, lines in batch if lines]
+            for name, _ in found:
+                empty.pop(canonical(name), None)
+            yield found
+        yield [(name, b"") for name in empty.values()]
+
+    async def find(self, request: Request, view: View, selection: Selection, *, of_any_age: bool = False) -> Found:
+        """The lines as one list. That of all instances is kept: many clients ask for it."""
+
+        def make() -> AsyncIterator[Piece]:
+            return joined(view.before, self.lines(view, selection), view.frame, view.after, nothing=view.nothing)
+
+        name = (view, selection.healthy) if selection.services is None and selection.wanted is None else None
+        return await self.lists.find(request, name, make, of_any_age=of_any_age)
+
+    def _form(self, view: View, healthy: bool | None) -> Form:
+        """The same one each time, for the cache."""
+        key = view, healthy
+        if key not in self._forms:
+
+            def lines(records: Iterable[Record], out: Set[int]) -> bytes:
+                targets = self.left_out.targets(view.name, records, out, unfit=view.unfit)
+                return b"".join([view.line(target) for target in targets if healthy in (None, target.is_healthy)])
+
+            self._forms[key] = Form(lines)
+        return self._forms[key]
+
+
+async def serve_list(context: HandlerContext, views: Views, view: View, request: Request) -> Answer:
+    """One of ``LISTS``. Raises ``HttpFault``."""
+    selection = read_selection(request.query)
+    status, level, of_any_age = await reach(context, request)
+    found = await views.find(request, view, selection, of_any_age=of_any_age)
+    return Answer(found.body, "success", status, found.revision, level, found.headers, rest=found.rest)
+
+
+async def serve_members(context: HandlerContext, request: Request) -> Answer:
+    """The members of the cluster, for Prometheus. Raises ``HttpFault``."""
+    status, level, _ = await reach(context, request)
+    registry = context.node.registry
+    if not registry.members:
+        raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, "no member has announced its address yet")
+    return Answer(prometheus.members(registry.members.values()), "success", status, registry.revision, level)

@@ -1,0 +1,180 @@
+"""What clients of Consul tell their agent: registrations, and checks that they report themselves.
+
+A check with a TTL is the lease of its instance. Other checks ask the agent to probe the instance, which is not done
+here.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Literal, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from artemis.api.http.answers import Answer
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.dialects.reading import is_blank, parse
+from artemis.api.protocols.common.reading import catch_up
+from artemis.api.protocols.common.targets import CONSUL_FIELDS, PORT_MAX, UP
+from artemis.api.protocols.common.writing import Writer, no_instance
+from artemis.api.protocols.consul.catalog import seconds_of
+from artemis.api.protocols.consul.ids import Ids
+from artemis.management.edits import Begin, End
+from artemis.model import Instance, Record, canonical
+
+MAINTENANCE = "consul-maintenance"
+"""Name of the operation in the log of operations."""
+CHECK = "service:"
+"""Before the id of an instance, it is the id of its check."""
+
+Status = Literal["passing", "warning", "critical"]
+S = TypeVar("S", bound=Struct)
+STATUS_OF: dict[str, Status] = {"pass": "passing", "warn": "warning", "fail": "critical"}
+
+
+class Check(Struct, frozen=True):
+    """A check as it is sent. Names are without underscores and in lower case."""
+
+    ttl: str | None = None
+    status: str = "critical"
+    checkid: str | None = None
+
+
+class Sent(Struct, frozen=True):
+    """An instance as it is sent. Unknown fields are ignored."""
+
+    name: str
+    id: str | None = None
+    address: str | None = None
+    port: int = 0
+    tags: list[str] | None = None
+    meta: dict[str, str] | None = None
+    weights: dict[str, object] | None = None
+    check: dict[str, object] | None = None
+    checks: list[dict[str, object]] | None = None
+
+
+class Report(Struct, frozen=True):
+    """The state of a check as it is sent."""
+
+    status: Status
+
+
+def _converted(value: object, wanted: type[S], name: str) -> S:
+    """``value`` with the names of its fields in one spelling: clients write ``ServiceID``, ``service_id`` or ``id``."""
+    if not isinstance(value, dict):
+        raise bad_request(f"{name}: must be a JSON object")
+    try:
+        return msgspec.convert({key.replace("_", "").lower(): each for key, each in value.items()}, wanted)
+    except msgspec.ValidationError as exc:
+        raise bad_request(f"{name}: {exc}") from exc
+
+
+def _check(sent: Sent, name: str) -> Check:
+    """The only check. Raises ``HttpFault`` (400) for those that would need a probe."""
+    given = [*([sent.check] if sent.check else []), *(sent.checks or [])]
+    checks = [_converted(each, Check, "Check") for each in given]
+    if len(checks) != 1 or not checks[0].ttl:
+        raise bad_request("Check: must be one with TTL; this registry does not probe instances, they report to it")
+    if checks[0].checkid not in (None, "", CHECK + name):
+        raise bad_request(f"Check.CheckID: must be {shown(CHECK + name)} or absent, not {shown(checks[0].checkid)}")
+    return checks[0]
+
+
+def _status(status: str) -> str:
+    """As the registry has it. Only ``up`` takes requests."""
+    return UP if status == "passing" else status
+
+
+def _metadata(sent: Sent) -> dict[str, str | None]:
+    """Metadata that is shown with the same tags and weight. A tag such as ``version=2`` is an entry by itself."""
+    entries = [tag.partition("=") for tag in sent.tags or () if "=" in tag]
+    tags = [tag for tag in sent.tags or () if "=" not in tag]
+    if any("," in tag for tag in tags):
+        raise bad_request("Tags: must not have a comma, except after =")
+    metadata: dict[str, str | None] = {key: value for key, _, value in entries}
+    if tags:
+        metadata["tags"] = ",".join(tags)
+    weight = next((value for key, value in (sent.weights or {}).items() if key.lower() == "passing"), 1)
+    if weight != 1:
+        metadata["weight"] = str(weight)
+    return {**metadata, **(sent.meta or {}), CONSUL_FIELDS: ""}
+
+
+class AgentRoutes:
+    """Handlers of ``/v1/agent/…``. They raise ``HttpFault``."""
+
+    def __init__(self, context: HandlerContext) -> None:
+        self._context = context
+        self._writer = Writer(context)
+        self._ids = Ids(context.node)
+
+    async def register(self, request: Request) -> Answer:
+        """Register or replace one instance."""
+        sent = _converted(await self._body(request), Sent, "body")
+        name = sent.id or sent.name
+        if is_blank(name) or is_blank(sent.name):
+            raise bad_request("Name: must not be blank")
+        if not 0 <= sent.port <= PORT_MAX:
+            raise bad_request(f"Port: must be 0 to {PORT_MAX}, not {sent.port}")
+        check = _check(sent, name)
+        self._context.door.admit_to(request.scope, sent.name)
+        present = await self._ids.find(name)
+        if present is not None and canonical(present.instance.service_id) != canonical(sent.name):
+            raise HttpFault(HTTPStatus.CONFLICT, f"ID: {shown(name)} is an instance of {present.instance.service_id}")
+        instance = Instance(
+            region_id=None if present is None else present.instance.region_id,
+            service_id=sent.name,
+            instance_id=name,
+            ip=sent.address or request.address,
+            port=sent.port,
+            status=_status(check.status),
+            metadata=_metadata(sent),
+        )
+        return await self._writer.register(request, instance, int(seconds_of("Check.TTL", check.ttl or "") * 1000))
+
+    async def deregister(self, request: Request) -> Answer:
+        """Remove one instance."""
+        return await self._writer.unregister(request, (await self._found(request)).instance.key)
+
+    async def report(self, request: Request) -> Answer:
+        """Renew the lease of an instance. Its status is the last part but one of the path, or in the body."""
+        state, _ = request.names
+        status = STATUS_OF.get(state)
+        if status is None:
+            if state != "update":
+                raise HttpFault(HTTPStatus.NOT_FOUND, f"{shown(state)}: must be one of {', '.join(STATUS_OF)}, update")
+            status = _converted(await self._body(request), Report, "body").status
+        record = await self._found(request)
+        if canonical(record.instance.status) == _status(status):
+            return await self._writer.renew(request, record.instance.key)
+        return await self._writer.replace(request, record, record.instance.replace(status=_status(status)))
+
+    async def maintain(self, request: Request) -> Answer:
+        """Take one instance out of traffic, or bring it back."""
+        query = dict(request.query)
+        enable = query.get("enable", "")
+        if enable not in ("true", "false"):
+            raise bad_request(f"enable: must be true or false, not {shown(enable)}")
+        key, edit = (await self._found(request)).instance.key, Begin if enable == "true" else End
+        return await self._writer.operate(request, key, edit, MAINTENANCE, query.get("reason"))
+
+    async def _body(self, request: Request) -> object:
+        """The JSON of a request. Some clients do not name its type."""
+        return parse(bounded(await request.content(self._context.settings.body_bytes_max)))
+
+    async def _found(self, request: Request) -> Record:
+        """The instance that the path names last, which the client may change."""
+        name = request.names[-1].removeprefix(CHECK)
+        record = await self._ids.find(name)
+        if record is None:
+            await catch_up(self._context, request)
+            record = await self._ids.find(name)
+        if record is None:
+            raise no_instance(name)
+        self._context.door.admit_to(request.scope, record.instance.service_id)
+        return record

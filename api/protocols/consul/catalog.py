@@ -1,0 +1,317 @@
+"""What clients of Consul read: catalog and health, with blocking queries.
+
+``?index=N`` waits until what is asked has changed since. Errors are not empty answers: clients keep what they had.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Hashable, Mapping
+from functools import partial
+from http import HTTPStatus
+from importlib.metadata import version
+from typing import NamedTuple
+from uuid import NAMESPACE_DNS, uuid5
+
+import orjson
+
+from artemis.api.config.addresses import Url
+from artemis.api.config.settings import Consistency
+from artemis.api.http.answers import Answer
+from artemis.api.http.cache import LINES_AT_ONCE
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.options import ReadOptions
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.watch.poll import next_changes
+from artemis.api.protocols.common.lists import Batch, Found, bare, joined
+from artemis.api.protocols.common.reading import Reached, Selection, reach
+from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, Reason, Target, is_up, tags_of
+from artemis.api.protocols.common.views import View, Views
+from artemis.consensus.status import NodeStatus
+from artemis.model import Instance, canonical
+
+WAIT = "5m"
+
+DURATION_CHARACTERS_MAX = 64
+_DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s)?(?:(\d+)ms)?")
+"""As Go writes it: ``1m30s``."""
+
+
+def _node(target: Target, region: str) -> dict[str, object]:
+    name = target.instance.machine_name or target.host
+    return {
+        "ID": str(uuid5(NAMESPACE_DNS, name)),
+        "Node": name,
+        "Address": target.host,
+        "Datacenter": region,
+        "TaggedAddresses": {},
+        "Meta": {},
+    }
+
+
+def _checks(target: Target) -> list[dict[str, object]]:
+    """That of the lease, and another one if an operator took the instance out of traffic."""
+    instance = target.instance
+    lease = {
+        "Node": instance.machine_name or target.host,
+        "CheckID": f"service:{instance.instance_id}",
+        "Name": "Lease",
+        "Status": "passing" if is_up(instance) else "critical",
+        "Notes": "",
+        "Output": f"status: {instance.status or UP}",
+        "ServiceID": instance.instance_id,
+        "ServiceName": instance.service_id,
+        "ServiceTags": target.tags,
+        "Type": "ttl",
+        "Definition": {},
+        **_indexes(target),
+    }
+    if not target.is_out:
+        return [lease]
+    maintenance = {"CheckID": f"_service_maintenance:{instance.instance_id}", "Name": "Service Maintenance Mode"}
+    return [
+        lease,
+        {**lease, **maintenance, "Status": "critical", "Output": f"status: {PULLED_OUT}", "Type": "maintenance"},
+    ]
+
+
+def _indexes(target: Target) -> dict[str, object]:
+    return {"CreateIndex": target.record.revision, "ModifyIndex": target.record.revision}
+
+
+def _health_line(target: Target, region: str) -> bytes:
+    instance = target.instance
+    service = {
+        "ID": instance.instance_id,
+        "Service": instance.service_id,
+        "Tags": target.tags,
+        "Address": target.host,
+        "Port": target.port,
+        "Meta": target.metadata,
+        "Weights": {"Passing": target.weight, "Warning": 1},
+        "EnableTagOverride": False,
+        **_indexes(target),
+    }
+    found = {"Node": _node(target, region), "Service": service, "Checks": _checks(target)}
+    return JSON_LINE % orjson.dumps(found)
+
+
+def _catalog_line(target: Target, region: str) -> bytes:
+    instance = target.instance
+    found = {
+        **_node(target, region),
+        "ServiceID": instance.instance_id,
+        "ServiceName": instance.service_id,
+        "ServiceAddress": target.host,
+        "ServicePort": target.port,
+        "ServiceTags": target.tags,
+        "ServiceMeta": target.metadata,
+        "ServiceWeights": {"Passing": target.weight, "Warning": 1},
+        **_indexes(target),
+    }
+    return JSON_LINE % orjson.dumps(found)
+
+
+def _check_lines(target: Target) -> bytes:
+    return b"".join([JSON_LINE % orjson.dumps(check) for check in _checks(target)])
+
+
+STALE = ReadOptions("stale", 0, None, 1)
+ALL = Selection(None, None, None)
+STATES = ("any", "passing", "warning", "critical")
+
+
+class Asked(NamedTuple):
+    """The state that answers a request."""
+
+    status: NodeStatus
+    level: Consistency
+    revision: int
+    at: int
+    """The index of what was asked."""
+
+    def answer(self, body: bytes | Found, http_status: int = HTTPStatus.OK) -> Answer:
+        """``body`` with Consul's headers."""
+        found = body if isinstance(body, Found) else Found(body, (), [], self.revision)
+        level = {"linearizable": b"consistent", "stale": b"stale"}[self.level]
+        headers = [
+            (b"x-consul-index", b"%d" % self.at),
+            (b"x-consul-knownleader", b"true" if self.status.known_leader else b"false"),
+            (b"x-consul-lastcontact", b"%d" % self.status.apply_lag_ms),
+            (b"x-consul-effective-consistency", level),
+        ]
+        headers += found.headers
+        return Answer(
+            found.body, "success", self.status, self.revision, self.level, headers, http_status, rest=found.rest
+        )
+
+
+class ConsulRoutes:
+    """Handlers of ``/v1/…``. They raise ``HttpFault``."""
+
+    def __init__(self, context: HandlerContext, views: Views) -> None:
+        self._context = context
+        self._node = context.node
+        self._views = views
+        self._region = region = context.settings.region_id or REGION
+        view = partial(View, "consul", unfit=frozenset[Reason]())  # an instance without a port is one there
+        self._health = view(partial(_health_line, region=region))
+        self._catalog = view(partial(_catalog_line, region=region))
+        self._checks = view(_check_lines)
+        self._nodes = view(lambda target: JSON_LINE % orjson.dumps(_node(target, region)))
+        self._tags = view(lambda target: orjson.dumps(target.tags) + b"\n")
+
+    async def health_service(self, request: Request) -> Answer:
+        """The instances of a service with their node and checks."""
+        only_passing = dict(request.query).get("passing", "false") not in ("false", "0")
+        return await self._of_service(request, self._health, True if only_passing else None)
+
+    async def catalog_service(self, request: Request) -> Answer:
+        """The instances of a service, flat."""
+        return await self._of_service(request, self._catalog)
+
+    async def health_checks(self, request: Request) -> Answer:
+        """The checks of a service."""
+        return await self._of_service(request, self._checks)
+
+    async def _of_service(self, request: Request, view: View, healthy: bool | None = None) -> Answer:
+        (name,) = request.names
+        tags = {canonical(value) for key, value in request.query if key == "tag"}
+
+        def wanted(instance: Instance) -> bool:
+            return tags <= set(map(canonical, tags_of(instance)))
+
+        asked = await self._ask(request, name)
+        return asked.answer(
+            await self._views.find(request, view, Selection((name,), wanted if tags else None, healthy))
+        )
+
+    async def health_state(self, request: Request) -> Answer:
+        """The checks of all services in one state."""
+        (name,) = request.names
+        if name not in STATES:
+            raise bad_request(f"state: must be one of {', '.join(STATES)}, not {shown(name)}")
+        if name == "warning":  # no instance is in this state
+            return (await self._ask(request)).answer(b"[]")
+        healthy = None if name == "any" else name == "passing"
+        asked = await self._ask(request, listed=(self._checks, healthy))
+        return asked.answer(await self._views.find(request, self._checks, Selection(None, None, healthy)))
+
+    async def catalog_nodes(self, request: Request) -> Answer:
+        """The machines that have instances."""
+
+        async def nodes() -> AsyncIterator[Batch]:
+            found: dict[bytes, None] = {}
+            async for batch in self._views.lines(self._nodes, ALL):
+                for _, lines in batch:
+                    found.update(dict.fromkeys(lines.splitlines(keepends=True)))
+            yield [("", b"".join(found))]
+
+        asked = await self._ask(request, listed="nodes")
+        return asked.answer(await self._views.lists.find(request, "nodes", lambda: joined(b"[", nodes(), bare, b"]")))
+
+    async def catalog_services(self, request: Request) -> Answer:
+        """All services with their tags."""
+
+        async def services() -> AsyncIterator[Batch]:
+            present, tags = None, set[str]()
+            async for batch in self._views.lines(self._tags, ALL):
+                for name, lines in batch:
+                    if name != present:
+                        if present is not None:
+                            yield [(present, JSON_LINE % orjson.dumps(sorted(tags)))]
+                        present, tags = name, set()
+                    distinct = set(lines.splitlines())
+                    tags.update(*map(orjson.loads, distinct))
+                    if len(distinct) > LINES_AT_ONCE:
+                        await asyncio.sleep(0)
+            if present is not None:
+                yield [(present, JSON_LINE % orjson.dumps(sorted(tags)))]
+
+        asked = await self._ask(request, listed="services")
+        return asked.answer(
+            await self._views.lists.find(request, "services", lambda: joined(b"{", services(), _named, b"}"))
+        )
+
+    async def datacenters(self, request: Request) -> Answer:
+        """The region of this node."""
+        return (await self._ask(request)).answer(orjson.dumps([self._region]))
+
+    async def agent(self, request: Request) -> Answer:
+        """This node. Clients begin with this question."""
+        asked = await self._ask(request)
+        config = {"Datacenter": self._region, "NodeName": asked.status.node_id, "Version": version("artemis-registry")}
+        return asked.answer(orjson.dumps({"Config": config}))
+
+    async def leader(self, request: Request) -> Answer:
+        """The address of the leader; empty if none is known."""
+        asked = await self._ask(request)
+        member = self._node.registry.members.get(asked.status.leader_id or "")
+        return asked.answer(orjson.dumps((member and Url(member.url).address) or ""))
+
+    async def peers(self, request: Request) -> Answer:
+        """The addresses of all members."""
+        asked = await self._ask(request)
+        members = self._node.registry.members.values()
+        return asked.answer(orjson.dumps([Url(member.url).address for member in members]))
+
+    async def key(self, request: Request) -> Answer:
+        """There are no keys. Programs that watch one are content with that."""
+        return (await self._ask(request, changes=False)).answer(b"", HTTPStatus.NOT_FOUND)
+
+    async def _ask(
+        self, request: Request, service: str | None = None, *, changes: bool = True, listed: Hashable = None
+    ) -> Asked:
+        """Wait for a change if the request names the present index, and until the state may be read.
+
+        ``service``: only its changes count. ``changes`` False: none does. ``listed``: name of the list that it is for.
+        """
+        query = dict(request.query)
+        if "filter" in query:
+            raise bad_request("filter: is not supported; use tag, or choose in the client")
+        if canonical(query.get("dc")) not in ("", canonical(self._region)):
+            raise HttpFault(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+        wait_s = min(seconds_of("wait", query.get("wait") or WAIT), self._context.settings.watch_wait_ms_max / 1000)
+        reached = await self._reach(request, query)
+        index = self._index(service) if changes else 1
+        if query.get("index") == str(index) and wait_s:
+            watched = None if changes and service is None else [canonical(service)] if changes else []
+            await self._changed(request, watched, int(wait_s * 1000))
+            await self._views.lists.rest(listed)
+            self._context.door.admit(request.scope, "read")  # the token may have ended meanwhile
+            # What was read before the wait was current then, and this node has not gone back since.
+            reached = await reach(self._context, request, STALE)
+            index = self._index(service) if changes else 1
+        return Asked(reached.status, reached.level, self._node.registry.revision, index)
+
+    async def _reach(self, request: Request, query: Mapping[str, str]) -> Reached:
+        timeout_ms = self._context.settings.request_timeout_ms
+        if "stale" in query:
+            return await reach(self._context, request, STALE)
+        options = ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back="consistent" not in query)
+        return await reach(self._context, request, options)
+
+    async def _changed(self, request: Request, services: list[str] | None, wait_ms: int) -> None:
+        client = self._context.budgets.client_of(request.scope)
+        with self._context.feed.subscribe(None, services, client) as subscription:
+            await next_changes(subscription, request, wait_ms)
+
+    def _index(self, service: str | None) -> int:
+        """The revision of a service, else that of the cluster. Never 0."""
+        found = None if service is None else self._node.registry.service(service)
+        return max(self._node.registry.revision if found is None else found.revision, 1)
+
+
+def _named(service: str) -> tuple[bytes, bytes]:
+    return orjson.dumps(service) + b":", b""
+
+
+def seconds_of(name: str, text: str) -> float:
+    """A duration as Go writes it, such as ``1m30s``. Raises ``HttpFault`` (400) that calls it ``name``."""
+    found = _DURATION.fullmatch(text) if len(text) <= DURATION_CHARACTERS_MAX else None
+    if found is None or not text:
+        raise bad_request(f"{name}: must be a duration such as 90s or 1m30s, not {shown(text)}")
+    hours, minutes, seconds, millis = (float(part or 0) for part in found.groups())
+    return hours * 3600 + minutes * 60 + seconds + millis / 1000

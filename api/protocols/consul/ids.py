@@ -1,0 +1,60 @@
+"""Instances that clients of Consul registered, by id. An agent there knows its instances by id alone, so later calls
+name nothing else, and any node may get them."""
+
+from __future__ import annotations
+
+import asyncio
+
+from artemis.api.http.cache import ENCODED_AT_ONCE, parts_of, weight
+from artemis.api.protocols.common.targets import CONSUL_FIELDS
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.model import Compacted, Instance, InstanceKey, Record, canonical, key_of
+
+
+class Ids:
+    """Follows the changes of the registry, as far as it is asked."""
+
+    def __init__(self, node: ReplicatedRegistry) -> None:
+        self._node = node
+        self._keys: dict[str, InstanceKey] = {}
+        self._revision = -1
+        """Of what was read; -1: nothing."""
+        self._reading = asyncio.Lock()
+
+    async def find(self, instance_id: str) -> Record | None:
+        """The instance with this id in the state that this node has applied."""
+        async with self._reading:
+            await self._follow()
+        key = self._keys.get(canonical(instance_id))
+        return None if key is None else self._node.registry.find(key)
+
+    async def _follow(self) -> None:
+        changes = self._node.registry.changes_since(self._revision, hidden=True) if self._revision >= 0 else None
+        if changes is None or isinstance(changes, Compacted):
+            await self._read_all()
+            return
+        async for some in parts_of(changes):
+            for change in some:
+                is_gone = change.type == "delete" and change.because != "pulled-out"
+                self._note(change.instance, is_gone=is_gone)
+                self._revision = change.revision
+
+    async def _read_all(self) -> None:
+        revision, services = self._node.registry.revision, self._node.registry.frozen_services()
+        self._keys.clear()
+        looked_at = 0
+        for service in services:
+            for record in service.all_records:
+                self._note(record.instance)
+                looked_at += weight(record)
+                if looked_at >= ENCODED_AT_ONCE:
+                    looked_at = 0
+                    await asyncio.sleep(0)
+        self._revision = revision
+
+    def _note(self, instance: Instance, *, is_gone: bool = False) -> None:
+        name = canonical(instance.instance_id)
+        if not is_gone and instance.metadata and CONSUL_FIELDS in instance.metadata:
+            self._keys[name] = key_of(instance)
+        elif name in self._keys and self._keys[name] == key_of(instance):
+            del self._keys[name]

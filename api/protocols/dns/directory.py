@@ -1,0 +1,132 @@
+"""What the names of the DNS zone stand for.
+
+| name under the zone | is |
+|---|---|
+| ``orders.service``, ``orders.service.<region>`` | the instances of a service |
+| ``blue.orders.service`` | those with a tag |
+| ``_orders._tcp.service``, ``_orders._tcp``, ``_orders._blue`` | the same in the form of RFC 2782 |
+| ``n1.node.<region>`` | a member of the cluster |
+| ``ns`` | this node |
+
+Names of addresses say everything by themselves (``zone``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address
+
+import msgspec
+
+from artemis.api.config.addresses import Url
+from artemis.api.http.cache import ShownRecords, parts_of
+from artemis.api.protocols.common.targets import LeftOut, Target, is_up
+from artemis.api.protocols.dns.messages import Found, Host, Lookup
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.model import Member, Record, canonical
+
+VIEW = "dns"
+RECORDS_AT_ONCE = 200
+"""Instances looked at before other work gets its turn: about 2 ms."""
+HOSTS_BYTES_MAX = 65_535
+"""Nothing larger fits into an answer."""
+FRESH_MS = 200
+FRESH_MS_PER_RECORD = 0.2
+"""To read a service of 5,000 instances takes some 40 ms. It is read at most once a second."""
+TEXT_BYTES_MAX = 255
+
+
+class Directory:
+    """Answers the look-ups of the DNS process from the applied state, also without a majority."""
+
+    def __init__(
+        self, node: ReplicatedRegistry, left_out: LeftOut, region: str, shown: ShownRecords | None = None
+    ) -> None:
+        """``region``: the label for this cluster in longer names, in lower case. ``shown``: as in
+        ``HandlerContext``."""
+        self._node = node
+        self._shown = shown
+        self._left_out = left_out
+        self._of_service = (".service", f".service.{region}")
+        self._of_node = f".node.{region}"
+        self._above = {"", "service", region, *(f"{name}.{region}" for name in ("service", "node", "addr"))}
+        """Names that others end with. They exist, or resolvers would not ask for the others."""
+
+    async def find(self, lookup: Lookup) -> Found | None:
+        """None if the DNS process has the present version."""
+        status, registry = self._node.status(), self._node.registry
+        if not status.ready:
+            # Never "missing" because of the state of this node: programs would drop every server.
+            return Found("unable")
+        name, revision = lookup.name, registry.revision
+        for service_id, tag in self._services(name):
+            service = registry.service(service_id)
+            if service is not None:
+                version = hash((service_id, tag, service.version))
+                if version == lookup.version:
+                    return None
+                records = service.records
+                if self._shown is not None:
+                    records = await self._shown(service.service_id, records)
+                fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
+                hosts = await self._hosts(records, tag, with_text=lookup.with_text)
+                return Found("present" if hosts else "missing", revision, version, fresh_ms, _encoded(hosts))
+        member_id = status.node_id if name == "ns" else name.removesuffix(self._of_node)
+        for member in registry.members.values():
+            if member_id != name and canonical(member.node_id) == canonical(member_id):
+                return Found("present", revision, hosts=_encoded([_host_of(member)]))
+        is_above = name in self._above or (name.startswith("_") and "." not in name.removesuffix(self._of_service[0]))
+        return Found("present" if is_above else "missing", revision)
+
+    def _services(self, name: str) -> Iterator[tuple[str, str | None]]:
+        """Services that ``name`` may mean, each with the tag of its instances, if only some are meant. The first one
+        that exists is it: ids may have dots."""
+        ending = next(filter(name.endswith, self._of_service), "")
+        if not ending and not name.startswith("_"):
+            return
+        name = name.removesuffix(ending)
+        yield name, None
+        service_id, underscore, tag = name.removeprefix("_").rpartition("._")
+        if underscore:
+            yield service_id, None if tag == "tcp" else tag
+        tag, dot, service_id = name.partition(".")
+        if dot:
+            yield service_id, tag
+
+    async def _hosts(self, records: Sequence[Record], tag: str | None, *, with_text: bool) -> list[Host]:
+        """The healthy instances, as many as fit into an answer."""
+        hosts: list[Host] = []
+        size = 0
+        async for some in parts_of(records, RECORDS_AT_ONCE):
+            healthy = (each for each in some if is_up(each.instance))
+            for target in self._left_out.targets(VIEW, healthy):
+                if tag is None or tag in map(canonical, target.tags):
+                    host = Host(*_place(target.host), target.port, target.weight, _text(target) if with_text else b"")
+                    size += len(host.address) + len(host.name) + len(host.text)
+                    if size > HOSTS_BYTES_MAX:
+                        return hosts
+                    hosts.append(host)
+        return hosts
+
+
+def _place(host: str) -> tuple[bytes, str]:
+    """Address and name as in ``Host``."""
+    try:
+        return ip_address(host).packed, ""
+    except ValueError:
+        return b"", host
+
+
+def _host_of(member: Member) -> Host:
+    address = Url(member.url).address
+    return Host(*_place(address.host), address.port, 1)
+
+
+def _text(target: Target) -> bytes:
+    """The metadata, without entries that no text record can hold."""
+    entries = [f"{key}={value}".encode() for key, value in target.metadata.items()]
+    return b"".join([len(entry).to_bytes() + entry for entry in entries if len(entry) <= TEXT_BYTES_MAX])
+
+
+def _encoded(hosts: list[Host]) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(hosts))

@@ -1,0 +1,111 @@
+"""The node's side of the DNS process: starts it, answers its look-ups, and starts it again if it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import subprocess
+import sys
+from typing import NamedTuple, NoReturn
+
+import msgspec
+
+from artemis.api.config.settings import DnsSettings, HttpSettings
+from artemis.api.http.cache import ShownRecords
+from artemis.api.http.rate_limits import DEFAULT_LIMITS
+from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.protocols.common.targets import REGION, LeftOut
+from artemis.api.protocols.dns.directory import Directory
+from artemis.api.protocols.dns.messages import Questions, Setup
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+
+logger = logging.getLogger(__name__)
+
+RESTART_SECONDS = 1.0
+SECONDS_PER_LOOKUP = 0.0001
+"""10,000 look-ups a second take a tenth of the node's time. No flood of new names gets more."""
+
+_questions = msgspec.msgpack.Decoder(Questions)
+
+
+class DnsSockets(NamedTuple):
+    """Where questions arrive. They stay open in the node, so that the next DNS process can go on."""
+
+    udp: socket.socket
+    tcp: socket.socket
+
+
+class DnsProcess:
+    """Runs beside one node."""
+
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        left_out: LeftOut,
+        sockets: DnsSockets,
+        dns: DnsSettings,
+        http: HttpSettings,
+        shown: ShownRecords | None = None,
+    ) -> None:
+        region = http.region_id.lower() or REGION
+        limits = {**DEFAULT_LIMITS, **http.rate_limits}
+        self._sockets = sockets
+        self._setup = Setup(
+            node_fd=-1,  # a new one for each process
+            udp_fd=sockets.udp.fileno(),
+            tcp_fd=sockets.tcp.fileno(),
+            domain=dns.domain,
+            region=region,
+            ttl_s=dns.ttl_s,
+            allowed=tuple(map(str, dns.allowed)),
+            udp_limit=limits["dns"] if http.rate_limiting else None,
+            client_percent=http.client_percent_max,
+            exempt=tuple(map(str, http.client_percent_exempt)),
+        )
+        self._directory = Directory(node, left_out, region, shown)
+        self.report = Questions()
+        """The newest counters."""
+
+    async def run(self) -> None:
+        """Until this is cancelled."""
+        while True:
+            await self._run_once()
+            logger.error("the DNS process has ended; the next one starts in %.0f s", RESTART_SECONDS)
+            await asyncio.sleep(RESTART_SECONDS)
+
+    async def _run_once(self) -> None:
+        near, far = socket.socketpair()
+        with far:
+            process = self._start(far.fileno())
+        reader, writer = await asyncio.open_unix_connection(sock=near)
+        try:
+            await self.answer(reader, writer)
+        except (asyncio.IncompleteReadError, ConnectionError) as exc:
+            logger.debug("the DNS process is gone: %r", exc)
+        finally:
+            writer.close()
+            # It has nothing to finish.
+            process.kill()
+            process.wait()
+
+    def setup(self, node_fd: int) -> Setup:
+        """The settings of a DNS process that has the other end of the node's socket as ``node_fd``."""
+        return msgspec.structs.replace(self._setup, node_fd=node_fd)
+
+    def _start(self, node_fd: int) -> subprocess.Popen[bytes]:
+        setup = self.setup(node_fd)
+        return subprocess.Popen(
+            (sys.executable, "-m", "artemis.api.protocols.dns.server", msgspec.json.encode(setup)),
+            stdin=subprocess.DEVNULL,
+            pass_fds=(setup.node_fd, setup.udp_fd, setup.tcp_fd),
+        )
+
+    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
+        """Answer the look-ups of one DNS process until it is gone (``IncompleteReadError``, ``ConnectionError``)."""
+        while True:
+            self.report = await read_frame(reader, _questions)
+            for lookup in self.report.lookups:
+                writer.write(frame(await self._directory.find(lookup)))
+                await writer.drain()
+            await asyncio.sleep(SECONDS_PER_LOOKUP * len(self.report.lookups))

@@ -1,0 +1,90 @@
+"""Envoy's discovery of endpoints (EDS) over REST: ``POST /v3/discovery:endpoints``.
+
+Envoy refuses the whole answer for one host that is no IP address, or a service that is missing from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+
+import msgspec
+import orjson
+
+from artemis.api.http.answers import Answer
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.faults import bad_request
+from artemis.api.http.requests import Request
+from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.common.reading import Selection, reach
+from artemis.api.protocols.common.targets import Target
+from artemis.api.protocols.common.views import View, Views
+from artemis.model import canonical
+
+TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+NAMES_MAX = 1_000
+"""Envoy asks for each cluster by itself."""
+
+
+class Asked(msgspec.Struct, frozen=True):
+    """The part of a request that matters. Envoy also describes itself, each time in 77 kB."""
+
+    resource_names: list[str]
+
+
+def line(target: Target) -> bytes:
+    """Weight, place and endpoint of one instance. Encoded JSON contains no tabs.
+
+    An instance of weight 0 has none: weights begin at 1. It could be marked as draining instead, like one that is out
+    of traffic. But where most endpoints of a service are marked, Envoy ignores the marks.
+    """
+    instance, weight = target.instance, target.weight
+    if not weight:
+        return b""
+    locality = {"region": instance.region_id or "", "zone": instance.zone_id or ""}
+    address = {"socket_address": {"address": target.host, "port_value": target.port}}
+    endpoint = {"endpoint": {"address": address}, "health_status": "HEALTHY", "load_balancing_weight": weight}
+    return b"%d\t%b\t%b\n" % (weight, orjson.dumps(locality), orjson.dumps(endpoint))
+
+
+VIEW = View("envoy", line, unfit=frozenset(("no-port", "host-name")))
+
+
+async def serve_envoy(context: HandlerContext, views: Views, request: Request) -> Answer:
+    """The endpoints of each service that the request names. Raises ``HttpFault``."""
+    content = await request.content(context.settings.body_bytes_max)
+    try:
+        names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
+    except (msgspec.DecodeError, RecursionError) as exc:
+        raise bad_request(f"body: must be a discovery request: {exc}") from exc
+    if len(names) > NAMES_MAX:
+        raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
+    reached = await reach(context, request)
+    registry = context.node.registry
+    revision = registry.revision
+    versions = [service.revision for service in map(registry.service, names) if service is not None]
+    batches = views.lines(VIEW, Selection(names, None, healthy=True))
+    lines: defaultdict[str, list[bytes]] = defaultdict(list)
+    async for batch in batches:
+        for name, some in batch:
+            lines[canonical(name)].append(some)
+    resources = [await _assignment(name, lines[canonical(name)]) for name in names]
+    body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
+    return Answer(body, "success", reached.status, revision, reached.level)
+
+
+async def _assignment(name: str, parts: list[bytes]) -> dict[str, object]:
+    """The endpoints of a service by place."""
+    places: defaultdict[bytes, list[orjson.Fragment]] = defaultdict(list)
+    weights: defaultdict[bytes, int] = defaultdict(int)
+    for lines in parts:
+        for each in lines.splitlines():
+            weight, place, endpoint = each.split(b"\t")
+            places[place].append(orjson.Fragment(endpoint))
+            weights[place] += int(weight)
+        await asyncio.sleep(0)
+    endpoints = [
+        {"locality": orjson.Fragment(place), "load_balancing_weight": weights[place], "lb_endpoints": found}
+        for place, found in places.items()
+    ]
+    return {"@type": TYPE, "cluster_name": name, "endpoints": endpoints}

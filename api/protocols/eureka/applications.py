@@ -1,0 +1,169 @@
+"""Lists of applications: all of them, and what has changed in the last minutes.
+
+Clients keep a copy of all applications and ask for changes every 30 s. The answer has a hash of the full list, which
+counts instances by status (``DOWN_1_UP_12_``). A client whose copy has another hash fetches everything. The hash only
+counts, so a list of changes must never be incomplete without notice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
+from typing import NamedTuple
+
+import orjson
+
+from artemis.api.http.cache import LINES_AT_ONCE, Form, weight
+from artemis.api.http.context import HandlerContext
+from artemis.api.protocols.common.lists import Batch, Frame, Piece, joined
+from artemis.api.protocols.common.reading import encoded
+from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target
+from artemis.api.protocols.common.views import Views
+from artemis.api.protocols.eureka import xml
+from artemis.api.protocols.eureka.instances import STATUSES, Action, Json, describe, status_of
+from artemis.model import Change, ChangeType, InstanceKey, Record
+from artemis.services import ServiceView
+
+VIEW = "eureka"
+DELTA_MS = 180_000
+DELTA_KEPT_S = 1.0
+"""Thousands of clients ask for changes, and each list is made from all of them."""
+RESYNC = "RESYNC_1_"
+"""The hash of no list: clients fetch everything."""
+
+_ACTIONS: dict[ChangeType, Action] = {"new": "ADDED", "change": "MODIFIED", "delete": "DELETED"}
+
+
+class Format(NamedTuple):
+    """JSON or XML."""
+
+    media_type: bytes
+    instance: Callable[[Json], bytes]
+    """One line."""
+    separator: bytes
+    """The end of a line, if the last one of a list must not have it."""
+    application: Frame
+    head: Callable[[int, str], bytes]
+    """The beginning of a list, from revision and hash."""
+    tail: bytes
+    alone: Callable[[str], tuple[bytes, bytes]]
+    """What stands around a document that is one element, by its name."""
+
+    def one(self, name: str, line: bytes) -> bytes:
+        """A document that is one element."""
+        before, after = self.alone(name)
+        return before + line.removesuffix(self.separator) + after
+
+
+JSON = Format(
+    b"application/json",
+    lambda fields: JSON_LINE % orjson.dumps(fields),
+    SEPARATOR,
+    lambda name: (b'{"name":%b,"instance":[' % orjson.dumps(name.upper()), b"]}"),
+    lambda revision, hashed: (
+        b'{"applications":{"versions__delta":"%d","apps__hashcode":"%b","application":[' % (revision, hashed.encode())
+    ),
+    b"]}}",
+    lambda name: (b'{"%b":' % name.encode(), b"}"),
+)
+XML = Format(
+    b"application/xml",
+    lambda fields: xml.element("instance", fields).encode() + b"\n",
+    b"",
+    lambda name: (b"<application>%b\n" % xml.element("name", name.upper()).encode(), b"</application>\n"),
+    lambda revision, hashed: (
+        b"<applications><versions__delta>%d</versions__delta><apps__hashcode>%b</apps__hashcode>\n"
+        % (revision, hashed.encode())
+    ),
+    b"</applications>",
+    lambda _: (b"", b""),
+)
+
+
+class Applications:
+    """The lists of one node in one format."""
+
+    def __init__(self, context: HandlerContext, views: Views, form: Format) -> None:
+        self._context = context
+        self._views = views
+        self.form = form
+        self._offset_ms: int | None = None
+        self.lines = Form(self._lines)
+        """The instances of a service, one line each."""
+        self._codes = Form(self._status_codes)
+        """A byte for each instance: the index of its status."""
+
+    def _lines(self, records: Iterable[Record], out: Set[int]) -> bytes:
+        return b"".join([self._line(target, "ADDED") for target in self._views.left_out.targets(VIEW, records, out)])
+
+    def _line(self, target: Target, action: Action) -> bytes:
+        if self._offset_ms is None:
+            # It moves with each look at the clock, and equal states shall have equal answers.
+            self._offset_ms = self._context.epoch_offset_ms()
+        return self.form.instance(describe(target, target.record.granted_ms + self._offset_ms, action))
+
+    def joined(self, before: bytes, batches: AsyncIterator[Batch], after: bytes) -> AsyncIterator[Piece]:
+        """Applications between ``before`` and ``after``."""
+        return joined(before, batches, self.form.application, after, separator=self.form.separator)
+
+    async def all(self) -> AsyncIterator[Piece]:
+        """All applications as they are at the first step."""
+        revision, services = self._context.node.registry.revision, await self._views.services()
+        head = self.form.head(revision, await self._hash(services))
+        async for piece in self.joined(head, encoded(self._views.kept, self.lines, services), self.form.tail):
+            yield piece
+
+    async def changed(self) -> AsyncIterator[Piece]:
+        """Each instance that changed in the last minutes, as it is now."""
+        registry = self._context.node.registry
+        revision, changes, since_ms = registry.revision, registry.history(), registry.clock_ms - DELTA_MS
+        is_complete = registry.changes_oldest == 0 or (bool(changes) and changes[0].clock_ms < since_ms)
+        services = await self._views.services()
+        head = self.form.head(revision, await self._hash(services) if is_complete else RESYNC)
+        async for piece in self.joined(
+            head, self._last_of_each(changes if is_complete else (), since_ms), self.form.tail
+        ):
+            yield piece
+
+    async def _last_of_each(self, changes: Sequence[Change], since_ms: int) -> AsyncIterator[Batch]:
+        """The last change of each instance after ``since_ms``, by service."""
+        seen: set[InstanceKey] = set()
+        lines: defaultdict[str, list[bytes]] = defaultdict(list)
+        work = 0
+        for change in reversed(changes):
+            key = change.key
+            if change.clock_ms < since_ms:
+                break
+            if key not in seen and change.type in _ACTIONS:
+                seen.add(key)
+                lines[key.service_id].append(self._context.changes.one(self._change, change))
+            work += weight(change)
+            if work >= LINES_AT_ONCE:
+                work = 0
+                await asyncio.sleep(0)
+        yield [(name, b"".join(parts)) for name, parts in lines.items() if any(parts)]
+
+    def _change(self, change: Change) -> bytes:
+        """An ``EncodeChange``. Empty for an instance that no list shows."""
+        key = change.key
+        is_out = change.hidden or change.because == "pulled-out"
+        is_gone = change.type == "delete" and change.because != "pulled-out"
+        record = None if is_gone else self._context.node.registry.find(key)
+        if record is None:
+            record = Record(change.encoded, key, key.instance_id, 0, change.revision, 0, change.clock_ms, 0)
+        action = _ACTIONS[change.type] if is_gone or not is_out else "MODIFIED"
+        out = {record.lease_id} if is_out else frozenset[int]()
+        return b"".join([self._line(each, action) for each in self._views.left_out.targets(VIEW, [record], out)])
+
+    async def _hash(self, services: Sequence[ServiceView]) -> str:
+        """The hash of the list of ``services``."""
+        counts = [0] * len(STATUSES)
+        async for batch in encoded(self._views.kept, self._codes, services):
+            codes = b"".join([each for _, each in batch])
+            counts = [count + codes.count(code) for code, count in enumerate(counts)]
+        return "".join([f"{status}_{count}_" for status, count in zip(STATUSES, counts, strict=True) if count])
+
+    def _status_codes(self, records: Iterable[Record], out: Set[int]) -> bytes:
+        targets = self._views.left_out.targets(VIEW, records, out)
+        return bytes([STATUSES.index(status_of(target.status)) for target in targets])

@@ -1,0 +1,212 @@
+"""One instance as Eureka's clients write and read it.
+
+The registry has no field for some of what they send. That is kept in the metadata, as a JSON text under
+``eureka.instance``, and shown to Eureka's clients only, in fields of its own.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+from msgspec import Struct, field
+
+from artemis.api.http.faults import bad_request, shown
+from artemis.api.protocols.artemis.dialects.reading import is_blank
+from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
+from artemis.api.protocols.common.targets import PORT_MAX, PULLED_OUT, UP, Target, address_of
+from artemis.model import Instance, canonical
+
+OUT_OF_SERVICE = "OUT_OF_SERVICE"
+STATUSES = ("DOWN", OUT_OF_SERVICE, "STARTING", "UNKNOWN", "UP")
+
+Action = Literal["ADDED", "MODIFIED", "DELETED"]
+Json = dict[str, object]
+
+
+class Port(Struct, frozen=True):
+    """A port, and whether it is in use."""
+
+    number: int = field(name="$")
+    enabled: bool = field(name="@enabled", default=False)
+
+
+class Lease(Struct, frozen=True, rename="camel"):
+    """How often the client renews, and how long its lease lasts without."""
+
+    renewal_interval_in_secs: int = 30
+    duration_in_secs: int = 90
+
+
+class DataCenter(Struct, frozen=True, omit_defaults=True):
+    """Where the client runs. Clients in Java cannot read it without its class."""
+
+    kind: str = field(name="@class")
+    name: str
+    metadata: dict[str, str] = {}
+
+
+MY_OWN = DataCenter("com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "MyOwn")
+
+
+class Kept(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
+    """Fields that only Eureka's clients know. None: the usual value."""
+
+    last_dirty_timestamp: int = 0
+    """Milliseconds. It grows with each change that the client makes to its instance."""
+    vip_address: str | None = None
+    """Names by which clients look the instance up, separated by commas."""
+    secure_vip_address: str | None = None
+    status_page_url: str | None = None
+    secure_health_check_url: str | None = None
+    port: Port | None = None
+    secure_port: Port | None = None
+    lease_info: Lease | None = None
+    data_center_info: DataCenter | None = None
+
+
+class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
+    """An instance as it is sent. Unknown fields are ignored."""
+
+    app: str
+    instance_id: str | None = None
+    host_name: str
+    ip_addr: str
+    status: str | None = None
+    home_page_url: str | None = None
+    health_check_url: str | None = None
+    metadata: dict[str, object] | None = None
+
+
+def read_instance(fields: object, app: str) -> tuple[Instance, int]:
+    """The instance that is registered at the path of ``app``, and its TTL in ms. Raises ``HttpFault`` (400)."""
+    try:
+        sent = msgspec.convert(fields, Sent, strict=False)
+    except msgspec.ValidationError as exc:
+        raise bad_request(f"instance: {exc}") from exc
+    instance_id = sent.instance_id or sent.host_name
+    if canonical(sent.app) != canonical(app) or is_blank(app):
+        raise bad_request(f"instance.app: must be that of the path, {shown(app)}, not {shown(sent.app)}")
+    if is_blank(instance_id):
+        raise bad_request("instance.instanceId, instance.hostName: one of them must not be blank")
+    if sent.data_center_info is None:
+        raise bad_request("instance.dataCenterInfo: is required, with @class and name")
+    plain, secure = sent.port or Port(0), sent.secure_port or Port(443)
+    is_secure = secure.enabled and not plain.enabled
+    port, scheme = (secure.number, "https") if is_secure else (plain.number, "http")
+    if not 0 <= port <= PORT_MAX:
+        raise bad_request(f"instance.port: must be 0 to {PORT_MAX}, not {port}")
+    metadata = {key: _text(key, value) for key, value in (sent.metadata or {}).items() if key != "@class"}
+    instance = Instance(
+        service_id=canonical(sent.app),
+        instance_id=instance_id,
+        zone_id=metadata.get("zone"),
+        machine_name=sent.host_name,
+        ip=sent.ip_addr,
+        port=port,
+        protocol=scheme,
+        url=sent.home_page_url or f"{scheme}://{address_of(sent.host_name, port)}/",
+        health_check_url=sent.health_check_url,
+        status=canonical(status_of(sent.status)),
+        metadata={**metadata, EUREKA_FIELDS: _kept(sent, usual_ports(port, scheme))},
+    )
+    lease = sent.lease_info or Lease()
+    return instance, lease.duration_in_secs * 1000
+
+
+def _kept(sent: Sent, ports: tuple[Port, Port]) -> str:
+    """The part of ``sent`` that the registry has no field for, without usual values."""
+    usual = {
+        "vip_address": canonical(sent.app),
+        "secure_vip_address": canonical(sent.app),
+        "port": ports[0],
+        "secure_port": ports[1],
+        "lease_info": Lease(),
+        "data_center_info": MY_OWN,
+    }
+    values = {name: getattr(sent, name) or None for name in Kept.__struct_fields__ if name != "last_dirty_timestamp"}
+    unusual = {name: value for name, value in values.items() if value != usual.get(name)}
+    return msgspec.json.encode(Kept(last_dirty_timestamp=sent.last_dirty_timestamp, **unusual)).decode()
+
+
+def usual_ports(port: int, scheme: str) -> tuple[Port, Port]:
+    """The plain and the secure port of an instance that uses one of them."""
+    return (Port(80), Port(port, True)) if scheme == "https" else (Port(port, True), Port(443))
+
+
+def _text(key: str, value: object) -> str | None:
+    """A value of the metadata. JSON numbers other than integers are bytes here (``dialects.reading.parse``)."""
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, bytes):
+        return value.decode()
+    if isinstance(value, int):
+        return str(value).lower()
+    raise bad_request(f"instance.metadata.{shown(key)}: must be a string")
+
+
+def status_of(status: str | None) -> str:
+    """As Eureka names it. A missing one is ``UP``, any other unknown one ``UNKNOWN``."""
+    status = (status or UP).upper()
+    return status if status in STATUSES else OUT_OF_SERVICE if canonical(status) == PULLED_OUT else "UNKNOWN"
+
+
+def kept_of(instance: Instance) -> Kept | None:
+    """What a Eureka client sent beyond the fields of the registry; None for an instance registered otherwise."""
+    text = (instance.metadata or {}).get(EUREKA_FIELDS)
+    if text is None:
+        return None
+    try:
+        return msgspec.json.decode(text, type=Kept)
+    except (msgspec.DecodeError, RecursionError):  # another client wrote it
+        return None
+
+
+def describe(target: Target, registered_ms: int, action: Action) -> Json:
+    """The instance as Eureka's clients read it. ``registered_ms``: wall clock of its registration.
+
+    Times of renewals are left out, for they would change every answer.
+    """
+    instance = target.instance
+    kept = kept_of(instance)
+    sent = kept or Kept()
+    ports = usual_ports(target.port, target.scheme)
+    lease = sent.lease_info or Lease()
+    urls = {
+        "homePageUrl": instance.url,
+        "statusPageUrl": sent.status_page_url,
+        "healthCheckUrl": instance.health_check_url,
+        "secureHealthCheckUrl": sent.secure_health_check_url,
+    }
+    return {
+        "instanceId": instance.instance_id,
+        # Clients in Java connect to this name.
+        "hostName": (instance.machine_name if kept else None) or target.host,
+        "app": instance.service_id.upper(),
+        "ipAddr": instance.ip or target.host,
+        "overriddenStatus": OUT_OF_SERVICE if target.is_out else "UNKNOWN",
+        "port": _port(sent.port or ports[0]),
+        "securePort": _port(sent.secure_port or ports[1]),
+        "countryId": 1,
+        "dataCenterInfo": msgspec.to_builtins(sent.data_center_info or MY_OWN),
+        "leaseInfo": {
+            **msgspec.to_builtins(lease),
+            "registrationTimestamp": registered_ms,
+            "lastRenewalTimestamp": registered_ms,
+            "evictionTimestamp": 0,
+            "serviceUpTimestamp": registered_ms,
+        },
+        "metadata": target.metadata,
+        **{name: url for name, url in urls.items() if url},
+        "vipAddress": sent.vip_address or instance.service_id,
+        "secureVipAddress": sent.secure_vip_address or instance.service_id,
+        "isCoordinatingDiscoveryServer": "false",
+        "lastUpdatedTimestamp": str(registered_ms),
+        "lastDirtyTimestamp": str(sent.last_dirty_timestamp or registered_ms),
+        "actionType": action,
+        "status": status_of(target.status),
+    }
+
+
+def _port(port: Port) -> Json:
+    return {"$": port.number, "@enabled": "true" if port.enabled else "false"}

@@ -1,0 +1,106 @@
+"""The XML of Eureka, from and to the same values as its JSON.
+
+``{"$": 8080, "@enabled": "true"}`` is ``<port enabled="true">8080</port>``. Keys of metadata become names of elements.
+Characters that no name may have are written as XStream does it: ``_`` as ``__``, ``$`` as ``_-``, others as ``_.`` and
+four hex digits.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from xml.etree import ElementTree
+from xml.parsers import expat
+from xml.sax.saxutils import escape
+
+from artemis.api.http.faults import bad_request, too_large
+
+MARKS_MAX = 8_000
+"""An instance has about a hundred, and three for each entry of its metadata."""
+_ALL_BUT_MARKS = bytes(set(range(256)) - set(b"<=&]_\t\n\r"))
+"""Leaves the characters that take the parser, or ``_key``, a hundred times as long as others."""
+
+_NO_TEXT = re.compile("[^\\t\\n\\r\\x20-\\ud7ff\\ue000-\\ufffd\\U00010000-\\U0010ffff]")
+"""Characters that XML cannot express at all."""
+_PLAIN = re.compile("[ !#-%'-;=?-~]*")
+"""Most texts have nothing to escape."""
+_NO_NAME = re.compile(r"[^A-Za-z0-9.-]")
+_ESCAPED = re.compile(r"__|_-|_\.([0-9a-fA-F]{4})")
+_BREAKS = {"\n": "&#10;", "\r": "&#13;"}
+_QUOTES = {**_BREAKS, '"': "&quot;"}
+
+
+def element(name: str, value: object) -> str:
+    """``value`` as an element. There are no line breaks in it."""
+    if not isinstance(value, Mapping):
+        return f"<{name}>{_text(value, _BREAKS)}</{name}>"
+    if name == "metadata":
+        return f"<{name}>{''.join(element(_name(key), each) for key, each in value.items() if key)}</{name}>"
+    attributes = "".join(f' {key[1:]}="{_text(each, _QUOTES)}"' for key, each in value.items() if key[:1] == "@")
+    if "$" in value:
+        content = _text(value["$"], _BREAKS)
+    else:
+        content = "".join(element(_renamed(key), each) for key, each in value.items() if key[:1] != "@")
+    return f"<{name}{attributes}>{content}</{name}>"
+
+
+def _renamed(key: str) -> str:
+    # The one name that differs from JSON.
+    return "overriddenstatus" if key == "overriddenStatus" else key
+
+
+def _text(value: object, escapes: dict[str, str]) -> str:
+    text = str(value)
+    return text if _PLAIN.fullmatch(text) else escape(_NO_TEXT.sub("\ufffd", text), escapes)
+
+
+def _name(key: str) -> str:
+    first, rest = key[0], key[1:]
+    if _NO_NAME.search(rest):
+        rest = rest.translate({ord(each): _escaped(each) for each in _NO_NAME.findall("".join(set(rest)))})
+    return (first if first.isascii() and first.isalpha() else _escaped(first)) + rest
+
+
+def _escaped(character: str) -> str:
+    known = {"_": "__", "$": "_-"}.get(character)
+    return known or "_." + character.encode("utf-16-be").hex(".", 2).replace(".", "_.")
+
+
+def read(content: bytes) -> dict[str, object]:
+    """The root element of a document, by its name. Raises ``HttpFault`` (400, 413)."""
+    if len(content.translate(None, _ALL_BUT_MARKS)) > MARKS_MAX:
+        raise too_large(f"body: must have at most {MARKS_MAX} of the characters < = & ] _, tabs and line breaks")
+    try:
+        text = content.decode()
+        if "<!DOCTYPE" in text:
+            raise bad_request("body: must not declare a document type")
+        # Without namespaces: a long one would be copied into the name of each element.
+        parser, tree = expat.ParserCreate(), ElementTree.TreeBuilder()
+        parser.StartElementHandler, parser.EndElementHandler = tree.start, tree.end
+        parser.CharacterDataHandler = tree.data
+        parser.Parse(text, True)
+        root = tree.close()
+        return {root.tag: _value(root)}
+    except RecursionError as exc:
+        raise bad_request("body: not valid XML: nested too deeply") from exc
+    except (UnicodeError, expat.ExpatError) as exc:
+        raise bad_request(f"body: not valid XML: {exc}") from exc
+
+
+def _value(found: ElementTree.Element) -> object:
+    attributes = {f"@{name}": value for name, value in found.attrib.items()}
+    if found.tag == "metadata":
+        return {_key(each.tag): each.text or "" for each in found}
+    if len(found):
+        return {**attributes, **{each.tag: _value(each) for each in found}}
+    text = (found.text or "").strip()
+    return {**attributes, "$": text} if attributes else text
+
+
+def _key(name: str) -> str:
+    # Characters beyond 16 bits are written as two. Raises ``UnicodeError`` for half of one.
+    return _ESCAPED.sub(_unescaped, name).encode("utf-16-le", "surrogatepass").decode("utf-16-le")
+
+
+def _unescaped(match: re.Match[str]) -> str:
+    return chr(int(match[1], 16)) if match[1] else {"__": "_", "_-": "$"}[match[0]]

@@ -1,0 +1,66 @@
+"""Prometheus HTTP service discovery: ``http_sd_configs``.
+
+The answer is a list of groups, here one for each instance. Labels that begin with ``__meta_`` exist while Prometheus
+relabels, so there may be many. ``job`` and ``instance`` belong to the user.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from urllib.parse import urlsplit
+
+import orjson
+
+from artemis.api.protocols.artemis.dialects.reading import whole_number
+from artemis.api.protocols.common.targets import JSON_LINE, PORT_MAX, SEPARATOR, Target, address_of
+from artemis.model import Member
+
+_META = "__meta_artemis_"
+_NO_LABEL = re.compile(r"[^a-zA-Z0-9_]")
+
+
+def line(target: Target) -> bytes:
+    """The group of one instance. Its metadata may name another port and path for metrics, as annotations do in
+    Kubernetes."""
+    instance, metadata = target.instance, target.metadata
+    labels = _labels(
+        service=instance.service_id,
+        instance_id=instance.instance_id,
+        region=instance.region_id,
+        zone=instance.zone_id,
+        group=instance.group_id,
+        machine=instance.machine_name,
+        status=target.status,
+        protocol=instance.protocol,
+        url=instance.url,
+    )
+    for key, value in sorted(metadata.items()):
+        labels.setdefault(f"{_META}metadata_{_NO_LABEL.sub('_', key)}", value)
+    port = whole_number(metadata.get("prometheus.port", "")) or 0
+    address = address_of(target.host, port if 0 < port <= PORT_MAX else target.port)
+    return _group(address, labels, target.scheme, metadata.get("prometheus.path"))
+
+
+def members(found: Iterable[Member]) -> bytes:
+    """The answer with the members of the cluster themselves."""
+    groups: list[bytes] = []
+    for member in found:
+        url = urlsplit(member.url)
+        port = url.port or (443 if url.scheme == "https" else 80)
+        labels = _labels(node=member.node_id, region=member.region_id, zone=member.zone_id)
+        path = f"{url.path}/metrics" if url.path else None
+        groups.append(_group(address_of(url.hostname or "", port), labels, url.scheme, path))
+    return b"[%b]" % b"".join(groups).removesuffix(SEPARATOR)
+
+
+def _labels(**values: str | None) -> dict[str, str]:
+    return {_META + name: value for name, value in values.items() if value}
+
+
+def _group(address: str, labels: dict[str, str], scheme: str, path: str | None) -> bytes:
+    if scheme == "https":
+        labels["__scheme__"] = scheme
+    if path:
+        labels["__metrics_path__"] = path if path.startswith("/") else f"/{path}"
+    return JSON_LINE % orjson.dumps({"targets": [address], "labels": labels})

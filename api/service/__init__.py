@@ -1,0 +1,1 @@
+"""The registry's operations on domain values, shared by every protocol."""

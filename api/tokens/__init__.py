@@ -1,1 +1,0 @@
-"""``/api/tokens``: who may do what."""
