@@ -47,7 +47,7 @@ from artemis.sessions import Remembered, Session
 MAGIC = b"artemis"
 """Followed by one byte with the format."""
 
-SNAPSHOT_FORMAT = 5
+SNAPSHOT_FORMAT = 6
 """Newest format of a snapshot. Format 3 added the row of rules, 4 the management plane and tokens, 5 the sweep.
 
 While the state has an older log format, a member of the version before may need the snapshot, so it is in the format of

@@ -76,7 +76,7 @@ def test_a_backup_of_a_newer_version_is_refused_with_both_numbers() -> None:
         backup.decode(changed(len(backup.MAGIC)))
     newer = data.index(snapshot.MAGIC + bytes((snapshot.SNAPSHOT_FORMAT,))) + len(snapshot.MAGIC)
     with pytest.raises(
-        DataDamaged, match=r"was saved by version 0\.2\.0: .* its format is 6, this version reads 2 to 5"
+        DataDamaged, match=r"was saved by version 0\.2\.0: .* its format is 7, this version reads 2 to 6"
     ):
         backup.decode(changed(newer))
 

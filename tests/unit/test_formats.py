@@ -3,6 +3,7 @@
 ``formats.txt`` has an example of each, with the number of its format. If the bytes change and the number does not, two
 versions would read the same bytes differently. Then give the format a new number, keep reading the old one, and add the
 new examples with ``pytest tests/unit/test_formats.py --golden-update``, which never changes those that are there.
+A format that is not released yet may still change: delete its lines first.
 """
 
 from __future__ import annotations
@@ -104,8 +105,8 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     yield "acknowledged", acknowledged.FORMAT_VERSION, "indexes", indexes
 
 
-def filled() -> Registry:
-    replica = Replica()
+def filled(log_format: int = LOG_FORMAT) -> Registry:
+    replica = Replica(log_format=log_format)
     replica.propose(register(instance(metadata={"ü": None, "a": "b"})))
     edits = tuple(example(kind) for kind in get_args(Edit) if not kind.__name__.startswith(("Delete", "End")))
     replica.propose(Manage(edits, example(Author)))
@@ -132,7 +133,7 @@ def test_no_bytes_change_without_a_new_number(pytestconfig: pytest.Config) -> No
     assert {name for name in golden if name[:2] in current} == new.keys()
 
 
-@pytest.mark.parametrize(("number", "later"), [(2, {Limit, *SINCE_4}), (3, SINCE_4), (4, set())])
+@pytest.mark.parametrize(("number", "later"), [(2, {Limit, *SINCE_4}), (3, SINCE_4), (4, set()), (5, set())])
 def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     older = {name: data for name, data in stored().items() if name[:2] in {("log", number), ("snapshot", number)}}
     commands = {each.__name__ for each in get_args(Command)}
@@ -141,6 +142,12 @@ def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     assert {entry.format for entry in entries} == {number}
     restored = snapshot.decode(older["snapshot", number, "state"])
     assert (restored.instance_count, restored.clock_ms) == (1, 5_000)
+
+
+def test_a_log_of_format_5_gives_the_digest_and_snapshot_that_its_release_gave() -> None:
+    golden, registry = stored(), filled(5)
+    assert registry.state_digest().to_bytes(8) == golden["log", 5, "digest"]
+    assert frozen_bytes(registry) == golden["snapshot", 5, "state"]
 
 
 def test_backups_of_all_formats_are_restored() -> None:

@@ -335,7 +335,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
                 "applied_index": 2,
                 "committed_index": 2,
                 "revision": 1,
-                "log_format": 5,
+                "log_format": 6,
                 "services": 1,
                 "instances": 1,
                 "differing": [],
