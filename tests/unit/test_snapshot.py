@@ -182,7 +182,7 @@ def test_every_prefix_and_every_addition_is_refused() -> None:
 def test_a_later_format_is_named() -> None:
     data = bytearray(frozen_bytes(Registry()))
     data[7] = 9
-    with pytest.raises(DataDamaged, match="format is 9, this version reads 2 to 5"):
+    with pytest.raises(DataDamaged, match="format is 9, this version reads 2 to 6"):
         snapshot.decode(resealed(bytes(data)))
 
 
