@@ -234,8 +234,10 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         Meta(ge=1, le=1 << 30),
         "Maximum size of a request body, before and after decompression. One write may take 1 MiB.",
     ] = 2 * 1024 * 1024
-    # They appear together, so each node applies them in one turn of its event loop: up to 40 ms.
-    items_max: Annotated[Count, "Maximum number of instances or keys in one request."] = 1_000
+    # A write is atomic, so each node applies it without yielding. Clients rely on the default: do not lower it.
+    items_max: Annotated[
+        Count, "Maximum number of instances or keys in one request. A lookup may name as many services, or 5,000."
+    ] = 5_000
     cache_bytes_max: Annotated[Bytes, "Size of the cache of look-up responses."] = 64 * 1024 * 1024
     held_bytes_max: Annotated[
         Bytes,

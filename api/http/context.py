@@ -17,7 +17,7 @@ from artemis.api.http.rate_limits import RateLimits
 from artemis.api.http.requests import Request
 from artemis.api.protocols.artemis.dialects import WRITES, Dialect, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody, WriteBody, read_place, read_query, read_write
-from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
+from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
 from artemis.api.protocols.artemis.dialects.java import Java
 from artemis.api.protocols.artemis.dialects.reading import Naming
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
@@ -84,7 +84,8 @@ class HandlerContext:
 
     async def written(self, request: Request) -> WriteBody:
         """The instances or keys of a write. Their spelling decides the dialect of the answer."""
-        body = await read_write(await request.body(self.settings.body_bytes_max, self.settings.items_max))
+        settings = self.settings
+        body = await read_write(await request.body(settings.body_bytes_max, settings.items_max, VALUES_PER_INSTANCE))
         self.dialect(body.naming, request)
         return body
 

@@ -32,7 +32,7 @@ MANY = 600_000
 COSTLY = {
     "objects": b'{"Instances":[{}%b]}' % (b",{}" * MANY),
     "nulls": b'{"instances":[null%b]}' % (b",null" * (MANY // 2)),
-    "names": b"{%b}" % b",".join(b'"%x":0' % number for number in range(MANY // 5)),
+    "names": b"{%b}" % b",".join(b'"%x":0' % number for number in range(212_000)),
     "nested": b'{"discoveryConfigs":[[[]]%b]}' % (b",[[]]" * (MANY // 2)),
     "texts": b'{"serviceIds":["a"%b]}' % (b',"a"' * (MANY // 2)),
 }

@@ -14,11 +14,13 @@ import msgspec
 from artemis.api.http.faults import HttpFault, too_large
 
 VALUES_PER_ITEM = 20
-"""An instance has 13 fields, and room for five entries of metadata."""
+"""For the elements of a list, unless the request has its own allowance."""
+VALUES_PER_INSTANCE = 42
+"""With the default ``items_max``, enough for a 2 MiB body of fields as short as ``"k1":"on",``."""
 SERVICES_MAX = 5_000
-"""Services that one request may name."""
-VALUES_PER_SERVICE = 6
-"""A service has four fields in a look-up."""
+"""Services that one request may name, unless ``items_max`` is higher."""
+VALUES_PER_SERVICE = 12
+"""A service in a lookup has four fields, and room for seven entries of discovery data."""
 VALUES_BESIDE_ITEMS = 1_000
 """For the fields around the items. A request about a single thing has no more values than these."""
 

@@ -42,12 +42,13 @@ class DiscoveryRoutes:
         self._node = context.node
         self._services = context.services
         self._bytes_max = context.settings.body_bytes_max
+        self._services_max = max(SERVICES_MAX, context.settings.items_max)
         self._single = SingleLookup(context)
 
     async def lookup(self, request: Request) -> Answer:
         """Several services in one answer: of one revision, and in the order of the request."""
         options = self._context.options.read(request)
-        content = await request.body(self._bytes_max, SERVICES_MAX, VALUES_PER_SERVICE)
+        content = await request.body(self._bytes_max, self._services_max, VALUES_PER_SERVICE)
         body = await read_lookup(content)
         pick = read_pick(content) if body.service_ids is None else None
         if pick is not None:

@@ -19,7 +19,7 @@ from artemis.api.http.rate_limits import LIMITED
 from artemis.api.http.sockets import Socket
 from artemis.api.protocols.artemis.dialects import Code
 from artemis.api.protocols.artemis.dialects.bodies import read_write
-from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_INSTANCE, bounded
 from artemis.api.protocols.artemis.push.java_messages import heartbeat_answers
 from artemis.api.protocols.artemis.push.sessions import Session, Sessions
 from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
@@ -97,7 +97,7 @@ class HeartbeatSocket:
         if text.strip() == "null":
             return self._failed("bad-request", "request is null")
         try:
-            body = await read_write(bounded(text.encode(), self._items_max))
+            body = await read_write(bounded(text.encode(), self._items_max, VALUES_PER_INSTANCE))
         except HttpFault as fault:
             return self._failed("bad-request", fault.message)
         if not body.instances and not body.keys:
