@@ -101,7 +101,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
         logger.warning("insecure: %s", weakness)
     config = _within_file_limit(config)
     audit = _audit(config)
-    reload = Reload(live, certificates)
+    reload = Reload(live, certificates, audit)
     node_config = _node_config(config, live.secrets, reload.link_tls, raft_socket, rejoin=rejoin)
     parts = _parts(config, listeners, node_config, dns_sockets, audit, reload)
     tune_interpreter()
@@ -274,15 +274,18 @@ def _parts(
         keep_alive_s=config.keep_alive_s,
         shutdown_timeout_s=config.shutdown_timeout_s,
         in_terminal=sys.stderr.isatty(),
-        reload=lambda: tasks.append(asyncio.ensure_future(reload.on_signal())),
-        report=partial(_report, config.http.request_timeout_ms),
+        reload=reload.on_hangup,
+        report=partial(_while_serving, reload, config.http.request_timeout_ms),
         plain_protocol=partial(LendingProtocol, readers) if config.readers else OneWriteProtocol,
     )
 
 
-async def _report(request_timeout_ms: int, node: Node) -> None:
+async def _while_serving(reload: Reload, request_timeout_ms: int, node: Node) -> None:
+    """Run the jobs that must end as soon as shutdown begins."""
+    jobs = [reload.serve_hangups()]
     if address := os.environ.get("NOTIFY_SOCKET"):
-        await systemd.report(address, lambda: summary(node.status(), request_timeout_ms))
+        jobs.append(systemd.report(address, lambda: summary(node.status(), request_timeout_ms)))
+    await asyncio.gather(*jobs)
 
 
 def _create_data_dir(path: Path) -> None:

@@ -13,6 +13,7 @@ from artemis.api.config.table import ConfigError
 from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
+from artemis.api.service.audit import AuditLog
 from artemis.commands import ClusterSetting, Configure, Limit, Retain
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node
@@ -28,8 +29,10 @@ RENEW_SECONDS = 60.0
 class Reload:
     """Reads settings and certificates again, for a running node."""
 
-    def __init__(self, live: LiveSettings, certificates: Certificates | None) -> None:
+    def __init__(self, live: LiveSettings, certificates: Certificates | None, audit: AuditLog | None) -> None:
         self._live = live
+        self._audit = audit
+        self._hangup = asyncio.Event()
         self._certificates = certificates
         self.link_tls = None if certificates is None else LinkTls(certificates, live.config.tls.members)
         self.deployment = of_config(live.config)
@@ -47,6 +50,8 @@ class Reload:
     async def read(self) -> Reloaded:
         """Take over what has changed. Raises ``ConfigError`` for wrong settings. Then all stay as they were."""
         await self._running.wait()
+        if self._audit is not None:
+            self._audit.reopen()  # first, so that invalid settings do not prevent it
         async with self._one_at_a_time:
             before = self._live.config
             reloaded = await asyncio.to_thread(self._live.reload)
@@ -64,12 +69,21 @@ class Reload:
             logger.warning("these changed settings need a restart: %s", ", ".join(reloaded.waiting))
         return reloaded
 
-    async def on_signal(self) -> None:
-        """The same for an operator who reads the log."""
-        try:
-            await self.read()
-        except ConfigError as exc:
-            logger.error("the settings stay as they were: %s", exc)
+    def on_hangup(self) -> None:
+        """Request a reload. Signals that arrive before it begins share it."""
+        self._hangup.set()
+
+    async def serve_hangups(self) -> None:
+        """Reload after each ``on_hangup`` and log the outcome, until cancelled."""
+        while True:
+            await self._hangup.wait()
+            self._hangup.clear()
+            logger.info("SIGHUP: settings and certificate files are read again")
+            (outcome,) = await asyncio.gather(self.read(), return_exceptions=True)
+            if isinstance(outcome, ConfigError):
+                logger.error("the settings stay as they were: %s", outcome)
+            elif isinstance(outcome, BaseException):
+                logger.error("the reload failed", exc_info=outcome)
 
     async def watch_certificates(self) -> None:
         """Look for changed files now and then, until cancelled."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import mmap
-import signal
 import socket
 import sys
 import time
@@ -242,9 +241,6 @@ async def serve(stream: int, descriptors: int, memory: int) -> None:
 
 
 if __name__ == "__main__":
-    # Signals are for the node, and a terminal sends them to both.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
     tune_interpreter()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(serve(*map(int, sys.argv[1:])))

@@ -8,7 +8,6 @@ import mmap
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -18,6 +17,7 @@ from prometheus_client.core import Metric
 
 from artemis.api.app import Application
 from artemis.api.config.settings import Config
+from artemis.api.jobs.supervisor import spawn
 from artemis.api.metrics import HttpMetrics, of_readers
 from artemis.api.readers.feed import TICK_SECONDS, Feed
 from artemis.api.readers.heads import LookupHeads
@@ -129,8 +129,7 @@ def _pair(kind: socket.SocketKind, own: ExitStack, given: ExitStack) -> tuple[so
 
 
 def _start(*files: int) -> subprocess.Popen[bytes]:
-    command = (sys.executable, "-P", "-m", "artemis.api.readers.borrowed", *map(str, files))
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=files)
+    process = spawn("artemis.api.readers.borrowed", [str(file) for file in files], files)
     logger.info("a reader starts as process %d", process.pid)
     return process
 

@@ -162,7 +162,7 @@ class _Server(uvicorn.Server):
 
 
 class _Stop:
-    """The reason to stop. The first signal stops the node, the second one kills the process."""
+    """The reason to stop. The first SIGTERM or SIGINT stops the node, the second one kills the process."""
 
     def __init__(self, *, in_terminal: bool, reload: Callable[[], None]) -> None:
         self.asked = asyncio.Event()
@@ -185,10 +185,11 @@ class _Stop:
         self.asked.set()
 
     def on_hangup(self) -> None:
+        if self.asked.is_set():
+            return  # a closing terminal sends SIGHUP twice, and that must not cut the shutdown short
         if self._in_terminal:
             self.on_signal(signal.SIGHUP)
         else:
-            logger.info("SIGHUP: settings and certificate files are read again")
             self._reload()
 
     def on_fatal(self, reason: str) -> None:
@@ -207,7 +208,10 @@ async def serve(parts: Parts[N]) -> int:
     stop = _Stop(in_terminal=parts.in_terminal, reload=parts.reload)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.on_signal, number)
-    loop.add_signal_handler(signal.SIGHUP, stop.on_hangup)
+    # Not add_signal_handler: removing such a handler restores the default action, which would kill the process.
+    previous_hangup = signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(stop.on_hangup))
+    signal.siginterrupt(signal.SIGHUP, False)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # delivers one that arrived during the imports
     arrivals = Arrivals(backlog_of(listener.socket for listener in parts.listeners))
 
     def on_lag(late_s: float, worked_s: float) -> None:
@@ -231,7 +235,8 @@ async def serve(parts: Parts[N]) -> int:
         for listener in parts.listeners:
             listener.socket.close()
         stalls.stop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(signal.SIGHUP, previous_hangup)
+        for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)
 
 

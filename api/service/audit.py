@@ -1,19 +1,20 @@
-"""The audit log: a JSON line for each change that a client asked for, and for each refusal.
+"""The audit log: one JSON line for each change that a client requested, and for each denied request.
 
-A thread writes the lines, so a slow disk delays no request. Lines that wait take at most ``WAITING_BYTES_MAX``. If
-there are more, or the file cannot be written, the operator has chosen: lines are lost and counted, or changes are
-refused.
+A thread writes the lines, so a slow disk delays no request. When the backlog exceeds ``BACKLOG_BYTES_MAX`` or the file
+cannot be written, the setting ``audit_full`` decides: ``drop`` discards and counts lines; ``refuse`` keeps them,
+retries and rejects further changes in the meantime.
 """
 
 from __future__ import annotations
 
 import logging
-import sys
+import os
+import stat
 import threading
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from http import HTTPStatus
-from logging.handlers import RotatingFileHandler
+from io import FileIO
 from queue import SimpleQueue
 from typing import Final
 
@@ -24,80 +25,165 @@ from artemis.api.http.faults import HttpFault
 
 logger = logging.getLogger(__name__)
 
-WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
+BACKLOG_BYTES_MAX: Final = 8 * 1024 * 1024
 FILE_BYTES: Final = 100 * 1024 * 1024
-FILES_BEFORE: Final = 9
-"""Earlier files that are kept."""
+ROTATED_FILES: Final = 9
 STDOUT: Final = "-"
+RETRY_SECONDS: Final = 0.2
 CLOSE_SECONDS: Final = 2.0
+_REOPEN: Final = b""
 
 
 class AuditLog:
-    """The audit log of one node. Used by one thread, besides its own."""
+    """The audit log of one node. Its methods must be called from a single thread."""
 
     def __init__(self, settings: AuditSettings, node_id: str, now_ms: Callable[[], int]) -> None:
-        """``now_ms``: the wall clock. Raises ``OSError`` if the file cannot be opened."""
+        """``now_ms`` is the wall clock. Raises ``OSError`` if the file cannot be opened."""
         self._node_id = node_id
         self._now_ms = now_ms
-        self._refuses = settings.full == "refuse"
-        path = str(settings.file)
-        self._handler: logging.Handler = (
-            logging.StreamHandler(sys.stdout)
-            if path == STDOUT
-            else RotatingFileHandler(path, maxBytes=FILE_BYTES, backupCount=FILES_BEFORE, encoding="utf-8")
-        )
-        self._handler.handleError = _raise  # type: ignore[method-assign]
-        self._queue: SimpleQueue[str | None] = SimpleQueue()
-        self._given_bytes = 0
-        self._taken_bytes = 0
-        self._fails = False
-        """The last line could not be written."""
-        self.lost = 0
-        """Lines that were not written."""
+        self._refuse_when_full = settings.full == "refuse"
+        self._file = _AuditFile(str(settings.file))
+        self._queue: SimpleQueue[bytes | None] = SimpleQueue()
+        # Each counter is written by one thread only, so none needs a lock.
+        self._queued_bytes = self._dequeued_bytes = 0
+        self._overflowed_lines = self._failed_lines = 0
+        self._failing = False
+        self._refusing = False
+        self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
         self._thread.start()
 
+    @property
+    def lost(self) -> int:
+        """The number of lines that were discarded."""
+        return self._overflowed_lines + self._failed_lines
+
+    @property
+    def _backlog_bytes(self) -> int:
+        return self._queued_bytes - self._dequeued_bytes
+
     def check(self) -> None:
-        """Raise ``HttpFault`` (503) if a change must be refused because it could not be written down."""
-        if self._refuses and (self._fails or self._given_bytes - self._taken_bytes > WAITING_BYTES_MAX):
-            self.write("audit", "changes-refused", {})  # the first line that can be written ends it
+        """Raise ``HttpFault`` (503) if a change must be rejected because it could not be audited."""
+        was_refusing = self._refusing
+        self._refusing = self._refuse_when_full and (self._failing or self._backlog_bytes > BACKLOG_BYTES_MAX)
+        if self._refusing:
+            if not was_refusing:  # once per outage, or retrying clients would fill the backlog
+                self.write("audit", "changes-refused", {})
             text = "the audit log of this node cannot be written, and audit_full = refuse; nothing was changed"
             raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, text)
 
     def write(self, operation: str, outcome: str, fields: Mapping[str, object]) -> None:
-        """Add a line. ``fields`` that are None are left out."""
-        if self._given_bytes - self._taken_bytes > WAITING_BYTES_MAX:
-            self.lost += 1
+        """Queue a line. Fields whose value is None are omitted."""
+        # With "refuse", changes that passed check() just before the backlog filled up still need room.
+        if self._backlog_bytes > BACKLOG_BYTES_MAX * (2 if self._refuse_when_full else 1):
+            self._overflowed_lines += 1
             return
         time = datetime.fromtimestamp(self._now_ms() / 1000, UTC).isoformat(timespec="milliseconds")
-        given = {name: value for name, value in fields.items() if value is not None}
+        present = {name: value for name, value in fields.items() if value is not None}
         head = {"time": time.replace("+00:00", "Z"), "node": self._node_id, "operation": operation, "outcome": outcome}
-        line = orjson.dumps(head | given).decode()
-        self._given_bytes += len(line)
+        line = orjson.dumps(head | present, option=orjson.OPT_APPEND_NEWLINE)
+        self._queued_bytes += len(line)
         self._queue.put(line)
 
+    def reopen(self) -> None:
+        """Let go of a file that was rotated away now, instead of at the next line."""
+        if self._queue.empty():
+            self._queue.put(_REOPEN)
+
     def close(self) -> None:
-        """Write what waits. A disk that does not answer is left alone after ``CLOSE_SECONDS``."""
+        """Flush the backlog, but wait at most ``CLOSE_SECONDS`` for a disk that hangs."""
+        self._closing.set()
         self._queue.put(None)
         self._thread.join(CLOSE_SECONDS)
+        if self._backlog_bytes:
+            logger.error("%d bytes of the audit log were not written before shutdown", self._backlog_bytes)
 
     def _run(self) -> None:
         while (line := self._queue.get()) is not None:
-            try:
-                self._handler.handle(logging.makeLogRecord({"msg": line}))
-            except OSError as exc:
-                self.lost += 1
-                if not self._fails:
-                    logger.error("lines of the audit log are lost: %s", exc)
-                self._fails = True
+            if line == _REOPEN:
+                self._file.follow_path()
             else:
-                self._fails = False
-            self._taken_bytes += len(line)
-        self._handler.close()
+                self._deliver(line)
+                self._dequeued_bytes += len(line)
+        self._file.close()
+
+    def _deliver(self, line: bytes) -> None:
+        while not self._try_append(line):
+            if not self._refuse_when_full:
+                self._failed_lines += 1
+                return
+            if self._closing.is_set():
+                logger.error("this line could not be written to the audit log: %s", line.decode().rstrip())
+                return
+            self._closing.wait(RETRY_SECONDS)
+
+    def _try_append(self, line: bytes) -> bool:
+        try:
+            self._file.append(line)
+        except OSError as exc:
+            if not self._failing:
+                effect = "changes are refused" if self._refuse_when_full else "its lines are lost"
+                logger.error("the audit log cannot be written, so %s: %s", effect, exc)
+            self._failing = True
+        else:
+            if self._failing:
+                logger.info("the audit log can be written again")
+            self._failing = False
+        return not self._failing
 
 
-def _raise(record: logging.LogRecord) -> None:
-    """``logging`` prints errors of handlers and goes on. Here the caller has to know."""
-    error = sys.exception()
-    assert error is not None
-    raise error
+class _AuditFile:
+    """An append-only file that rotates itself by size, and follows its path when another program rotates it."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._file = FileIO(1, "w", closefd=False) if path == STDOUT else FileIO(path, "a")
+        self._rotates = path != STDOUT and stat.S_ISREG(os.fstat(self._file.fileno()).st_mode)
+        self._rotation_error: OSError | None = None
+        self._mid_line = False
+
+    def append(self, line: bytes) -> None:
+        """Write one line. Raises ``OSError`` unless all of it reached a file that still has a name."""
+        # Checked for every line: a rotated file may be compressed and deleted before SIGHUP arrives, if it ever does.
+        self.follow_path(len(line))
+        if self._rotation_error is not None and os.fstat(self._file.fileno()).st_nlink == 0:
+            raise self._rotation_error
+        # A full disk may have cut the previous line short. That fragment must not spoil this line.
+        data = b"\n" + line if self._mid_line else line
+        while data:
+            count = os.write(self._file.fileno(), data)
+            self._mid_line = not data[:count].endswith(b"\n")
+            data = data[count:]
+
+    def follow_path(self, next_bytes: int = 0) -> None:
+        """Switch to a new file if the open one was moved, deleted or is full. On failure the open one stays in use."""
+        if not self._rotates:
+            return
+        try:
+            opened = os.fstat(self._file.fileno())
+            if not (os.path.exists(self._path) and os.path.samestat(opened, os.stat(self._path))):
+                self._reopen()
+            elif stat.S_ISREG(opened.st_mode) and opened.st_size > max(0, FILE_BYTES - next_bytes):
+                self._shift_files()
+                self._reopen()
+        except OSError as exc:
+            if self._rotation_error is None:
+                logger.error("cannot start a new audit file; the previous one is used while it exists: %s", exc)
+            self._rotation_error = exc
+        else:
+            self._rotation_error = None
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _reopen(self) -> None:
+        previous, self._file = self._file, FileIO(self._path, "a")
+        self._mid_line = False
+        previous.close()
+
+    def _shift_files(self) -> None:
+        names = [self._path, *(f"{self._path}.{number}" for number in range(1, ROTATED_FILES + 1))]
+        # Stop at the first gap, so that retries of a rotation that fails halfway do not push out more files.
+        last = next((index for index, name in enumerate(names) if not os.path.exists(name)), ROTATED_FILES)
+        for index in range(last, 0, -1):
+            os.replace(names[index - 1], names[index])

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from artemis.api.config.settings import AuditSettings
+from artemis.api.http.faults import HttpFault
 from artemis.api.service import audit as audit_log
 from artemis.api.service.audit import AuditLog
+from tests.support import waiting
 from tests.support.access import REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import NOW_MS, camel_instance
 from tests.support.sockets import play, until
@@ -85,7 +88,8 @@ def test_a_change_that_cannot_be_written_down_is_counted_or_refused(tmp_path: Pa
     audit = audited(tmp_path, full=full)
     site = Site("off", audit=audit)
     assert site.ask(REGISTER, {"instances": [camel_instance("first")]}).json()["responseStatus"]["status"] == "success"
-    play(lambda: until(lambda: audit.lost == 1))
+    play(lambda: until(lambda: audit._failing))
+    play(lambda: until(lambda: audit.lost == {"drop": 1, "refuse": 0}[full]))
     answer = site.ask(REGISTER, {"instances": [camel_instance("second")]})
     assert answer.status_code == {"drop": 200, "refuse": 503}[full]
     assert site.node.registry.instance_count == {"drop": 2, "refuse": 1}[full]
@@ -93,3 +97,68 @@ def test_a_change_that_cannot_be_written_down_is_counted_or_refused(tmp_path: Pa
         site.ask(SERVICES, {}).status_code == site.ask(WRITES[1], {"instances": [camel_instance()]}).status_code == 200
     )
     assert "artemis_audit_lost_total" in site.ask("/metrics", method="GET").text
+    audit.close()
+
+
+def write_and_wait(audit, revision):
+    audit.write("register", "success", {"revision": revision})
+    waiting.until(lambda: audit._backlog_bytes == 0)
+
+
+def revisions(directory, name="audit"):
+    return [line.get("revision") for line in lines(directory, name)]
+
+
+@pytest.mark.parametrize("rotation", ["rename", "rename and create", "delete"])
+def test_lines_follow_the_path_after_an_external_rotation(tmp_path, rotation):
+    audit = audited(tmp_path)
+    write_and_wait(audit, 1)
+    (tmp_path / "audit").rename(tmp_path / "old")
+    if rotation == "rename and create":
+        (tmp_path / "audit").touch()
+    if rotation == "delete":
+        (tmp_path / "old").unlink()
+    write_and_wait(audit, 2)
+    audit.close()
+    assert (revisions(tmp_path), audit.lost) == ([2], 0)
+
+
+def test_the_renamed_file_is_used_until_a_new_one_can_be_opened(tmp_path):
+    audit = audited(tmp_path, full="refuse")
+    (tmp_path / "audit").rename(tmp_path / "old")
+    (tmp_path / "audit").mkdir()
+    write_and_wait(audit, 1)
+    audit.check()
+    (tmp_path / "audit").rmdir()
+    write_and_wait(audit, 2)
+    audit.close()
+    assert (revisions(tmp_path, "old"), revisions(tmp_path)) == ([1], [2])
+
+
+def test_lines_without_any_file_are_counted_as_lost(tmp_path):
+    (directory := tmp_path / "logs").mkdir()
+    audit = audited(directory)
+    shutil.rmtree(directory)
+    write_and_wait(audit, 1)
+    audit.close()
+    assert audit.lost == 1
+
+
+@pytest.mark.parametrize("repaired", [True, False])
+def test_refuse_keeps_the_line_of_an_accepted_change(tmp_path, caplog, repaired):
+    (directory := tmp_path / "logs").mkdir()
+    audit = audited(directory, full="refuse")
+    shutil.rmtree(directory)
+    audit.write("register", "success", {"revision": 1})
+    waiting.until(lambda: audit._failing)
+    for _ in range(3):
+        with pytest.raises(HttpFault):
+            audit.check()
+    if repaired:
+        directory.mkdir()
+        write_and_wait(audit, 2)
+        audit.check()
+        assert revisions(directory) == [1, None, 2]
+    audit.close()
+    assert audit.lost == 0
+    assert ('"revision":1' in caplog.text) is not repaired

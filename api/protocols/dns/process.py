@@ -6,7 +6,6 @@ import asyncio
 import logging
 import socket
 import subprocess
-import sys
 from typing import NamedTuple, NoReturn
 
 import msgspec
@@ -15,6 +14,7 @@ from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.http.cache import ShownRecords
 from artemis.api.http.rate_limits import DEFAULT_LIMITS
 from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.supervisor import spawn
 from artemis.api.protocols.common.targets import REGION, LeftOut
 from artemis.api.protocols.dns.directory import Directory
 from artemis.api.protocols.dns.messages import Questions, Setup
@@ -95,11 +95,8 @@ class DnsProcess:
 
     def _start(self, node_fd: int) -> subprocess.Popen[bytes]:
         setup = self.setup(node_fd)
-        return subprocess.Popen(
-            (sys.executable, "-m", "artemis.api.protocols.dns.server", msgspec.json.encode(setup)),
-            stdin=subprocess.DEVNULL,
-            pass_fds=(setup.node_fd, setup.udp_fd, setup.tcp_fd),
-        )
+        files = (setup.node_fd, setup.udp_fd, setup.tcp_fd)
+        return spawn("artemis.api.protocols.dns.server", [msgspec.json.encode(setup).decode()], files)
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
         """Answer the look-ups of one DNS process until it is gone (``IncompleteReadError``, ``ConnectionError``)."""

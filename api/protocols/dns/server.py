@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import socket
 import sys
 from collections import Counter
@@ -52,9 +51,6 @@ async def serve(setup: Setup) -> None:
 
 def main() -> None:
     """Run with a ``Setup`` as the only argument."""
-    # Signals are for the node, and a terminal sends them to both.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
     uvloop.run(serve(msgspec.json.decode(sys.argv[1], type=Setup)))
 
 
