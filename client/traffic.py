@@ -73,7 +73,7 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     """Unix milliseconds."""
     event: str
     """``registered``, ``changed``, ``replaced``, ``expired``, ``unregistered``, ``pulled-out`` or ``brought-back``. Of
-    orders ``pull-out`` or ``bring-back``."""
+    orders ``pull-out`` or ``bring-back``. ``removed``: expired or unregistered under version 0.1.0."""
     region_id: str | None = None
     zone_id: str | None = None
     service_id: str | None = None

@@ -19,7 +19,7 @@ HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 WIDTH, HEIGHT = 240, 24
 """Of the picture of a service over the last hour."""
-_STEPS = {"registered": 1, "expired": -1, "unregistered": -1}
+_STEPS = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1}
 EVENTS = 15
 EVENTS_FOLDED = 200
 """The newest ones, of which the first page makes at most ``EVENTS`` rows."""

@@ -13,7 +13,16 @@ from typing import Literal
 
 from artemis import snapshot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.commands import Announce, Command, Proposal, RequestId, decode_entry, encode_entry, encode_proposal
+from artemis.commands import (
+    LOG_FORMAT,
+    Announce,
+    Command,
+    Proposal,
+    RequestId,
+    decode_entry,
+    encode_entry,
+    encode_proposal,
+)
 from artemis.consensus.members import Change, changed, founding, text_of
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus
 from artemis.errors import InvalidInput, Unavailable
@@ -29,8 +38,9 @@ EPOCH_MS = 1_699_999_999_000
 class LoopbackCluster:
     """``clock_ms`` is the lease clock; it moves by ``advance`` only."""
 
-    def __init__(self, *node_ids: str, limits: StateLimits | None = None) -> None:
+    def __init__(self, *node_ids: str, limits: StateLimits | None = None, log_format: int = LOG_FORMAT) -> None:
         self.log: list[bytes] = []
+        self.log_format = log_format
         self.clock_ms = START_CLOCK_MS
         self.term = 3
         self.leader_id: str | None = (node_ids or ("n1",))[0]
@@ -62,7 +72,7 @@ class LoopbackCluster:
     def advance(self, ms: int) -> None:
         """Commit a step of the lease clock."""
         self.clock_ms += ms
-        self.log.append(encode_entry(self.clock_ms, at_ms=EPOCH_MS + self.clock_ms))
+        self.log.append(encode_entry(self.clock_ms, (), self.log_format, EPOCH_MS + self.clock_ms))
         self.spread()
 
     def order(self, proposal: Proposal) -> int:
@@ -72,7 +82,9 @@ class LoopbackCluster:
         return len(self.log)
 
     def _append(self, proposal: Proposal) -> None:
-        self.log.append(encode_entry(self.clock_ms, (encode_proposal(proposal),), at_ms=EPOCH_MS + self.clock_ms))
+        self.log.append(
+            encode_entry(self.clock_ms, (encode_proposal(proposal),), self.log_format, EPOCH_MS + self.clock_ms)
+        )
 
     def spread(self) -> None:
         for node in self.nodes.values():

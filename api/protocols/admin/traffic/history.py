@@ -35,7 +35,8 @@ ROWS_AT_ONCE = 2_000
 """Rows looked at before other work gets its turn: some milliseconds."""
 
 _PARAMETERS = ("service", "instance", "since", "limit")
-_BEGINNINGS = {"new": "registered", "change": "changed"}
+_WITHOUT_CAUSE = {"new": "registered", "change": "changed", "delete": "removed"}
+"""Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
 
 Event = dict[str, object]
 """JSON fields. ``at`` is in milliseconds since 1970."""
@@ -102,7 +103,7 @@ async def _events(asked: Asked, registry: Registry, changes: Sequence[Change], o
         ips.add(canonical(instance.ip))
         return {
             "at": _time_of(change, offset_ms),
-            "event": change.because or _BEGINNINGS[change.type],
+            "event": change.because or _WITHOUT_CAUSE[change.type],
             "regionId": instance.region_id,
             "zoneId": instance.zone_id,
             "serviceId": instance.service_id,

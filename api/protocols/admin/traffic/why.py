@@ -118,7 +118,7 @@ class Inquiry:
         records = () if view is None else view.all_records
         keys = [record.key for record in records if record.instance_id == instance_id]
         return await self._of_present(keys) or [
-            *self._ended(lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id)),
+            *await self._ended(lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id)),
             *self._out_later(Target("instance", "", service_id, name=instance_id)),
         ]
 
@@ -127,7 +127,7 @@ class Inquiry:
         machine = Target("server", "", name=ip)
         return await self._of_present(self._registry.at_machine(ip, REASONS_MAX + 1)) or [
             *await self._moved_from(ip),
-            *self._ended(lambda _, at: canonical(at) == ip),
+            *await self._ended(lambda _, at: canonical(at) == ip),
             *self._out_later(machine),
         ]
 
@@ -234,7 +234,15 @@ class Inquiry:
                 reasons.append(Reason("replaced", text, key))
         return reasons
 
-    def _ended(self, wanted: Callable[[InstanceKey, str | None], bool]) -> Iterator[Reason]:
+    async def _ended(self, wanted: Callable[[InstanceKey, str | None], bool]) -> list[Reason]:
+        reasons: dict[InstanceKey, Reason] = {}
+        # Before log format 4 a removal left only its change, without a cause.
+        async for some in parts_of(self._registry.history()):
+            for change in some:
+                reasons.pop(change.key, None)
+                if change.type == "delete" and change.because is None and wanted(change.key, change.instance.ip):
+                    text = f"It expired or was unregistered at {self._time(change.clock_ms)}."
+                    reasons[change.key] = Reason("removed", text, change.key)
         for key, row in self._registry.ended.items():
             if not wanted(key, row.ip):
                 continue
@@ -243,7 +251,8 @@ class Inquiry:
                 text = f"Its lease ended at {ended}, because it was last renewed at {renewed}."
             else:
                 text = f"It was unregistered at {ended} by {row.address or 'its owner'}."
-            yield Reason(row.because, text, key)
+            reasons[key] = Reason(row.because, text, key)
+        return list(reasons.values())
 
     def _time(self, clock_ms: int) -> str:
         return _shown(clock_ms + self._offset_ms)
