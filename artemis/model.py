@@ -151,6 +151,16 @@ def reload_of(service_id: str) -> Instance:
     return Instance(service_id=service_id, instance_id="reload", ip="0.0.0.0", url="http://serviceId/reload")
 
 
+def is_available(instance: Instance, *, pulled_out: bool = False, silent: bool = False) -> bool:
+    """Whether an instance should receive requests. Every view, count and warning decides it here.
+
+    Its status must be ``up``, in any case, or missing. ``pulled_out``: an operator has taken it out of traffic.
+    ``silent``: its lease is overdue and only protection keeps it. Lookups do not pass ``silent``, because protection
+    exists to keep such instances in use; reports for operators do.
+    """
+    return not pulled_out and not silent and canonical(instance.status) in ("", "up")
+
+
 def canonical(identifier: str | None) -> str:
     """The identifier in the form in which it is compared: lower case, and empty if it is missing."""
     if not identifier:

@@ -13,7 +13,7 @@ from itertools import accumulate, count
 from typing import Literal, NamedTuple
 
 from artemis.client.results import RoutedGroup
-from artemis.model import Instance, InstanceKey, canonical, key_of
+from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
 
 Strategy = Literal["round-robin", "random", "least-recently-failed"]
 STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-failed")
@@ -23,11 +23,6 @@ AVOID_BASE_S = 1.0
 AVOID_MAX_S = 30.0
 """The longest time for which an instance is avoided, in seconds."""
 WEIGHT_MAX = 10_000
-
-
-def is_up(instance: Instance) -> bool:
-    """True if the instance takes requests: its status is ``up`` in any case, or missing."""
-    return canonical(instance.status) in ("", "up")
 
 
 def weight_of(instance: Instance) -> int:
@@ -155,7 +150,7 @@ class Choice:
             found = (
                 one
                 for one in self.by_key.values()
-                if (any_status or is_up(one)) and (not zone or canonical(one.zone_id) == zone)
+                if (any_status or is_available(one)) and (not zone or canonical(one.zone_id) == zone)
             )
             rotation = self._rotations.setdefault((any_status, zone), Rotation(found))
         return rotation

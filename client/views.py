@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
-from artemis.client.choice import STRATEGIES, Strategy, is_up
+from artemis.client.choice import STRATEGIES, Strategy
 from artemis.client.errors import NoInstance
 from artemis.client.tables import Table, Tables
 from artemis.errors import InvalidInput
-from artemis.model import Instance, InstanceKey, canonical, key_of
+from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
 
 STALE_S = 30.0
 """A view without news from a node for this long is stale: three long polls."""
@@ -40,7 +40,7 @@ class ServiceView:
     def instances(self) -> tuple[Instance, ...]:
         """Known instances whose status is ``up`` or missing; all of them if the view has ``any_status``."""
         self._keep()
-        return tuple(one for one in self._table.choice.by_key.values() if self._any_status or is_up(one))
+        return tuple(one for one in self._table.choice.by_key.values() if self._any_status or is_available(one))
 
     @property
     def revision(self) -> int | None:

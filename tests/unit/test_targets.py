@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from artemis.api.protocols.common.targets import LeftOut, is_up, target_of
-from artemis.model import Instance
+from artemis.api.protocols.common.targets import LeftOut, target_of
+from artemis.model import Instance, is_available
 from tests.support.replica import record
 
 
@@ -61,7 +61,7 @@ def test_tags_come_from_the_metadata() -> None:
 
 @pytest.mark.parametrize(("status", "healthy"), [(None, True), ("", True), ("UP", True), ("down", False)])
 def test_an_instance_is_healthy_unless_its_status_says_otherwise(status: str | None, healthy: bool) -> None:
-    assert is_up(Instance(service_id="s", instance_id="i", status=status)) is healthy
+    assert is_available(Instance(service_id="s", instance_id="i", status=status)) is healthy
 
 
 def test_an_instance_that_is_left_out_is_counted_and_named_once(caplog: pytest.LogCaptureFixture) -> None:

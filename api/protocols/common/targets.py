@@ -22,7 +22,7 @@ from artemis.api.http.cache import BoundedCache
 from artemis.api.http.faults import shown
 from artemis.api.protocols.artemis.dialects.reading import is_blank, whole_number
 from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
-from artemis.model import Instance, InstanceKey, Record, canonical, key_of
+from artemis.model import Instance, InstanceKey, Record, canonical, is_available, key_of
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Target(msgspec.Struct, frozen=True, gc=False):
     @property
     def is_healthy(self) -> bool:
         """Whether it takes requests. Its lease is alive, or it would not be in the registry."""
-        return self.status == UP
+        return is_available(self.instance, pulled_out=self.is_out)
 
     @property
     def address(self) -> str:
@@ -120,11 +120,6 @@ def tags_of(instance: Instance) -> list[str]:
     metadata = metadata_of(instance)
     tags = [tag.strip() for tag in metadata.pop("tags", "").split(",") if not is_blank(tag)]
     return tags + [f"{key}={value}" for key, value in metadata.items()]
-
-
-def is_up(instance: Instance) -> bool:
-    """Whether its status is ``up`` or was left open."""
-    return canonical(instance.status) in ("", UP)
 
 
 def target_of(record: Record, *, is_out: bool = False) -> Target | None:

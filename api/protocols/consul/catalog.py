@@ -27,10 +27,10 @@ from artemis.api.http.requests import Request
 from artemis.api.protocols.artemis.watch.poll import next_changes
 from artemis.api.protocols.common.lists import Batch, Found, bare, joined
 from artemis.api.protocols.common.reading import Reached, Selection, reach
-from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, Reason, Target, is_up, tags_of
+from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, Reason, Target, tags_of
 from artemis.api.protocols.common.views import View, Views
 from artemis.consensus.status import NodeStatus
-from artemis.model import Instance, canonical
+from artemis.model import Instance, canonical, is_available
 
 WAIT = "5m"
 
@@ -58,7 +58,7 @@ def _checks(target: Target) -> list[dict[str, object]]:
         "Node": instance.machine_name or target.host,
         "CheckID": f"service:{instance.instance_id}",
         "Name": "Lease",
-        "Status": "passing" if is_up(instance) else "critical",
+        "Status": "passing" if is_available(instance) else "critical",
         "Notes": "",
         "Output": f"status: {instance.status or UP}",
         "ServiceID": instance.instance_id,

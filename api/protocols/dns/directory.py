@@ -20,10 +20,10 @@ import msgspec
 
 from artemis.api.config.addresses import Url
 from artemis.api.http.cache import ShownRecords, parts_of
-from artemis.api.protocols.common.targets import LeftOut, Target, is_up
+from artemis.api.protocols.common.targets import LeftOut, Target
 from artemis.api.protocols.dns.messages import Found, Host, Lookup
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.model import Member, Record, canonical
+from artemis.model import Member, Record, canonical, is_available
 
 VIEW = "dns"
 RECORDS_AT_ONCE = 200
@@ -98,7 +98,7 @@ class Directory:
         hosts: list[Host] = []
         size = 0
         async for some in parts_of(records, RECORDS_AT_ONCE):
-            healthy = (each for each in some if is_up(each.instance))
+            healthy = (each for each in some if is_available(each.instance))
             for target in self._left_out.targets(VIEW, healthy):
                 if tag is None or tag in map(canonical, target.tags):
                     host = Host(*_place(target.host), target.port, target.weight, _text(target) if with_text else b"")

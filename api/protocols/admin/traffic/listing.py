@@ -23,7 +23,7 @@ from artemis.api.http.requests import Request
 from artemis.api.protocols.artemis.dialects import Data
 from artemis.api.protocols.artemis.dialects.snake import camel
 from artemis.leases import NONE_HELD
-from artemis.model import Instance, Record, canonical
+from artemis.model import Instance, Record, canonical, is_available
 from artemis.services import ServiceView
 
 ROWS = 100
@@ -152,7 +152,7 @@ class ListingRoutes:
     def _is_sick(self, record: Record) -> bool:
         """Whether it is in traffic and not up."""
         service_id = record.place.service_id
-        if canonical(record.instance.status) in ("", "up") and record.lease_id not in self._held(service_id):
+        if is_available(record.instance, silent=record.lease_id in self._held(service_id)):
             return False
         view = self._node.registry.whole_service(service_id)
         return view is not None and record.lease_id not in view.hidden
@@ -173,7 +173,7 @@ async def _count(view: ServiceView, held: Set[int]) -> Fields:
             zones.add(instance.zone_id or "")
             if record.lease_id not in hidden:
                 in_traffic += 1
-                up += canonical(instance.status) in ("", "up") and record.lease_id not in held
+                up += is_available(instance, silent=record.lease_id in held)
     counts = {"registered": len(view), "inTraffic": in_traffic, "up": up}
     return {"serviceId": view.service_id, **counts, "zones": sorted(zones - {""})}
 

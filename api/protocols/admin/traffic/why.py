@@ -21,7 +21,7 @@ from artemis.api.http.requests import Request
 from artemis.api.protocols.admin.traffic.operations import PULL_OUT
 from artemis.api.protocols.artemis.dialects.reading import is_blank
 from artemis.management.model import Operation, Target
-from artemis.model import Change, Instance, InstanceKey, Record, canonical
+from artemis.model import Change, Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
 
 REASONS_MAX = 100
@@ -142,7 +142,7 @@ class Inquiry:
         """Why a registered instance may not be found. ``moves``: see ``_latest_moves``."""
         instance, key = record.instance, record.key
         found = [*self._elsewhere(instance), *self._out(instance, key)]
-        if canonical(instance.status) not in ("", "up"):
+        if not is_available(instance):
             text = f"Its status is {instance.status!r}, and most clients take only instances that are up."
             found.append(("not-up", text))
         listed = "It is listed, " if not found else "It is registered, "

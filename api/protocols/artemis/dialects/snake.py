@@ -21,7 +21,7 @@ from artemis.api.http.cache import Form
 from artemis.api.protocols.artemis.dialects import Code, Data, Dialect, Failure, Kind
 from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
 from artemis.management.routes import Route, Routes
-from artemis.model import Change, Instance, Record
+from artemis.model import Change, Instance, Record, is_available
 
 PORT_MAX = 65_535
 
@@ -134,9 +134,10 @@ class Snake(Dialect):
         """``only_up``: leave out all others (``rust-http.md`` 1.2)."""
         rows = []
         for record in records:
-            fields = instance_fields(record.instance, self._names)
-            if only_up and fields["status"] != "up":
+            instance = record.instance
+            if only_up and not is_available(instance):
                 continue
+            fields = instance_fields(instance, self._names)
             if record.lease_id in held:
                 fields["held"] = True
             if revised:
@@ -196,9 +197,6 @@ class Snake(Dialect):
                 **({} if change.because is None else {"because": change.because}),
             }
         )
-
-    def is_up(self, instance: Instance) -> bool:
-        return _instance_status(instance.status) == "up"
 
     def fragment(self, fields: Mapping[str, object]) -> bytes:
         return orjson.dumps(self._fitted(fields))

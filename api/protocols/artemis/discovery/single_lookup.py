@@ -22,7 +22,7 @@ from artemis.api.http.requests import Request
 from artemis.api.protocols.artemis.dialects import Code, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
-from artemis.model import Record, canonical
+from artemis.model import Record, canonical, is_available
 from artemis.services import ServiceView, Version
 
 ROUND_ROBIN = "round-robin"
@@ -81,6 +81,6 @@ class SingleLookup:
         version, kept = service.version, self._up.get(service.service_id)
         if kept is not None and kept[0] == version:
             return kept[1]
-        up = await self._context.services.chosen(service, _SNAKE.is_up)
+        up = await self._context.services.chosen(service, is_available)
         self._up.keep(service.service_id, (version, up))
         return up
