@@ -41,11 +41,11 @@ from artemis.commands import (
 from artemis.ended import Ended, EndedInstances
 from artemis.lease_queues import LeaseLists
 from artemis.leases import LeaseTable, list_of_machine, term_of, was_renewed
-from artemis.management import sweep
-from artemis.management.edits import REMOVING
+from artemis.management import plane, sweep
+from artemis.management.edits import growth_max
 from artemis.management.model import Target
 from artemis.management.operations import ENDS_MAX
-from artemis.management.plane import SIZE_BYTES_MAX, Effects, Management
+from artemis.management.plane import Effects, Management
 from artemis.model import (
     Cause,
     Change,
@@ -217,8 +217,9 @@ class Registry(RegistryState):
         return Configured(self.revision)
 
     def _manage(self, command: Manage) -> Managed | Refused:
-        adds = any(not isinstance(edit, REMOVING) for edit in command.edits)
-        if adds and self.management.size_bytes > SIZE_BYTES_MAX:
+        growth = sum(growth_max(edit, command.by) for edit in command.edits)
+        # Before format 6 only the size before the command counted, so one command could exceed the limit.
+        if growth and self.management.size_bytes + (growth if self.log_format >= 6 else 0) > plane.SIZE_BYTES_MAX:
             return Refused(self.revision, "quota")
         self._show(self.management.apply(command.edits, command.by, self.clock_ms))
         return Managed(self.revision)
@@ -273,17 +274,33 @@ class Registry(RegistryState):
             and index.instance_count + len(encoded) <= quota.instances
         ):
             return None
-        new = freed = 0
-        for item, data in zip(command.items, encoded, strict=True):
-            record = index.find(key_of(item.instance))
-            former = 0 if record is None else len(record.encoded)
-            if len(data) > max(quota.instance_bytes, former):
-                return "instance-size"
-            new += record is None
-            freed += former
-        if new and index.instance_count + new > quota.instances:
-            return "quota"
-        return "quota" if size > freed and index.size_bytes + size - freed > quota.bytes else None
+        keys = [key_of(item.instance) for item in command.items]
+        stored = {key: len(record.encoded) for key in keys if (record := index.find(key)) is not None}
+        sizes = list(zip(keys, map(len, encoded), strict=True))
+        if any(size > max(quota.instance_bytes, stored.get(key, 0)) for key, size in sizes):
+            return "instance-size"
+        # Formats 3 to 5 counted every item, also duplicates and those that fail their condition.
+        if self.log_format >= 6:
+            sizes = self._surviving(command, sizes)
+        added = sum(key not in stored for key, _ in sizes)
+        growth = sum(size - stored.get(key, 0) for key, size in sizes)
+        too_many = added > 0 and index.instance_count + added > quota.instances
+        too_large = growth > 0 and index.size_bytes + growth > quota.bytes
+        return "quota" if too_many or too_large else None
+
+    def _surviving(self, command: Register, sizes: list[tuple[InstanceKey, int]]) -> list[tuple[InstanceKey, int]]:
+        """The items that are stored after ``command``: of each key, the last one whose condition holds."""
+        conditions = {condition.position: condition for condition in command.conditions}
+        written: dict[InstanceKey, Record] = {}
+        surviving: dict[InstanceKey, int] = {}
+        count = 0
+        for position, (key, size) in enumerate(sizes):
+            if _holds(conditions.get(position), written.get(key) or self._index.find(key)):
+                # A later condition on the same key sees the revision and epoch that this item is going to get.
+                written[key] = Record(b"", key, "", self._next_lease_id + count, self.revision + 1 + count, 0, 0, 0)
+                surviving[key] = size
+                count += 1
+        return list(surviving.items())
 
     def _register(self, command: Register) -> Registered | Refused:
         encodings = [encode_instance(item.instance) for item in command.items]

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from artemis.management.model import GroupKey, Target
+from artemis.management.model import Author, GroupKey, Target
 from artemis.model import Instance
 
 
@@ -153,4 +153,22 @@ Edit = (
 )
 
 REMOVING = (End, DeleteGroup, DeleteTags, DeleteMembers, DeleteRule, ReleaseLink, DeleteLink, DeleteLogical)
-"""Edits that need no more room."""
+"""Edits that are accepted when the management plane is full."""
+_ROW_BYTES = 32
+"""Upper bound of what a row stores besides the fields of its edit: an id, flags, a time or a second weight."""
+
+
+def growth_max(edit: Edit, by: Author) -> int:
+    """Upper bound of the bytes that ``edit`` adds to the management plane. Part of log format 6."""
+    if isinstance(edit, REMOVING):
+        return 0
+    size = len(msgspec.msgpack.encode(edit)) + _ROW_BYTES
+    match edit:
+        case Begin():
+            return size + len(msgspec.msgpack.encode(by))
+        case PutMembers():
+            return size + _ROW_BYTES * len(edit.instance_ids)
+        case PutLink():
+            return 2 * size  # a link stores its group in lower case, which can be longer in UTF-8
+        case _:
+            return size

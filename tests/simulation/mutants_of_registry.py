@@ -124,6 +124,22 @@ def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> No
     patch.setattr(Registry, "_register", eager)
 
 
+# the quota
+
+
+@mutant(
+    "P2",
+    "registry.Registry._surviving",
+    Named(
+        "property/test_registry_invariants.py"
+        "::test_a_write_is_refused_exactly_if_it_would_grow_the_registry_past_its_quota",
+        "AssertionError|assert |distinct failures",
+    ),
+)
+def count_duplicates_and_failed_conditions_towards_the_quota(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Registry, "_surviving", lambda self, command, sizes: sizes)
+
+
 # changes
 
 

@@ -58,3 +58,12 @@ def test_the_quota_and_the_size_are_in_snapshots() -> None:
 def test_before_the_new_format_there_is_no_quota() -> None:
     replica = Replica(log_format=LOG_FORMAT_0_1)
     assert isinstance(replica.propose(register(sized("a", Quota().instance_bytes + 1))), Registered)
+
+
+def test_entries_of_format_5_replay_with_the_arithmetic_of_their_release() -> None:
+    """Members that applied such an entry stored its instances, so every later version must store them too."""
+    repeats = register(sized("a", 400), sized("a", 400), sized("a", 400), sized("b", 900))
+    for log_format, size_bytes in [(5, 1_300), (6, 900)]:
+        replica = Replica(log_format=log_format)
+        replica.together(Limit(Quota(bytes=1_000)), register(sized("a", 900)), repeats)
+        assert replica.registry.size_bytes == size_bytes

@@ -57,6 +57,7 @@ class Row(msgspec.Struct, gc=False):
 
     key: InstanceKey
     instance: Instance
+    size: int
     lease_id: int
     revision: int
     ttl_ms: int
@@ -254,8 +255,20 @@ class Specification:
         return Announced(self.revision)
 
     def _register(self, command: Register) -> Registered | Refused:
-        if self._log_format >= 3 and (reason := self._no_room(command)) is not None:
-            return Refused(self.revision, reason)
+        """Register, and undo it if the result breaks the quota.
+
+        Formats 3 to 5 only estimated the result. Near the quota, this model does not describe them.
+        """
+        rows, revision, leases_given = self._rows.copy(), self.revision, self._leases_given
+        outcome = self._register_without_quota(command)
+        reason = self._broken_quota(command, rows) if self._log_format >= 3 else None
+        if reason is None:
+            return outcome
+        self._rows, self.revision, self._leases_given = rows, revision, leases_given
+        del self.changes[revision:]
+        return Refused(revision, reason)
+
+    def _register_without_quota(self, command: Register) -> Registered:
         lease_ids, created, refused = [], [], []
         for position, item in enumerate(command.items):
             key = _key(item.instance)
@@ -268,9 +281,9 @@ class Specification:
                 continue
             old = self.find(key)
             self._leases_given += 1
-            now_ms = self.clock_ms
+            size, now_ms = len(encode_instance(item.instance)), self.clock_ms
             self._rows[key] = Row(
-                key, item.instance, self._leases_given, self.revision + 1, item.ttl_ms, now_ms, now_ms
+                key, item.instance, size, self._leases_given, self.revision + 1, item.ttl_ms, now_ms, now_ms
             )
             moved = old is not None and any(
                 getattr(old.instance, name) != getattr(item.instance, name) for name in ("ip", "port", "url")
@@ -280,19 +293,16 @@ class Specification:
             created.append(old is None)
         return Registered(self.revision, tuple(lease_ids), tuple(created), tuple(refused))
 
-    def _no_room(self, command: Register) -> RefusalReason | None:
-        new = [len(encode_instance(item.instance)) for item in command.items]
-        replaced = [self.find(_key(item.instance)) for item in command.items]
-        old = [0 if row is None else len(encode_instance(row.instance)) for row in replaced]
-        if any(size > self._quota.instance_bytes and size > before for size, before in zip(new, old, strict=True)):
-            return "instance-size"
-        added = replaced.count(None)
-        if added and len(self._rows) + added > self._quota.instances:
+    def _broken_quota(self, command: Register, before: dict[InstanceKey, Row]) -> RefusalReason | None:
+        """Nothing may be above its limit and larger than it was ``before``."""
+        for item in command.items:
+            former = before.get(_key(item.instance))
+            if len(encode_instance(item.instance)) > max(self._quota.instance_bytes, former.size if former else 0):
+                return "instance-size"
+        if len(self._rows) > max(self._quota.instances, len(before)):
             return "quota"
-        if sum(new) <= sum(old):
-            return None
-        size = sum(len(encode_instance(row.instance)) for row in self._rows.values())
-        return "quota" if size + sum(new) - sum(old) > self._quota.bytes else None
+        size, size_before = (sum(row.size for row in rows.values()) for rows in (self._rows, before))
+        return "quota" if size > max(self._quota.bytes, size_before) else None
 
     def _renew(self, command: Renew) -> Renewed:
         by_id = {row.lease_id: row for row in self._rows.values()}
