@@ -12,6 +12,9 @@ revisions, and a member of it may return with its data. So everything that is co
   part (``consensus/acknowledged.py``).
 - Terms: the first one depends on the backup, so only members that were restored from the same one found a cluster
   (``consensus/admission.py``).
+
+The first entry of the new cluster moves revisions and lease ids again, to tell it from other restores of the same
+backup (``Registry._rebase``).
 """
 
 from __future__ import annotations
@@ -26,10 +29,11 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis import snapshot
+from artemis.commands import LOG_FORMAT
 from artemis.errors import DataDamaged
 from artemis.leases import deadline_after
 from artemis.protection import ProtectionState
-from artemis.registry import FrozenState, Registry
+from artemis.registry import RESTORE_GAP, FrozenState, Registry
 from artemis.services import ServiceView
 
 MAGIC = b"ARTEMISB"
@@ -37,8 +41,7 @@ MAGIC = b"ARTEMISB"
 
 FORMAT = 1
 
-JUMP = 1_000_000_000
-"""More than a cluster counts in the time between two backups."""
+JUMP = RESTORE_GAP
 
 _CHECKSUM_BYTES = 16
 _LENGTH = struct.Struct(">I")
@@ -149,5 +152,8 @@ def beginning(backup: Backup) -> Beginning:
         sessions={},
         members={},
         ended_since_ms=max(frozen.ended_since_ms, backup.label.at_ms),
+        log_format=LOG_FORMAT,
+        restored=True,
     )
-    return Beginning(state, JUMP + int.from_bytes(backup.checksum[:4]) % JUMP)
+    # Versions restore differently, so the format is part of the term: their members do not bootstrap together.
+    return Beginning(state, JUMP + (int.from_bytes(backup.checksum[:4]) + LOG_FORMAT) % JUMP)

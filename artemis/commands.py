@@ -27,7 +27,8 @@ LOG_FORMAT = 6
 - 4: there are tokens and a management plane. Entries say the time of day, and changes when and why they happened and
   from which address.
 - 5: operations on very many instances take several entries (``management.sweep``), as do many that end together.
-- 6: the quota and the limit of the management plane apply to the result of a command. Not released yet.
+- 6: the quota and the limit of the management plane apply to the result of a command. The first entry after a
+  restore moves revisions and lease ids. Not released yet.
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``RegistryState.log_format``), so members of different versions can run side by side.

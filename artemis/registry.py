@@ -77,6 +77,9 @@ from artemis.state import FrozenState, RegistryState, StateLimits
 
 __all__ = ["FrozenState", "Registry", "StateLimits"]
 
+RESTORE_GAP = 1_000_000_000
+"""More than a cluster counts between two backups."""
+
 
 class Registry(RegistryState):
     """The state machine of one node."""
@@ -105,6 +108,8 @@ class Registry(RegistryState):
             if self.log_format < 4 <= entry.format and self.revision:
                 self.ended.complete_since_ms = entry.at_ms
             self.log_format = entry.format
+        if self.restored:
+            self._rebase(entry.at_ms)
         outcomes = [self._apply_proposal(proposal) for proposal in entry.proposals]
         self._address = None
         if (end_ms := self.management.operations.next_end_ms) is not None and end_ms <= self.clock_ms:
@@ -116,6 +121,20 @@ class Registry(RegistryState):
         if self._protection.active or self._leases.may_be_due(self.clock_ms):
             self._end_leases()
         return outcomes
+
+    def _rebase(self, at_ms: int) -> None:
+        """Move revisions and lease ids to a range that no other restore of the same backup has used.
+
+        Members restore separately, so the first input that they share and that differs between restores is the wall
+        clock of this entry. No cluster counts a million per second, so in microseconds it is above everything that an
+        earlier one reached. If the clock is wrong, it still serves as a random offset.
+        """
+        wall_us = at_ms * 1000 % 2**52  # revisions must stay exact as JSON numbers, below 2**53
+        self.revision = max(wall_us, self.revision + 1 + wall_us % RESTORE_GAP)
+        self._next_lease_id = max(wall_us, self._next_lease_id + wall_us % RESTORE_GAP)
+        self._ring = ChangeRing(self._limits.changes_max, self._limits.change_bytes_max, self.revision)
+        self._index.rebase(self.revision)
+        self.restored = False
 
     def _end_leases(self) -> None:
         """End the leases that were held long enough, then end or hold those that are due now."""
@@ -451,6 +470,7 @@ class Registry(RegistryState):
             ended_since_ms=self.ended.complete_since_ms,
             tokens=self.tokens,
             sweep=self.sweep.copy(),
+            restored=self.restored,
         )
 
     @classmethod
@@ -469,6 +489,7 @@ class Registry(RegistryState):
         registry.quota = state.quota
         registry.tokens = state.tokens
         registry.sweep = state.sweep
+        registry.restored = state.restored
         registry._next_lease_id = state.next_lease_id
         registry.management = Management(state.management)
         registry.ended = EndedInstances(state.ended_since_ms, state.ended)

@@ -284,6 +284,11 @@ class ServiceIndex:
         self.size_bytes -= len(record.encoded)
         self._digest -= _checksum(record)
 
+    def rebase(self, revision: int) -> None:
+        """Give every service this revision, so that its index does not go back for clients of a former cluster."""
+        for service_id in self._services:
+            self._owned(service_id)._revision = revision
+
     def freeze(self) -> list[ServiceView]:
         """All services as they are now. Later writes do not change these views."""
         self._owner = object()

@@ -86,6 +86,8 @@ class Rules(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
     log_format: int = LOG_FORMAT_0_1
     quota: Quota = Quota()
+    restored: bool = False
+    """Since format 6. Left out if false."""
 
 
 class ManagementRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -215,7 +217,7 @@ def _rows(frozen: FrozenState) -> Iterator[object]:
         protection=frozen.protection,
     )
     if frozen.log_format >= 3:
-        yield Rules(frozen.log_format, frozen.quota)
+        yield Rules(frozen.log_format, frozen.quota, True) if frozen.restored else (frozen.log_format, frozen.quota)
     if frozen.log_format >= 4 and frozen.management is not None:
         yield from _management_rows(frozen.management)
         yield EndedRow(frozen.ended_since_ms, len(frozen.ended))
@@ -332,6 +334,7 @@ def _read(rows: _RowReader, snapshot_format: int) -> Registry:
         ended_since_ms=ended.complete_since_ms,
         tokens=Tokens(tokens),
         sweep=sweep,
+        restored=rules.restored,
     )
     registry = Registry.thaw(state, machines)
     _check_consistency(head, registry)

@@ -81,6 +81,7 @@ class FrozenState(NamedTuple):
     """``EndedInstances.complete_since_ms``."""
     tokens: Tokens
     sweep: Sweep
+    restored: bool
 
 
 class RegistryState:
@@ -106,6 +107,7 @@ class RegistryState:
         "log_format",
         "management",
         "quota",
+        "restored",
         "revision",
         "sweep",
         "tokens",
@@ -121,6 +123,8 @@ class RegistryState:
         """The lease clock in milliseconds. It never goes back."""
         self.log_format = LOG_FORMAT_0_1
         """Newest format of an applied entry. It decides which rules apply (``commands.LOG_FORMAT``)."""
+        self.restored = False
+        """Whether the state comes from a backup and no entry has been applied to it yet."""
         self.quota = Quota()
         """Limits of the registry. In force since log format 3."""
         self.management = Management()
@@ -306,9 +310,9 @@ class RegistryState:
 
     @property
     def unfinished(self) -> bool:
-        """Whether the last entry may have left work for the next: leases or operations to end, or a sweep."""
+        """Whether work may be waiting for the next entry: leases or operations to end, a sweep, or a restore."""
         end_ms = self.management.operations.next_end_ms
-        if self.sweep or (end_ms is not None and end_ms <= self.clock_ms):
+        if self.restored or self.sweep or (end_ms is not None and end_ms <= self.clock_ms):
             return True
         return self._leases.may_be_due(self.clock_ms)
 

@@ -211,8 +211,9 @@ def test_delta_of_a_version_the_cluster_has_not_reached() -> None:
             "responseStatus": {"errorCode": "data-not-found", "message": "Delta is not found.", "status": "fail"},
             "version": 0,
         }
-        assert "x-artemis-compacted" not in answer.headers
-    # A stale read may just be behind, a session one waits: neither may say that nothing changed.
+        assert answer.headers["x-artemis-compacted"] == "0"
+    # A node without a quorum may just be behind: it may not say that the version is unknown, or that nothing changed.
+    cluster["n1"].cut_off = True
     for level in ("stale", "session"):
         behind = delta(api, 2, x_artemis_consistency=level).json()
         assert behind["responseStatus"]["errorCode"] == "service-unavailable"

@@ -155,9 +155,13 @@ def test_a_revision_that_this_node_has_not_reached_is_waited_for() -> None:
     register(Api(cluster["n2"]), "a")
     answer = api.get("/api/watch?since=1&wait=0")
     assert (revisions(answer), answer.json()["revision"]) == ([], 1)
-    late = api.get("/api/watch?since=2&wait=0")
-    assert late.json()["response_status"]["error_code"] == "service-unavailable"
-    assert "revision 2" in late.json()["response_status"]["error_message"]
+
+
+def test_a_revision_that_the_cluster_has_not_reached_is_compacted() -> None:
+    cluster, api = scene()
+    assert api.get("/api/watch?since=2&wait=0").json()["compacted"] is True
+    cluster["n1"].cut_off = True
+    assert api.get("/api/watch?since=2&wait=0").json()["response_status"]["error_code"] == "service-unavailable"
 
 
 @pytest.mark.parametrize("since", ["0", "now"])

@@ -125,13 +125,10 @@ async def test_a_revision_that_is_too_old_is_called_compacted_and_another_one_ma
 
 
 @played
-async def test_a_node_that_has_not_reached_the_revision_sends_its_watcher_elsewhere() -> None:
+async def test_a_revision_that_the_cluster_has_not_reached_is_compacted() -> None:
     node = LoopbackCluster()["n1"]
     async with serving(node, HttpSettings(request_timeout_ms=50)) as site, site.open(WATCH) as talk:
-        await talk.say(subscribe(7))
-        code, reason = await closed(talk)
-        assert code == CloseCode.TRY_AGAIN_LATER
-        assert "revision 7" in reason
+        assert await talk.ask(subscribe(7)) == {"type": "compacted", "oldest": 0, "revision": 0}
 
 
 @played

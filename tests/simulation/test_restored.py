@@ -83,6 +83,18 @@ def test_members_without_this_backup_are_waited_for(other: str) -> None:
     assert any("this member and n2, n3 were not restored from the same backup" in reason for reason in reasons)
 
 
+def test_each_restore_of_a_backup_has_revisions_of_its_own_before_any_write() -> None:
+    _, data = former_cluster("former")
+    revisions = set[int]()
+    for seed in ("first", "second"):
+        cluster = restored(seed, data, "n1", "n2", "n3")
+        cluster.start_all()
+        settle(cluster)
+        (revision,) = {engine.state.registry.revision for engine in cluster.engines()}
+        revisions.add(revision)
+    assert len(revisions) == 2
+
+
 def test_a_member_of_the_former_cluster_cannot_join() -> None:
     """It holds more entries than the backup, and would undo the restore."""
     former, data = former_cluster("former")

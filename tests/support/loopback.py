@@ -75,6 +75,13 @@ class LoopbackCluster:
         self.log.append(encode_entry(self.clock_ms, (), self.log_format, EPOCH_MS + self.clock_ms))
         self.spread()
 
+    def restore(self, registry: Registry, at_ms: int) -> None:
+        """Give the only node the state of a restored backup, and commit a first entry at wall clock ``at_ms``."""
+        (node,) = self.nodes.values()
+        node._registry, registry.applied_index = registry, len(self.log)
+        self.log.append(encode_entry(self.clock_ms, at_ms=at_ms))
+        self.spread()
+
     def order(self, proposal: Proposal) -> int:
         """Append the proposal's entry; returns its index."""
         self.clock_ms += self.order_delay_ms

@@ -131,22 +131,18 @@ class DiscoveryRoutes:
         """All changes after ``version``, in order. The ``version`` of the answer is the next one to ask for."""
         options = self._context.options.read(request, names_revision=True)
         body = await self._context.place(request)
-        if options.consistency == "session" and body.version > options.min_revision:
-            # The client has seen this version, so the answer must not be older.
-            options = options._replace(min_revision=body.version)
+        if options.consistency == "session" and body.version > self._node.registry.revision:
+            # Either this node lags, or the version belongs to another cluster. Only a barrier tells which.
+            options = options._replace(consistency="linearizable")
         status, level = await self._context.consistency.reach(options)
         registry = self._node.registry
         revision = registry.revision
         if body.version > revision and level == "stale":
             raise Unavailable(f"this node has applied revision {revision}, not yet {body.version}", definite=True)
-        if body.version > revision:
-            # Versions of the earlier servers were times. A client that brings one hears what those servers said of a
-            # version they did not know. Nothing was compacted, and no header says so.
-            raise Refusal("data-not-found", NO_DELTA, consistency=level)
         changes = registry.changes_since(max(body.version, 0))
-        if isinstance(changes, Compacted) or body.version <= 0:
-            oldest = changes.oldest if isinstance(changes, Compacted) else 0
-            headers = [(b"x-artemis-compacted", b"%d" % oldest)]
+        # A version from the future is one of another cluster, or a time as the Java and Rust servers used.
+        if isinstance(changes, Compacted) or not 0 < body.version <= revision:
+            headers = [(b"x-artemis-compacted", b"%d" % registry.changes_oldest)]
             raise Refusal("data-not-found", NO_DELTA, consistency=level, headers=headers)
         delta = await self._by_service(request.dialect, changes)
         return Answer(request.dialect.changed(delta, revision), "success", status, revision, level)

@@ -2,7 +2,7 @@
 
 A client names the last revision it has seen (``since``), or ``now``, and the services to watch. It then gets every
 later change once and in order, with all changes of one log entry together. Each answer names the revision to continue
-from, at this node or any other. If this node has not reached ``since``, the watch waits, as a session read does.
+from, at this node or any other. If this node has not reached ``since``, it catches up with the leader first.
 """
 
 from __future__ import annotations
@@ -128,14 +128,16 @@ class Watches:
         self.counters = WatchCounters()
 
     async def reach(self, since: Since, timeout_ms: int) -> int:
-        """Wait until this node has the revision ``since``, and return it. Raises ``Unavailable``."""
+        """Wait until this node has the revision ``since``, and return where to subscribe. Raises ``Unavailable``."""
         if since == NOW:
             await self._node.barrier(timeout_ms=timeout_ms)
             return self._node.registry.revision
         self.check_well()
-        await self._node.applied(since, timeout_ms=timeout_ms)
-        self.check_well()
-        return since
+        if since > self._node.registry.revision:
+            await self._node.barrier(timeout_ms=timeout_ms)
+            self.check_well()
+        # A revision that is missing after a barrier belongs to another cluster. -1 is before all retained changes.
+        return since if since <= self._node.registry.revision else -1
 
     @contextmanager
     def subscribe(self, scope: Scope, since: int, services: frozenset[str] | None) -> Iterator[Subscription]:
