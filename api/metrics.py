@@ -246,7 +246,7 @@ def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:
 
 def of_certificates(found: Certificates | None) -> Iterator[Metric]:
     """The certificate of this node. Without one, the metrics have no values."""
-    ends, failures, errors = (found.now.not_after, found.failures, found.client_errors) if found else (None,) * 3
+    ends, failures, errors = (found.current.not_after, found.failures, found.client_errors) if found else (None,) * 3
     text = "When the certificate of this node or its CA ends, in seconds since 1970."
     yield from _gauges(("artemis_tls_not_after_seconds", text, ends))
     yield from _counters(

@@ -22,10 +22,10 @@ from starlette.types import ASGIApp
 
 from artemis.api.app import create_app
 from artemis.api.config.addresses import Address
-from artemis.api.config.rules import read_private, weaknesses
+from artemis.api.config.rules import weaknesses
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
-from artemis.api.config.table import ConfigError, quote, shown, values
+from artemis.api.config.tls import config_error, load_certificates
 from artemis.api.jobs.backups import BackupSchedule
 from artemis.api.metrics import (
     EventLoopMetrics,
@@ -53,7 +53,7 @@ from artemis.api.service.filters import DiscoveryFilters, Filter, installed
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node, NodeConfig
 from artemis.consensus.settings import Timing
-from artemis.consensus.tls.certificates import Certificates, TlsFiles
+from artemis.consensus.tls.certificates import Certificates
 from artemis.errors import InvalidInput
 
 logger = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ def bind(address: Address, key: str, kind: socket.SocketKind = socket.SOCK_STREA
 def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     """Run until the node stops; returns the exit code. ``ConfigError`` for a bad key, ``StartError`` otherwise."""
     config = live.config
-    certificates = _certificates(config)
+    certificates = load_certificates(config)
     listeners = [Listener(bind(config.listen, "listen"), certificates)]
     if config.http.plain_listen is not None:
         listeners.append(Listener(bind(config.http.plain_listen, "plain_listen")))
@@ -99,6 +99,8 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
         logger.warning(text, config.raft_listen, config.peers[config.node_id])
     for weakness in weaknesses(config):
         logger.warning("insecure: %s", weakness)
+    for problem in certificates.problems() if certificates else ():
+        logger.warning("%s", problem)
     config = _within_file_limit(config)
     audit = _audit(config)
     reload = Reload(live, certificates, audit)
@@ -172,22 +174,6 @@ def _door(config: Config, node: Node, audit: AuditLog | None) -> Door:
     return Door(node, config.http.access, _now_ms, own=own, audit=audit)
 
 
-def _certificates(config: Config) -> Certificates | None:
-    tls = config.tls
-    if tls.cert_file is None or tls.key_file is None:
-        return None
-    read_private("tls_key_file", tls.key_file)
-    try:
-        files = TlsFiles(tls.cert_file, tls.key_file, tls.ca_file, tls.crl_file)
-        return Certificates(files, tls.client_certificates)
-    except InvalidInput as exc:
-        raise _config_error(config, exc) from exc
-
-
-def _config_error(config: Config, exc: InvalidInput) -> ConfigError:
-    return ConfigError(f"{exc.field} = {quote(shown(values(config).get(exc.field)))}: {exc.rule}")
-
-
 def _dns(
     config: Config, node: Node, sockets: DnsSockets, left_out: LeftOut, filters: Mapping[str, Filter]
 ) -> DnsProcess:
@@ -230,7 +216,7 @@ def _parts(
         try:
             return await Node.start(node_config, on_fatal=on_fatal)
         except InvalidInput as exc:
-            raise _config_error(config, exc) from exc
+            raise config_error(config, exc) from exc
         except OSError as exc:
             raise _start_error(config, exc) from exc
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 
 from artemis.api.app import Application
+from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings, Reloaded
 from artemis.api.config.table import ConfigError
+from artemis.api.config.tls import tls_policy
 from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
@@ -54,13 +56,13 @@ class Reload:
             self._audit.reopen()  # first, so that invalid settings do not prevent it
         async with self._one_at_a_time:
             before = self._live.config
-            reloaded = await asyncio.to_thread(self._live.reload)
+            certificates = self._certificates
+            contexts = certificates and certificates.current
+            reloaded = await asyncio.to_thread(self._live.reload, self._reload_certificates)
             config = self._live.config
-            if (certificates := self._certificates) is not None:
-                earlier = certificates.now
-                certificates.clients = config.tls.client_certificates
-                await asyncio.to_thread(certificates.renew)
-                reloaded = reloaded._replace(certificates=certificates.now is not earlier, error=certificates.error)
+            if certificates is not None:
+                replaced = certificates.current is not contexts
+                reloaded = reloaded._replace(certificates=replaced, error=certificates.error)
             if reloaded.changed:
                 self._use(config, before, reloaded.changed)
         if reloaded.changed:
@@ -79,17 +81,28 @@ class Reload:
             await self._hangup.wait()
             self._hangup.clear()
             logger.info("SIGHUP: settings and certificate files are read again")
-            (outcome,) = await asyncio.gather(self.read(), return_exceptions=True)
-            if isinstance(outcome, ConfigError):
-                logger.error("the settings stay as they were: %s", outcome)
-            elif isinstance(outcome, BaseException):
-                logger.error("the reload failed", exc_info=outcome)
+            await _log_failure(self.read())
 
     async def watch_certificates(self) -> None:
-        """Look for changed files now and then, until cancelled."""
+        """Poll the certificate files for changes, until cancelled."""
         while self._certificates is not None:
             await asyncio.sleep(RENEW_SECONDS)
-            await asyncio.to_thread(self._certificates.renew)
+            async with self._one_at_a_time:
+                await _log_failure(asyncio.to_thread(self._reload_certificates, self._live.config))
+
+    def _reload_certificates(self, config: Config) -> None:
+        """Raises ``ConfigError`` if ``config`` changes how the certificate is used and that cannot be applied."""
+        if self._certificates is None or config.tls.key_file is None:
+            return
+        policy = tls_policy(config)
+        try:
+            read_private("tls_key_file", config.tls.key_file)  # the next start would insist on it
+        except ConfigError as exc:
+            self._certificates.reject(str(exc))
+        else:
+            self._certificates.reload(policy)
+        if self._certificates.policy != policy:
+            raise ConfigError(self._certificates.error)
 
     def _use(self, config: Config, before: Config, changed: Collection[str]) -> None:
         logs.configure(config.log_level, config.log_format)
@@ -106,6 +119,15 @@ class Reload:
         for weakness in self.deployment.weaknesses:
             if weakness not in earlier_weaknesses:
                 logger.warning("insecure: %s", weakness)
+
+
+async def _log_failure(reload: Awaitable[object]) -> None:
+    """Await a reload that has no caller to report to. No failure may end the loop that triggers the next one."""
+    (outcome,) = await asyncio.gather(reload, return_exceptions=True)
+    if isinstance(outcome, ConfigError):
+        logger.error("the settings stay as they were: %s", outcome)
+    elif isinstance(outcome, BaseException):
+        logger.error("the reload failed", exc_info=outcome)
 
 
 def announced(config: Config) -> Member:

@@ -37,19 +37,19 @@ def check(file: Path | None) -> None:
 
     Example: artemis config check /etc/artemis/member.toml
     """
-    from artemis.api.config.rules import read_private, read_secrets, weaknesses
+    from artemis.api.config.rules import read_secrets, weaknesses
     from artemis.api.config.table import ConfigError
+    from artemis.api.config.tls import load_certificates
 
     found, _ = _read(file)
     try:
         read_secrets(found)
-        if found.tls.key_file is not None:
-            read_private("tls_key_file", found.tls.key_file)
+        certificates = load_certificates(found)
     except ConfigError as exc:
         raise Failure(str(exc), EXIT_USAGE) from exc
     others = [f"{name}={address}" for name, address in found.peers.items() if name != found.node_id]
     size = f"a member of {found.cluster_name} with {', '.join(others)}" if others else "a cluster of its own"
-    open_to = weaknesses(found)
+    open_to = [*weaknesses(found), *(certificates.problems() if certificates else ())]
     lines = [
         f"{found.node_id} would be {size}.",
         f"It would serve clients at {found.advertise}, and keep its data in {found.data_dir}.",

@@ -145,11 +145,11 @@ class LiveSettings:
         self.config = complete(self._given)
         self.secrets = read_secrets(self.config)
 
-    def reload(self) -> Reloaded:
-        """Take over the settings that can change while the node runs.
+    def reload(self, validate: Callable[[Config], None] = lambda _: None) -> Reloaded:
+        """Apply the settings that can change while the node runs.
 
-        Raises ``ConfigError`` if any is wrong, or if some cannot be combined with others before a restart. Then all
-        stay as they were.
+        Raises ``ConfigError``, and changes nothing, if a setting is invalid or conflicts with one that needs a restart.
+        ``validate`` is called last, with the new configuration, and may veto it by raising ``ConfigError`` too.
         """
         given = self._read()
         wanted = values(complete(given))
@@ -160,6 +160,7 @@ class LiveSettings:
         mixed |= {key: item for key, item in given.items() if key not in fixed}
         config = complete(mixed)
         secrets = read_secrets(config)
+        validate(config)
         before, now = values(self.config), values(config)
         changed = [key for key, value in now.items() if value != before[key]]
         if secrets != self.secrets and "secret_file" not in changed:

@@ -131,7 +131,7 @@ class _Server(uvicorn.Server):
         def later(begin: Callable[[], None]) -> Callable[[], None]:
             return handshakes.add(self._turns.share(http.client), begin)
 
-        return TlsConnection(certificates.now.server, http, certificates.client_failed, later=later)
+        return TlsConnection(certificates.current.server, http, certificates.client_failed, later=later)
 
     async def main_loop(self) -> None:
         """Renew the date in answers until the node stops. uvicorn's own loop wakes ten times per second."""

@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.tls.connection import TlsConnection
+from artemis.consensus.tls.validation import peer_names
 
 TLS_HANDSHAKE = 0x16
 """First byte of a TLS connection. A plain one begins with ``handshake.MAGIC``."""
@@ -38,7 +39,7 @@ class LinkTls:
         """
         if self.mode == "off":
             return protocol
-        connection = _EitherConnection(self.certificates.now.listener, protocol, failed)
+        connection = _EitherConnection(self.certificates.current.listener, protocol, failed)
         connection.opened = opened
         return connection
 
@@ -46,7 +47,7 @@ class LinkTls:
         """The protocol of a connection that this node opens."""
         if self.mode in ("off", "accept"):
             return protocol
-        return TlsConnection(self.certificates.now.dialer, protocol, failed, server_side=False)
+        return TlsConnection(self.certificates.current.dialer, protocol, failed, server_side=False)
 
 
 class _EitherConnection(TlsConnection):
@@ -88,8 +89,4 @@ class _EitherConnection(TlsConnection):
 def names_of(transport: asyncio.BaseTransport) -> frozenset[str] | None:
     """The names in the certificate of the other end. None for a plain connection."""
     tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    if tls is None:
-        return None
-    found: dict[str, Any] = tls.getpeercert() or {}
-    subject = [value for part in found.get("subject", ()) for key, value in part if key == "commonName"]
-    return frozenset((*subject, *(value for _kind, value in found.get("subjectAltName", ()))))
+    return None if tls is None else peer_names(tls)

@@ -1,7 +1,7 @@
-"""The certificate of this node and the CAs that it trusts, from files that may change while the node runs.
+"""The node's certificate and trusted CAs, loaded from files that may change while the node runs.
 
-Each connection takes the contexts of its time. So new files hold for new connections, and open ones go on. A context is
-never changed: it would keep the CAs of earlier files, and let clients resume sessions that these had allowed.
+A connection keeps the ``SSLContext`` it was opened with, so new files affect only new connections. A reload builds new
+contexts instead of modifying the old ones, which would keep the previous CAs and resume sessions that those allowed.
 """
 
 from __future__ import annotations
@@ -13,79 +13,140 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from artemis.consensus.tls.validation import client_error, link_error
 from artemis.errors import InvalidInput
 
 logger = logging.getLogger(__name__)
 
 ClientCertificates = Literal["ignored", "accepted", "required"]
-_LIST = b"-----BEGIN X509 CRL-----"
+_CRL_HEADER = b"-----BEGIN X509 CRL-----"
 _VERIFY = {"ignored": ssl.CERT_NONE, "accepted": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
 
 
 class TlsFiles(NamedTuple):
-    """PEM files."""
+    """Paths of the PEM files."""
 
     cert_file: Path
-    """The certificate of this node, then those between it and its CA."""
+    """The node's certificate, followed by any intermediate CAs."""
     key_file: Path
     ca_file: Path | None
-    """The CAs of the other ends. None: those of the system."""
+    """CAs that sign the certificates of peers and clients. None means the system's CAs."""
     crl_file: Path | None = None
-    """Revocation lists: certificates that open no connection any more."""
+    """Certificate revocation lists."""
+
+
+class TlsPolicy(NamedTuple):
+    """The settings that decide how the certificate is used, and therefore what it must contain."""
+
+    clients: ClientCertificates = "ignored"
+    node_id: str | None = None
+    """The name that peers expect. None if connections between members do not use TLS."""
+    host: str | None = None
+    """The name that clients expect. None if the advertised URL is not HTTPS."""
 
 
 class Contexts(NamedTuple):
-    """What connections need that begin now."""
+    """The SSL contexts built from one version of the files."""
 
     server: ssl.SSLContext
-    """For clients that connect to this node."""
+    """Accepts HTTP clients."""
     listener: ssl.SSLContext
-    """For members that connect to this one. Both ends of a link compare the names in the certificates themselves."""
+    """Accepts other members. Neither it nor ``dialer`` checks names: the handshake between members does."""
     dialer: ssl.SSLContext
     not_after: float
-    """When the certificate or the last of the CAs ends, in seconds since 1970. Then nobody connects any more."""
+    """Unix time at which the certificate or the longest-lived CA expires, whichever is earlier."""
+    leaf: bytes
+    """The node's own certificate, in DER."""
+
+    @property
+    def cas(self) -> list[bytes]:
+        """The certificates of ``ca_file``, in DER."""
+        return self.listener.get_ca_certs(binary_form=True)
 
 
 class Certificates:
-    """Certificate, key and CAs, read again by ``renew``."""
+    """The active TLS contexts of a node. ``reload`` replaces them only with ones that work."""
 
-    def __init__(self, files: TlsFiles, clients: ClientCertificates = "ignored") -> None:
-        """Raises ``InvalidInput``, which names the field of ``TlsFiles`` after ``tls_``."""
+    def __init__(self, files: TlsFiles, policy: TlsPolicy | None = None) -> None:
+        """Raises ``InvalidInput``, whose field is the name of the setting to fix."""
         self._files = files
-        self.clients: ClientCertificates = clients
-        """Whether clients show certificates, from the next ``renew`` on."""
-        self._read = _read(files), clients
-        self.now = _load(files, *self._read)
+        self.policy = policy or TlsPolicy()
+        self._contents = _read(files)
+        self.current = _load(files, self._contents, self.policy.clients)
         self.error: str | None = None
-        """Why the present files are not used."""
+        """Why the last reload was rejected, or None if it succeeded."""
         self.failures = 0
-        """How often changed files could not be used."""
+        """The number of rejected reloads."""
         self.client_errors = 0
-        """Connections of clients that TLS ended."""
+        """The number of client connections closed by a TLS error."""
 
-    def renew(self) -> None:
-        """Read the files again. If they have changed and are broken, the earlier contexts stay, and the log says why.
+    def problems(self) -> list[str]:
+        """Return the reasons why clients or peers would reject the active certificate."""
+        found = _problems(self.current, self.policy)
+        found.pop("chain", None)  # clients may well trust a CA that this node does not know
+        return [f"tls_cert_file: {problem}" for problem in found.values()]
 
-        Takes milliseconds, or as long as the disk does: call it in a thread.
+    def reload(self, policy: TlsPolicy | None = None) -> None:
+        """Apply changed files and a changed policy together, or keep both as they are and set ``error``.
+
+        Blocks on the disk, so call it in a thread.
         """
+        policy = policy or self.policy
         try:
-            found = _read(self._files), self.clients
-            if found == self._read:
-                self.error = None
-                return
-            self.now = _load(self._files, *found)
+            contents = _read(self._files)
+            if (contents, policy) != (self._contents, self.policy):
+                candidate = _load(self._files, contents, policy.clients)
+                self._validate(candidate, policy, files_changed=contents != self._contents)
+                if (contents, policy.clients) != (self._contents, self.policy.clients):
+                    self.current = candidate
+                    logger.info("new connections use the changed certificate files")
+                self._contents, self.policy = contents, policy
         except InvalidInput as exc:
-            self.failures += 1
-            self.error = str(exc)
-            logger.error("the changed certificate files are not used, and the earlier ones stay: %s", exc)
+            self.reject(str(exc))
         else:
-            self._read, self.error = found, None
-            logger.info("new connections use the changed certificate files")
+            self.error = None
+
+    def reject(self, reason: str) -> None:
+        """Record and log a reload that was not applied."""
+        self.failures += 1
+        self.error = reason
+        logger.error("certificate reload rejected; the previous certificate stays in use: %s", reason)
 
     def client_failed(self, error: ssl.SSLError) -> None:
-        """TLS ended the connection of a client."""
         self.client_errors += 1
         logger.debug("TLS ended the connection of a client: %s", error)
+
+    def _validate(self, candidate: Contexts, policy: TlsPolicy, *, files_changed: bool) -> None:
+        before, after = _problems(self.current, self.policy), _problems(candidate, policy)
+        for check, problem in after.items():
+            # Behind a proxy, or with a CA that only the clients know, a working certificate fails these two checks
+            # too, and it must remain renewable. An existing problem must not block a change of settings either.
+            tolerated = check == "host" or (check == "chain" and before.get(check) == problem) or not files_changed
+            if not (tolerated and check in before):
+                raise InvalidInput("tls_cert_file", problem)
+        if self.policy.node_id is None or policy.node_id is None or "link" in before:
+            return
+        # The other members probably still have files like the ones being replaced.
+        old, new = self.current, candidate
+        for server, cas in ((new.server, old.cas), (old.server, new.cas)):
+            if old.cas != new.cas and (error := client_error(server, cas)):
+                steps = "first add the new CA on every member, then replace the certificates, then remove the old CA"
+                raise InvalidInput("tls_ca_file", f"would cut off members with the previous files ({error}); {steps}")
+
+
+def _problems(contexts: Contexts, policy: TlsPolicy) -> dict[str, str]:
+    """Return a description of each failed check, by the name of the check."""
+    found: dict[str, str] = {}
+    if policy.node_id is not None and (error := link_error(contexts.dialer, contexts.listener, policy.node_id)):
+        found["link"] = f"other members would reject it: {error}"
+    # Trusting the certificate itself separates its dates, usage and names from the question of who signed it.
+    if error := client_error(contexts.server, [contexts.leaf]):
+        found["leaf"] = f"clients would reject it: {error}"
+    elif policy.host is not None and client_error(contexts.server, [contexts.leaf], host=policy.host):
+        found["host"] = f"clients would reject it: it does not name the advertised host {policy.host}"
+    if error := client_error(contexts.server, contexts.cas, system_cas=True):
+        found["chain"] = f"neither tls_ca_file nor the system's CAs verify it: {error}"
+    return found
 
 
 def _read(files: TlsFiles) -> list[bytes]:
@@ -99,11 +160,24 @@ def _read(files: TlsFiles) -> list[bytes]:
 
 
 def _load(files: TlsFiles, contents: list[bytes], clients: ClientCertificates) -> Contexts:
-    from cryptography import x509  # takes 20 ms, for nodes with TLS only
+    # OpenSSL reads the files again by path, so make sure that it saw the same ``contents``.
+    try:
+        contexts = _build_contexts(files, contents, clients)
+    except OSError as exc:
+        raise InvalidInput("tls_cert_file", f"cannot be loaded: {exc}") from exc
+    if _read(files) != contents:
+        raise InvalidInput("tls_cert_file", "the files changed while they were read")
+    return contexts
+
+
+def _build_contexts(files: TlsFiles, contents: list[bytes], clients: ClientCertificates) -> Contexts:
+    # Imported here because it takes 20 ms, which nodes without TLS need not pay.
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
 
     try:
-        ends = [each.not_valid_after_utc.timestamp() for each in x509.load_pem_x509_certificates(contents[0])]
-    except ValueError as exc:
+        chain = x509.load_pem_x509_certificates(contents[0])
+    except (ValueError, x509.InvalidVersion) as exc:
         raise InvalidInput("tls_cert_file", "has no PEM certificate") from exc
     try:
         dialer = ssl.create_default_context(cafile=files.ca_file)
@@ -126,39 +200,40 @@ def _load(files: TlsFiles, contents: list[bytes], clients: ClientCertificates) -
             rule = f"is not a PEM key without a password that belongs to tls_cert_file ({exc.reason or exc})"
             raise InvalidInput("tls_key_file", rule) from exc
     if files.crl_file is not None:
-        server.sslobject_class = listener.sslobject_class = dialer.sslobject_class = _refusing(contents[3])
-    authorities = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in listener.get_ca_certs()]
-    return Contexts(server, listener, dialer, min(*ends, max(authorities, default=math.inf)))
+        server.sslobject_class = listener.sslobject_class = dialer.sslobject_class = _crl_checker(contents[3])
+    ca_expiries = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in listener.get_ca_certs()]
+    not_after = min(*(each.not_valid_after_utc.timestamp() for each in chain), max(ca_expiries, default=math.inf))
+    return Contexts(server, listener, dialer, not_after, chain[0].public_bytes(Encoding.DER))
 
 
-def _refusing(lists: bytes) -> type[ssl.SSLObject]:
-    """Connections that refuse revoked certificates. Raises ``InvalidInput``.
+def _crl_checker(lists: bytes) -> type[ssl.SSLObject]:
+    """Return an ``SSLObject`` class that rejects revoked certificates. Raises ``InvalidInput``.
 
-    OpenSSL can do this too. But it refuses every certificate when a list is out of date, or when a CA has none: an old
-    file would stop the cluster. Here a list holds until there is a newer one.
+    OpenSSL's own check rejects every certificate when a list is out of date or a CA has none, so a stale file would
+    stop the cluster. Here a list stays valid until it is replaced.
     """
     from cryptography import x509
 
     revoked: defaultdict[x509.Name, set[int]] = defaultdict(set)
     try:
-        for part in lists.split(_LIST)[1:]:
-            found = x509.load_pem_x509_crl(_LIST + part)
+        for part in lists.split(_CRL_HEADER)[1:]:
+            found = x509.load_pem_x509_crl(_CRL_HEADER + part)
             revoked[found.issuer].update(entry.serial_number for entry in found)
     except ValueError:
         revoked.clear()
     if not revoked:
         raise InvalidInput("tls_crl_file", "has no PEM revocation lists")
 
-    class Refusing(ssl.SSLObject):
+    class CrlCheckingObject(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
-            shown = self.getpeercert(binary_form=True)
-            if shown is None:
+            der = self.getpeercert(binary_form=True)
+            if der is None:
                 return
-            certificate = x509.load_der_x509_certificate(shown)
+            certificate = x509.load_der_x509_certificate(der)
             if certificate.serial_number in revoked.get(certificate.issuer, ()):
                 error = ssl.SSLCertVerificationError(1, text := "certificate revoked")
                 error.verify_message = text
                 raise error
 
-    return Refusing
+    return CrlCheckingObject

@@ -151,7 +151,7 @@ def test_much_garbage_at_once_is_refused_and_leaves_nothing(
     async def scenario() -> None:
         tls = member("n2")
         assert tls is not None
-        context = tls.certificates.now.dialer if encrypted else None
+        context = tls.certificates.current.dialer if encrypted else None
         async with Nodes("n1", "n2", started=("n1",), tls={"n1": member("n1")}) as nodes:
             reader, writer = await asyncio.open_connection(*nodes.members["n1"], ssl=context)
             writer.write(b"x" * 10_000)

@@ -16,7 +16,7 @@ from cryptography import x509
 from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, Authority
 from artemis.client.certificates import tls_context
-from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles
+from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
 from artemis.consensus.tls.connection import RECORD_BYTES, TURN_BYTES, Later, TlsConnection
 from artemis.errors import InvalidInput
 from tests.support.cycles import freed_at_once
@@ -82,7 +82,7 @@ class Talk:
         later: Later | None = None,
     ) -> None:
         self.tcp = ToldTransport()
-        self.server = TlsConnection(certificates.now.server, Echo(), certificates.client_failed, later=later)
+        self.server = TlsConnection(certificates.current.server, Echo(), certificates.client_failed, later=later)
         self.server.connection_made(self.tcp)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.client = client.wrap_bio(self._incoming, self._outgoing, server_hostname="localhost")
@@ -209,7 +209,7 @@ def test_a_connection_without_a_handshake_is_freed_at_once(files: Files, connect
         def later(self, begin: Callable[[], None]) -> Callable[[], None]:
             return begin
 
-    context = Certificates(files.node).now.server
+    context = Certificates(files.node).current.server
     with freed_at_once(TlsConnection):
         connection = TlsConnection(context, holder := Holder(), print, later=holder.later)
         if connects:
@@ -232,7 +232,7 @@ def test_little_is_read_while_a_handshake_waits(files: Files) -> None:
 def test_a_certificate_of_the_client_may_be_required(
     files: Files, clients: ClientCertificates, shown: bool, served: bool
 ) -> None:
-    certificates = Certificates(files.node, clients)
+    certificates = Certificates(files.node, TlsPolicy(clients))
     talk = Talk(certificates, files.client_context(certificate=shown))
     talk.shake_hands()
     if served:
@@ -246,14 +246,14 @@ def test_a_certificate_of_the_client_may_be_required(
 
 
 def test_new_files_hold_for_new_connections_and_open_ones_go_on(files: Files) -> None:
-    certificates = Certificates(files.node, "required")
+    certificates = Certificates(files.node, TlsPolicy("required"))
     client = files.client_context(certificate=True)
     before = Talk(certificates, client)
     before.shake_hands()
-    certificates.renew()
-    assert certificates.now.server is before.server.get_extra_info("sslcontext"), "nothing has changed"
+    certificates.reload()
+    assert certificates.current.server is before.server.get_extra_info("sslcontext"), "nothing has changed"
     files.put(OTHER_CA)
-    certificates.renew()
+    certificates.reload()
     assert before.ask(b"x") == b"x"
     after = Talk(certificates, files.client_context(certificate=True))
     after.shake_hands()
@@ -267,7 +267,7 @@ def test_the_end_is_that_of_the_certificate_or_of_its_authority(files: Files, da
     issued = CA.issue("n1", days=days)
     files.node.cert_file.write_bytes(issued.certificate)
     files.node.key_file.write_bytes(issued.key)
-    left_days = (Certificates(files.node).now.not_after - time.time()) / 86_400
+    left_days = (Certificates(files.node).current.not_after - time.time()) / 86_400
     assert left_days == pytest.approx(min(days, CA_DAYS), abs=1)
 
 
@@ -281,14 +281,14 @@ def test_broken_files_leave_the_earlier_ones(files: Files, caplog: pytest.LogCap
     certificates = Certificates(files.node)
     client = files.client_context()
     files.node.key_file.write_bytes(CA.issue("n1").key)
-    certificates.renew()
+    certificates.reload()
     assert certificates.failures == 1
     assert "tls_key_file" in caplog.text
     talk = Talk(certificates, client)
     talk.shake_hands()
     assert talk.ask(b"x") == b"x"
     files.put(CA)
-    certificates.renew()
+    certificates.reload()
     assert certificates.failures == 1
 
 
@@ -303,19 +303,19 @@ def test_a_revoked_certificate_opens_no_connection_from_then_on(tmp_path: Path) 
     def open_doors(certificates: Certificates) -> list[str]:
         found = []
         for name in ("n1", "orders", "billing"):
-            talk = Talk(certificates, Certificates(files(name)).now.dialer)
+            talk = Talk(certificates, Certificates(files(name)).current.dialer)
             talk.shake_hands()
             found += [name] if not talk.tcp.closing and talk.ask(b"x") == b"x" else []
         return found
 
     assert tools.main(["tls", "revoke", str(home), "billing"]) == 0
-    certificates = Certificates(files("n1", home / "crl.pem"), "required")
+    certificates = Certificates(files("n1", home / "crl.pem"), TlsPolicy("required"))
     assert open_doors(certificates) == ["n1", "orders"]
     assert tools.main(["tls", "revoke", str(home), "orders"]) == 0
-    certificates.renew()
+    certificates.reload()
     assert open_doors(certificates) == ["n1"]
     assert tools.main(["tls", "revoke", str(home), "n1"]) == 0
-    member = Talk(certificates, Certificates(files("n1", home / "crl.pem")).now.dialer)
+    member = Talk(certificates, Certificates(files("n1", home / "crl.pem")).current.dialer)
     with pytest.raises(ssl.SSLError, match="certificate revoked"):
         member.shake_hands()
 
@@ -347,7 +347,7 @@ def test_the_error_names_the_setting(
 
 
 def test_a_client_reads_its_files_again_when_they_change(files: Files, caplog: pytest.LogCaptureFixture) -> None:
-    certificates = Certificates(files.node, "required")
+    certificates = Certificates(files.node, TlsPolicy("required"))
     client = tls_context(str(files.client.ca_file), (str(files.client.cert_file), str(files.client.key_file)))
 
     def served() -> bool:
@@ -360,7 +360,7 @@ def test_a_client_reads_its_files_again_when_they_change(files: Files, caplog: p
     assert served()
     assert "changed certificates are not used: cert: " in caplog.text
     files.put(OTHER_CA)
-    certificates.renew()
+    certificates.reload()
     assert served()
 
 
