@@ -25,7 +25,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.sockets import Sockets
+from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
 from artemis.api.protocols.artemis.push.sessions import KINDS, Sessions
 from artemis.api.protocols.artemis.watch.shared import Watches
@@ -256,7 +256,7 @@ def of_certificates(found: Certificates | None) -> Iterator[Metric]:
 
 
 def of_node(
-    context: HandlerContext, sessions: Sessions, watches: Watches, sockets: Sockets, views: Views
+    context: HandlerContext, sessions: Sessions, watches: Watches, sockets: OpenSockets, views: Views
 ) -> Iterator[Metric]:
     """State of the node, read at each scrape."""
     build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
@@ -402,7 +402,7 @@ def _sessions(sessions: Sessions) -> Iterator[Metric]:
         yield _with(CounterMetricFamily(f"artemis_push_{name}", text, labels=labels), values)
 
 
-def _sockets(sockets: Sockets) -> Iterator[Metric]:
+def _sockets(sockets: OpenSockets) -> Iterator[Metric]:
     is_open = GaugeMetricFamily("artemis_sockets", "Open WebSockets by kind.", labels=("kind",))
     yield _with(is_open, sockets.open.items())
     refused = "WebSockets refused because of sockets_max."

@@ -6,12 +6,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Collection
 
-from artemis.api.app import Application
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings, Reloaded
 from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import tls_policy
+from artemis.api.http.application import Application
 from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs

@@ -15,7 +15,7 @@ import re
 import selectors
 import time
 from asyncio import Transport, selector_events
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 from unittest.mock import patch
@@ -25,8 +25,8 @@ import uvloop
 
 from artemis.api import app
 from artemis.api.cli import node
-from artemis.api.http.endpoints import Endpoint, OpenPaths, http_endpoints, open_paths, socket_endpoints
-from artemis.api.http.sockets import SocketEndpoint
+from artemis.api.http.application import Application
+from artemis.api.http.routing import ApiRoute, SocketRoute, walk
 from benchmarks.wrk import BenchmarkError
 
 VARIABLE = "METER"
@@ -138,26 +138,17 @@ def _kept(function: Callable[P, T], keep: Callable[[T], None]) -> Callable[P, T]
 def main() -> None:
     """Run a node. Its command line is that of ``artemis-node``."""
     meter = Meter(Path(os.environ[VARIABLE]))
-    found: dict[tuple[str, str], list[str]] = {}
 
-    def keep_endpoints(endpoints: Mapping[str, Endpoint]) -> None:
-        for path, endpoint in endpoints.items():
-            for method in endpoint.handlers:
-                found.setdefault((endpoint.operation, method), []).append(path)
-
-    def keep_open(served: OpenPaths) -> None:
-        for method, path, endpoint in served.rows:
-            found.setdefault((endpoint.operation, method), []).append(_VARIABLE_PART.sub("big", path))
-
-    def keep_sockets(endpoints: Mapping[str, SocketEndpoint]) -> None:
-        for path, endpoint in endpoints.items():
-            found.setdefault((endpoint.kind, "WS"), []).append(path)
-
-    def keep_others(made: app.Application) -> None:
-        """Called last."""
-        for path in made.other_rights:
-            found[path, "GET"] = [path]
-        found["unknown path", "GET"] = ["/api/nothing"]
+    def tell_targets(made: Application) -> None:
+        found: dict[tuple[str, str], list[str]] = {("unknown path", "GET"): ["/api/nothing"]}
+        for path, route in walk(made.routes):
+            if isinstance(route, SocketRoute):
+                found.setdefault((route.operation, "WS"), []).append(path)
+            elif isinstance(route, ApiRoute):
+                for method in sorted(route.methods - {"HEAD"}) if route.include_in_schema else ():
+                    found.setdefault((route.operation, method), []).append(_VARIABLE_PART.sub("big", path))
+            elif route.methods == {"GET", "HEAD"}:
+                found[path, "GET"] = [path]
         meter.tell_targets([Target(name, method, paths) for (name, method), paths in found.items()])
 
     selector = _Selector(meter.numbers)
@@ -165,10 +156,7 @@ def main() -> None:
     with (
         patch.object(uvloop, "new_event_loop", lambda: asyncio.SelectorEventLoop(selector)),
         patch.object(transport, "writelines", lambda *args: selector.write_uncounted(*args)),
-        patch.object(app, "http_endpoints", _kept(http_endpoints, keep_endpoints)),
-        patch.object(app, "open_paths", _kept(open_paths, keep_open)),
-        patch.object(app, "socket_endpoints", _kept(socket_endpoints, keep_sockets)),
-        patch.object(app, "Application", _kept(app.Application, keep_others)),
+        patch.object(app, "Application", _kept(Application, tell_targets)),
     ):
         node.main()
 

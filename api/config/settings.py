@@ -223,6 +223,9 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         Literal["refuse", "stale"],
         "Reads that do not ask for a consistency, when there is no majority: refuse them or return stale data.",
     ] = "refuse"
+    fast_path: Annotated[
+        bool, "Serve lookups, heartbeats and registrations without the router. Affects only speed."
+    ] = True
     consul: Annotated[bool, "Answer clients of Consul, under /v1/."] = False
     rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
     rate_limits: Annotated[RateLimits, f"Maximum number of requests of one client in {WINDOW_S} s, by operation."] = {}

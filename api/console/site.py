@@ -14,7 +14,7 @@ from zlib import crc32
 import orjson
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 
 from artemis.api.console.asking import Api, Refused, Row
 from artemis.api.console.live import Live
@@ -66,10 +66,9 @@ HEADERS: Final = {
 class Site:
     """Serves everything below ``/ui/``."""
 
-    def __init__(self, app: ASGIApp, context: HandlerContext, streams: Budget) -> None:
-        """``app``: the API. ``streams``: how many clients may listen for changes."""
+    def __init__(self, context: HandlerContext, streams: Budget) -> None:
+        """``streams``: how many clients may listen for changes."""
         self.live = Live(context.node)
-        self._app = app
         self._now_ms = context.now_ms
         self._client_of = context.budgets.client_of
         self._streams = streams
@@ -110,8 +109,6 @@ class Site:
 
     async def _serve(self, request: Request) -> Response:
         """Raises ``Refused``."""
-        if not request.url.path.startswith(ROOT):
-            return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
         name, query = request.url.path.removeprefix(ROOT), request.query_params
         if name.startswith("static/"):
             return self._file(name.removeprefix("static/"))
@@ -207,7 +204,7 @@ class Site:
             raise Refused(HTTPStatus.UNAUTHORIZED, "this is no token")
         try:
             # Tokens are always checked there.
-            await Api(self._app, request.scope, secret, self._now_ms()).read("tokens")
+            await Api(request.app, request.scope, secret, self._now_ms()).read("tokens")
         except Refused as refused:
             if refused.status != HTTPStatus.FORBIDDEN:  # then it is valid, but not an administrator's
                 raise
@@ -221,7 +218,7 @@ class Site:
         try:
             self._streams.take(client)
         except LimitReached as fault:
-            await Response(fault.message, fault.status, HEADERS)(request.scope, request.receive, send)
+            await Response(fault.message, HTTPStatus.SERVICE_UNAVAILABLE, HEADERS)(request.scope, request.receive, send)
             return
         try:
             shown = request.headers.get("last-event-id") or request.query_params.get("state", "")
@@ -232,7 +229,7 @@ class Site:
             self._streams.give(client)
 
     def _api(self, request: Request, seen: str = "") -> Api:
-        return Api(self._app, request.scope, request.cookies.get(COOKIE), self._now_ms(), seen)
+        return Api(request.app, request.scope, request.cookies.get(COOKIE), self._now_ms(), seen)
 
     def _file(self, name: str) -> Response:
         if name not in self._files:

@@ -7,14 +7,15 @@ from http import HTTPStatus
 from typing import Literal, TypeVar, get_args
 
 import msgspec
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import Consistency, HttpSettings
-from artemis.api.http.answers import NOT_APPLIED, UNKNOWN, Answer, Refusal
 from artemis.api.http.cache import EncodedChanges, EncodedServices, ShownRecords
-from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import OptionReader
 from artemis.api.http.rate_limits import RateLimits
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Refusal, write_failed
 from artemis.api.protocols.artemis.dialects import WRITES, Dialect, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody, WriteBody, read_place, read_query, read_write
 from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
@@ -32,7 +33,6 @@ JAVA = Java()
 SNAKE = Snake()
 RUST = Snake(CAMEL_NAMES)
 
-Handler = Callable[[Request], Awaitable[Answer]]
 Plane = Literal["registry", "discovery"]
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -66,26 +66,28 @@ class HandlerContext:
         self.shown = shown
         self.changes = EncodedChanges(settings.change_cache_bytes_max)
 
-    def dialect(self, naming: Naming | None, request: Request) -> Dialect:
+    def dialect(self, naming: Naming | None, request: ApiRequest) -> Dialect:
         """The dialect of the answer: that of the request's spelling, or the default of its path."""
         if naming is not None:
-            request.dialect = SNAKE if naming == "snake" else request.spoken.camel
+            request.dialect = SNAKE if naming == "snake" else request.dialects.camel
         return request.dialect
 
-    async def place(self, request: Request) -> ServiceBody:
+    async def place(self, request: ApiRequest) -> ServiceBody:
         """What a request says in its body or, with GET, its query. Its spelling decides the dialect of the answer."""
-        if request.scope["method"] == "GET":
+        if request.method == "GET":
             body = read_query(request.query)
         else:
             settings = self.settings
-            body = read_place(await request.body(settings.body_bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
+            body = read_place(await request.read_json(settings.body_bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
         self.dialect(body.naming, request)
         return body
 
-    async def written(self, request: Request) -> WriteBody:
+    async def written(self, request: ApiRequest) -> WriteBody:
         """The instances or keys of a write. Their spelling decides the dialect of the answer."""
         settings = self.settings
-        body = await read_write(await request.body(settings.body_bytes_max, settings.items_max, VALUES_PER_INSTANCE))
+        body = await read_write(
+            await request.read_json(settings.body_bytes_max, settings.items_max, VALUES_PER_INSTANCE)
+        )
         self.dialect(body.naming, request)
         return body
 
@@ -110,12 +112,12 @@ class HandlerContext:
         if misplaced is not None:
             raise Refusal("no-permission", misplaced)
 
-    async def sent(self, request: Request, shape: type[S]) -> S:
-        """The body of a request of operators. Raises ``HttpFault`` (400), which names the field.
+    async def sent(self, request: ApiRequest, shape: type[S]) -> S:
+        """The body of a request of operators. Raises ``HTTPException`` (400), which names the field.
 
         Unknown fields are refused: with a misspelled ``dry_run`` an order would be carried out.
         """
-        content = (await request.body(self.settings.body_bytes_max)).content
+        content = (await request.read_json(self.settings.body_bytes_max)).content
         try:
             return msgspec.json.decode(content, type=shape)
         except msgspec.ValidationError as exc:
@@ -129,25 +131,25 @@ class HandlerContext:
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
             raise bad_request(f"body: must be a JSON object ({exc})") from exc
 
-    def told(self, request: Request, fields: Mapping[str, object], level: Consistency | None = None) -> Answer:
+    def told(self, request: ApiRequest, fields: Mapping[str, object], level: Consistency | None = None) -> ApiResponse:
         """Answer with what this node knows now."""
         body = request.dialect.reported(fields)
-        return Answer(body, "success", self.node.status(), self.node.registry.revision, level)
+        return ApiResponse(body, "success", self.node.status(), self.node.registry.revision, level)
 
-    async def reported(self, request: Request, found: Callable[[], Awaitable[Mapping[str, object]]]) -> Answer:
+    async def reported(self, request: ApiRequest, found: Callable[[], Awaitable[Mapping[str, object]]]) -> ApiResponse:
         """Answer a question of operators. ``found`` makes the fields when this node can give the wanted consistency."""
         status, level = await self.consistency.reach(self.options.read(request))
         revision = self.node.registry.revision
-        return Answer(request.dialect.reported(await found()), "success", status, revision, level)
+        return ApiResponse(request.dialect.reported(await found()), "success", status, revision, level)
 
-    def refused(self, request: Request, kind: Kind, exc: Refusal | ArtemisError) -> Answer:
+    def refused(self, request: ApiRequest, kind: Kind, exc: Refusal | ArtemisError) -> ApiResponse:
         """The answer to a request that its handler refused as a whole."""
         is_write = kind in WRITES
         if isinstance(exc, ArtemisError):
             plane: Plane = "registry" if is_write else "discovery"
             exc = self.refusal(exc, plane if isinstance(request.dialect, Java) else None)
         headers = exc.headers + (NOT_APPLIED if exc.definite else UNKNOWN) if is_write else exc.headers
-        return Answer(
+        return ApiResponse(
             request.dialect.failed(kind, exc.code, exc.message),
             exc.code,
             self.node.status(),
@@ -184,10 +186,10 @@ class HandlerContext:
         )
 
 
-def not_acknowledged(exc: Unavailable) -> HttpFault:
+def not_acknowledged(exc: Unavailable) -> HTTPException:
     """HTTP 503 for a change. It says whether the change may still happen."""
     text = exc.message if exc.definite else f"{exc.message}; the change may still happen"
-    return HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, text, headers=NOT_APPLIED if exc.definite else UNKNOWN)
+    return write_failed(HTTPStatus.SERVICE_UNAVAILABLE, text, definite=exc.definite)
 
 
 def _misplaced(name: str, sent: str | None, own: str) -> str | None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from artemis.api.config.settings import CONSISTENCIES, Consistency, HttpSettings
-from artemis.api.http.faults import bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.requests import (
     CONSISTENCY,
     IF_MATCH,
@@ -25,7 +25,7 @@ from artemis.api.http.requests import (
     OPTION_HEADERS,
     REQUEST_ID,
     TIMEOUT_MS,
-    Request,
+    ApiRequest,
 )
 from artemis.api.protocols.artemis.dialects.reading import whole_number
 from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
@@ -83,12 +83,12 @@ class OptionReader:
         self._write_default = WriteOptions(None, settings.request_timeout_ms)
 
     def read(
-        self, request: Request, *, names_revision: bool = False, default: Consistency | None = None
+        self, request: ApiRequest, *, names_revision: bool = False, default: Consistency | None = None
     ) -> ReadOptions:
         """The options of a read. ``names_revision``: the request itself names the revision that the client has seen.
         ``default``: the level of a request that names none, instead of that in the settings."""
         unnamed = self._read_default if default is None else self._by_level[default.encode()]
-        headers = request.headers
+        headers = request.raw_headers
         if not request.scope["query_string"] and not (
             MIN_REVISION in headers or MAX_STALE_MS in headers or TIMEOUT_MS in headers or INSTANCE_REVISIONS in headers
         ):
@@ -113,9 +113,9 @@ class OptionReader:
             _boolean(given, INSTANCE_REVISIONS),
         )
 
-    def write(self, request: Request) -> WriteOptions:
-        """The options of a write. Raises ``HttpFault`` (400)."""
-        headers = request.headers
+    def write(self, request: ApiRequest) -> WriteOptions:
+        """The options of a write. Raises ``HTTPException`` (400)."""
+        headers = request.raw_headers
         if not request.scope["query_string"] and not (
             REQUEST_ID in headers or TIMEOUT_MS in headers or IF_MATCH in headers or IF_NONE_MATCH in headers
         ):
@@ -139,7 +139,7 @@ class OptionReader:
 
 
 def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> dict[str, str]:
-    """The query by parameter name. Only ``services`` may be repeated. Raises ``HttpFault``."""
+    """The query by parameter name. Only ``services`` may be repeated. Raises ``HTTPException``."""
     known = {name.replace("-", ""): name for name in names}
     given: dict[str, str] = {}
     for sent, value in query:
@@ -153,7 +153,7 @@ def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> d
 
 
 def read_number(given: Mapping[str, str], name: str, default: int, allowed: range, unit: str = "") -> int:
-    """One of the parameters that ``read_parameters`` returns. Raises ``HttpFault``."""
+    """One of the parameters that ``read_parameters`` returns. Raises ``HTTPException``."""
     text = given.get(name)
     value = default if text is None else whole_number(text)
     if value is None or (text is not None and value not in allowed):
@@ -166,7 +166,7 @@ def option_named(parameter: str) -> bytes | None:
     return _QUERY_NAMES.get(parameter.lower().replace("-", "").replace("_", "").removeprefix("xartemis"))
 
 
-def _given(request: Request) -> dict[bytes, str]:
+def _given(request: ApiRequest) -> dict[bytes, str]:
     """The options by the names of their headers."""
     query = request.query if request.scope["query_string"] else ()
     in_query = [(header, value) for name, value in query if (header := option_named(name)) is not None]

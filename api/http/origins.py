@@ -21,15 +21,23 @@ from http import HTTPStatus
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from artemis.api.config.settings import HttpSettings
-from artemis.api.http.faults import Headers, HttpFault, shown
+from starlette.exceptions import HTTPException
 
-_SIGNS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.errors import shown
+from artemis.api.http.responses import Headers
+
+_BROWSER_HEADERS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
 ANY = "*"
 
 
-class Browsers:
-    """Checks the headers of requests."""
+def may_be_browser(headers: Headers) -> bool:
+    """Whether a request has any header that browsers send. If not, the ``OriginPolicy`` allows it."""
+    return not _BROWSER_HEADERS.isdisjoint(dict(headers))
+
+
+class OriginPolicy:
+    """Decides by ``Origin`` and ``Host`` which requests of browsers are served."""
 
     def __init__(self, settings: HttpSettings, own_urls: Callable[[], Iterable[str]]) -> None:
         """``own_urls`` returns the URLs that the members advertise."""
@@ -41,24 +49,21 @@ class Browsers:
         self._origins = frozenset(origin.lower() for origin in settings.allowed_origins)
         self._hosts = frozenset(host.lower() for host in settings.allowed_hosts)
 
-    def admit(self, headers: Headers) -> Headers:
-        """The headers that let a page of another origin read the answer; none for other clients.
+    def check(self, headers: Headers) -> Headers:
+        """Return the CORS headers for the response; none unless a page of another origin sent the request.
 
-        Raises ``HttpFault``: 421 for an unknown host, 403 for a foreign origin.
+        Raises ``HTTPException``: 421 for an unknown host, 403 for a foreign origin.
         """
-        for name, _value in headers:
-            if name in _SIGNS:
-                return self._admit_browser(dict(headers))
-        return []
-
-    def _admit_browser(self, given: dict[bytes, bytes]) -> Headers:
+        if not may_be_browser(headers):
+            return []
+        given = dict(headers)
         origin = given.get(b"origin")
         if origin is None and b"sec-fetch-site" not in given and b"sec-fetch-mode" in given:
             return []
         host = given.get(b"host", b"").decode("latin-1").lower()
         name = _name_of(host)
         if not (_is_private(name) or name in self._hosts or name in map(_host_of, self._own_urls())):
-            raise HttpFault(
+            raise HTTPException(
                 HTTPStatus.MISDIRECTED_REQUEST, f"Host: {shown(name)} is unknown; allowed_hosts lets browsers use it"
             )
         # Behind a proxy the host may have changed, but the browser has compared the origins itself.
@@ -68,7 +73,7 @@ class Browsers:
         if page.partition("://")[2] == host:
             return []
         if ANY not in self._origins and page not in self._origins:
-            raise HttpFault(
+            raise HTTPException(
                 HTTPStatus.FORBIDDEN, f"Origin: {shown(page)} may not use this node; allowed_origins lets it"
             )
         return [

@@ -6,12 +6,14 @@ import asyncio
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Scope
 
 from artemis.api.http.cache import reads_header
-from artemis.api.http.faults import ClientGone, HttpFault, bad_request, shown, too_large
+from artemis.api.http.errors import bad_request, shown, too_large
 from artemis.api.protocols.artemis.dialects import Spoken
 from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.server.limits import Budgets
@@ -36,9 +38,6 @@ OPTION_HEADERS = (
     IF_NONE_MATCH,
 )
 
-_WANTED = frozenset(
-    (b"accept", b"accept-encoding", b"content-type", b"content-encoding", b"content-length", *OPTION_HEADERS)
-)
 _QUERY_FIELDS_MAX = 64
 
 _GZIP = zlib.MAX_WBITS | 16
@@ -49,30 +48,30 @@ _INFLATED_AT_ONCE = 128 * 1024
 """Bytes of each part but the last one."""
 
 
-class Request:
-    """One HTTP request. ``headers`` has only the headers in ``_WANTED``. ``spoken``: the dialects of the path.
-    ``names``: the variable parts of the path, decoded."""
+class ApiRequest(Request):
+    """A Starlette request with bounded ways to read its query and body, and the dialect of its response."""
 
-    __slots__ = ("_budgets", "_query", "about", "dialect", "headers", "names", "receive", "scope", "spoken")
+    _query: list[tuple[str, str]] | None = None
+    audit_fields: Callable[[], Mapping[str, object]] = dict
+    """Set by a handler to describe its change. Called only if there is an audit log."""
 
-    def __init__(
-        self, scope: Scope, receive: Receive, spoken: Spoken, budgets: Budgets, names: tuple[str, ...] = ()
-    ) -> None:
-        self.scope = scope
-        self.receive = receive
-        self.spoken = spoken
-        self.dialect = spoken.unhinted
-        """That of the answer. ``HandlerContext.dialect`` chooses it when the spelling of the request is known."""
-        self.names = names
+    def __init__(self, scope: Scope, receive: Receive, dialects: Spoken, budgets: Budgets) -> None:
+        super().__init__(scope, receive)
+        self.dialects = dialects
+        self.dialect = dialects.unhinted
+        """The dialect of the response. It changes once the spelling of the request is known."""
+        self.raw_headers: dict[bytes, bytes] = dict(scope["headers"])
+        """Last value of each header. ``headers`` scans the list and raises for each miss: too slow for lookups."""
         self._budgets = budgets
-        self.headers: dict[bytes, bytes] = {name: value for name, value in scope["headers"] if name in _WANTED}
-        self._query: list[tuple[str, str]] | None = None
-        self.about: Callable[[], Mapping[str, object]] = dict
-        """What a handler changes, for the audit log. Called when there is one."""
+
+    @property
+    def path_values(self) -> tuple[str, ...]:
+        """The values of ``path_params`` in order, decoded. Routing leaves percent escapes in place."""
+        return tuple(map(unquote, self.path_params.values()))
 
     @property
     def query(self) -> list[tuple[str, str]]:
-        """Names and values in order. Raises ``HttpFault`` (400) for too many parameters."""
+        """Names and values in order. Raises ``HTTPException`` (400) for too many parameters."""
         if self._query is None:
             self._query = query_of(self.scope)
         return self._query
@@ -89,10 +88,10 @@ class Request:
         return self.scope.get(CALLER)
 
     def check_accept(self) -> None:
-        """Raise ``HttpFault`` (406) if the client does not take JSON."""
-        accept = self.headers.get(b"accept")
+        """Raise ``HTTPException`` (406) if the client does not take JSON."""
+        accept = self.raw_headers.get(b"accept")
         if accept is not None and not _accepts_json(accept):
-            raise HttpFault(
+            raise HTTPException(
                 HTTPStatus.NOT_ACCEPTABLE,
                 f"Accept: must include application/json, not {shown(accept.decode('latin-1'))}",
             )
@@ -100,41 +99,43 @@ class Request:
     @property
     def is_xml(self) -> bool:
         """Whether the client calls its body XML."""
-        media_type = self.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+        media_type = self.raw_headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
         return media_type in (b"application/xml", b"text/xml")
 
-    async def body(self, bytes_max: int, items_max: int = 0, values_per_item: int = VALUES_PER_ITEM) -> BoundedJson:
-        """The decompressed JSON body. Raises ``HttpFault`` (400, 413, 415, 503) and ``ClientGone``.
+    async def read_json(
+        self, bytes_max: int, items_max: int = 0, values_per_item: int = VALUES_PER_ITEM
+    ) -> BoundedJson:
+        """The decompressed JSON body. Raises ``HTTPException`` (400, 413, 415, 503) and ``ClientDisconnect``.
 
-        ``bytes_max`` as in ``content``. ``items_max``: maximum number of elements in its list; 0 if it has none.
+        ``bytes_max`` as in ``read_body``. ``items_max``: maximum number of elements in its list; 0 if it has none.
         ``values_per_item``: JSON values that each element has room for.
         """
-        content_type = self.headers.get(b"content-type", b"")
+        content_type = self.raw_headers.get(b"content-type", b"")
         if not _is_json(content_type):
-            raise HttpFault(
+            raise HTTPException(
                 HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                 f"Content-Type: must be application/json, not {shown(content_type.decode('latin-1'))}",
             )
-        data = await self.content(bytes_max)
+        data = await self.read_body(bytes_max)
         if not data:
             raise bad_request("body: must be a JSON object, not empty")
         return bounded(data, items_max, values_per_item)
 
-    async def content(self, bytes_max: int) -> bytes:
-        """The decompressed body, of whatever type. Raises ``HttpFault`` (400, 413, 415, 503) and ``ClientGone``.
+    async def read_body(self, bytes_max: int) -> bytes:
+        """The decompressed body of any type. Raises ``HTTPException`` (400, 413, 415, 503) and ``ClientDisconnect``.
 
         ``bytes_max`` limits both the received and the decompressed size, so a gzip bomb costs no more than a large
         body.
         """
-        encoding = self.headers.get(b"content-encoding")
+        encoding = self.raw_headers.get(b"content-encoding")
         inflate = None if encoding is None else _inflater(encoding)
-        declared = self.headers.get(b"content-length")
+        declared = self.raw_headers.get(b"content-length")
         # A number with more than 18 digits is too large, and slow to convert.
         if declared is not None and declared.isdigit() and (len(declared) > 18 or int(declared) > bytes_max):
             raise _too_large(bytes_max)
         message = await self.receive()
         if message["type"] == "http.disconnect":
-            raise ClientGone
+            raise ClientDisconnect
         data: bytes = message.get("body", b"")
         if message.get("more_body", False):
             data = await self._joined(data, bytes_max)
@@ -159,7 +160,7 @@ class Request:
                     return b"".join(parts)
                 message = await self.receive()
                 if message["type"] == "http.disconnect":
-                    raise ClientGone
+                    raise ClientDisconnect
                 data = message.get("body", b"")
                 more = message.get("more_body", False)
         finally:
@@ -185,7 +186,7 @@ class Request:
 
 
 def query_of(scope: Scope) -> list[tuple[str, str]]:
-    """As ``Request.query``, also for a WebSocket."""
+    """As ``ApiRequest.query``, also for a WebSocket."""
     raw: bytes = scope["query_string"]
     try:
         return parse_qsl(raw.decode("latin-1"), keep_blank_values=True, max_num_fields=_QUERY_FIELDS_MAX)
@@ -193,7 +194,7 @@ def query_of(scope: Scope) -> list[tuple[str, str]]:
         raise bad_request(f"query: must have at most {_QUERY_FIELDS_MAX} parameters") from exc
 
 
-def _too_large(bytes_max: int) -> HttpFault:
+def _too_large(bytes_max: int) -> HTTPException:
     # The server reads and drops the rest. Closing with unread bytes would reset the connection, and many clients would
     # never see this answer.
     return too_large(f"body: must have at most {bytes_max} bytes, both as sent and decompressed")
@@ -207,10 +208,10 @@ def _inflater(encoding: bytes) -> Callable[[bytes], Iterator[bytes]] | None:
         return _gunzip
     if name == b"deflate":
         return _undeflate
-    raise HttpFault(
+    raise HTTPException(
         HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
         f"Content-Encoding: must be gzip, deflate or identity, not {shown(encoding.decode('latin-1'))}",
-        headers=[(b"accept-encoding", b"gzip, deflate, identity")],
+        headers={"accept-encoding": "gzip, deflate, identity"},
     )
 
 

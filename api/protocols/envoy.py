@@ -11,10 +11,10 @@ from collections import defaultdict
 import msgspec
 import orjson
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import bad_request
-from artemis.api.http.requests import Request
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.common.reading import Selection, reach
 from artemis.api.protocols.common.targets import Target
@@ -50,9 +50,9 @@ def line(target: Target) -> bytes:
 VIEW = View("envoy", line, unfit=frozenset(("no-port", "host-name")))
 
 
-async def serve_envoy(context: HandlerContext, views: Views, request: Request) -> Answer:
-    """The endpoints of each service that the request names. Raises ``HttpFault``."""
-    content = await request.content(context.settings.body_bytes_max)
+async def serve_envoy(context: HandlerContext, views: Views, request: ApiRequest) -> ApiResponse:
+    """The endpoints of each service that the request names. Raises ``HTTPException``."""
+    content = await request.read_body(context.settings.body_bytes_max)
     try:
         names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
     except (msgspec.DecodeError, RecursionError) as exc:
@@ -70,7 +70,7 @@ async def serve_envoy(context: HandlerContext, views: Views, request: Request) -
             lines[canonical(name)].append(some)
     resources = [await _assignment(name, lines[canonical(name)]) for name in names]
     body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
-    return Answer(body, "success", reached.status, revision, reached.level)
+    return ApiResponse(body, "success", reached.status, revision, reached.level)
 
 
 async def _assignment(name: str, parts: list[bytes]) -> dict[str, object]:

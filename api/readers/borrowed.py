@@ -76,7 +76,7 @@ class Borrower:
         self.door = _Door(copy, settings.http.access, _now_ms)
         http = _behind_door(settings.http)
         self.app = create_app(copy, http, now_ms=_now_ms, filters=installed(), requests=self.metrics)
-        self.heads = LookupHeads(self.app.endpoints)
+        self.heads = LookupHeads(self.app.api_routes)
         self.turns = Turns(self.app.budgets, time.perf_counter, time.thread_time)
         self.arrivals = Arrivals()
         self.connections = set[Borrowed]()
@@ -178,7 +178,7 @@ class Borrowed:
         self._body = self._received[head.start :]
         try:
             await owner.copy.catch_up()
-            owner.door.admit(scope, owner.app.endpoints[scope["path"]].right)
+            owner.door.admit(scope, owner.app.api_routes[scope["path"]].permission)
             await owner.app(scope, self._receive, self._send)
         except ForNode:
             logger.debug("a request of %s is left to the node", scope["client"][0])

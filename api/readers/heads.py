@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import httptools
 
 from artemis.api.http.cache import BoundedCache
-from artemis.api.http.endpoints import Endpoint
+from artemis.api.http.routing import ApiRoute
 from artemis.api.server.known_heads import KNOWN_BYTES_MAX, Head, size_of
 
 OPERATIONS = ("lookup", "service", "services", "delta")
@@ -24,8 +24,8 @@ class _Headers(list[tuple[bytes, bytes]]):
 class LookupHeads:
     """Reads heads, and remembers those of look-ups."""
 
-    def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
-        self._paths = {path.encode() for path, endpoint in endpoints.items() if endpoint.operation in OPERATIONS}
+    def __init__(self, routes: Mapping[str, ApiRoute]) -> None:
+        self._paths = {path.encode() for path, route in routes.items() if route.operation in OPERATIONS}
         self._kept = BoundedCache(KNOWN_BYTES_MAX, size_of)
 
     def find(self, data: bytes) -> Head | None:

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from prometheus_client.core import Metric
 
-from artemis.api.app import Application
 from artemis.api.config.settings import Config
+from artemis.api.http.application import Application
 from artemis.api.jobs.supervisor import spawn
 from artemis.api.metrics import HttpMetrics, of_readers
 from artemis.api.readers.feed import TICK_SECONDS, Feed
@@ -54,7 +54,7 @@ class Readers:
 
     def begin(self, node: RegistryNode, app: Application, metrics: HttpMetrics) -> list[asyncio.Task[None]]:
         """Keep the readers running until the returned tasks are cancelled."""
-        self.heads = LookupHeads(app.endpoints)
+        self.heads = LookupHeads(app.api_routes)
         node.on_entry(self._on_entry)
         return [asyncio.create_task(self._keep_one(node, metrics)) for _ in range(self._count)]
 

@@ -9,11 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from http import HTTPStatus
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
-
-from artemis.api.http.faults import HttpFault
 
 Client = bytes | None
 """The part of the address that names a client; None for one that is exempt or has no address."""
@@ -23,11 +20,12 @@ CLIENTS_KEPT = 4096
 """Addresses whose client is remembered: half a megabyte."""
 
 
-class LimitReached(HttpFault):
-    """HTTP 503 that names the setting. ``by_client``: the node has room for others."""
+class LimitReached(Exception):
+    """A resource limit is exhausted; HTTP clients get 503. ``by_client``: the node still has room for others."""
 
     def __init__(self, message: str, *, by_client: bool) -> None:
-        super().__init__(HTTPStatus.SERVICE_UNAVAILABLE, message)
+        super().__init__(message)
+        self.message = message
         self.by_client = by_client
 
 

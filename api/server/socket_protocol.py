@@ -25,8 +25,8 @@ import socket
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar, cast
 
+from starlette.websockets import WebSocketDisconnect
 from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
-from uvicorn.protocols.utils import ClientDisconnected
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from websockets.frames import CloseCode, Frame
 from websockets.http11 import Request
@@ -205,7 +205,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._rest = b""
         if self._pong is not None and not self._pong.done():
-            self._pong.set_exception(ClientDisconnected())
+            self._pong.set_exception(WebSocketDisconnect(CloseCode.ABNORMAL_CLOSURE))
         if self._abort_timer is not None:
             self._abort_timer.cancel()
             self._abort_timer = None
@@ -278,16 +278,16 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         return asyncio.ensure_future(self._share.steps(part))
 
     def write_frame(self, frame: bytes) -> None:
-        """Send a whole frame. Raises ``ClientDisconnected`` (an ``OSError``) if the socket is not open."""
+        """Send a whole frame. Raises ``WebSocketDisconnect`` if the socket is not open."""
         if self.disconnected or self.close_sent or not self.handshake_complete or self.transport.is_closing():
-            raise ClientDisconnected
+            raise WebSocketDisconnect(CloseCode.ABNORMAL_CLOSURE)
         self._frame_bytes = len(frame)
         self.transport.write(frame)
 
     async def round_trip(self) -> None:
         """Return when the client has answered a ping, and so has received all earlier messages.
 
-        Raises ``ClientDisconnected``. Who never answers loses its socket to the keep-alive. One caller at a time.
+        Raises ``WebSocketDisconnect``. Who never answers loses its socket to the keep-alive. One caller at a time.
         """
         self.write_frame(b"\x89" + len(ROUND_TRIP).to_bytes(1) + ROUND_TRIP)
         self._pong = self.loop.create_future()

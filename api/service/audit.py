@@ -19,9 +19,9 @@ from queue import SimpleQueue
 from typing import Final
 
 import orjson
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import AuditSettings
-from artemis.api.http.faults import HttpFault
 
 logger = logging.getLogger(__name__)
 
@@ -63,14 +63,14 @@ class AuditLog:
         return self._queued_bytes - self._dequeued_bytes
 
     def check(self) -> None:
-        """Raise ``HttpFault`` (503) if a change must be rejected because it could not be audited."""
+        """Raise ``HTTPException`` (503) if a change must be rejected because it could not be audited."""
         was_refusing = self._refusing
         self._refusing = self._refuse_when_full and (self._failing or self._backlog_bytes > BACKLOG_BYTES_MAX)
         if self._refusing:
             if not was_refusing:  # once per outage, or retrying clients would fill the backlog
                 self.write("audit", "changes-refused", {})
             text = "the audit log of this node cannot be written, and audit_full = refuse; nothing was changed"
-            raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, text)
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, text)
 
     def write(self, operation: str, outcome: str, fields: Mapping[str, object]) -> None:
         """Queue a line. Fields whose value is None are omitted."""

@@ -30,9 +30,11 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
+from starlette.exceptions import HTTPException
+
 from artemis.access import RIGHTS, Right, Token, Tokens
 from artemis.api.config.settings import AccessSettings
-from artemis.api.http.faults import HttpFault, shown
+from artemis.api.http.errors import shown
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.limits import address_of
 from artemis.api.service.audit import AuditLog
@@ -131,15 +133,15 @@ class Door:
         The right ``admin`` is always needed. Otherwise strangers could make themselves tokens for the day from which
         rights are enforced.
 
-        Raises ``HttpFault``: 401 without a valid token, 403 if the right is not enough, 503 if it cannot tell.
+        Raises ``HTTPException``: 401 without a valid token, 403 if the right is not enough, 503 if it cannot tell.
         """
         if right is None or (self._mode == "off" and right != "admin"):
             return
         enforced = self._mode == "enforce" or right == "admin"
         try:
             caller = self._caller(scope)
-        except HttpFault as fault:
-            self._note(scope["client"][0], "token", fault.message, refused=enforced)
+        except HTTPException as fault:
+            self._note(scope["client"][0], "token", fault.detail, refused=enforced)
             if enforced:
                 raise
             caller = self._anonymous(scope)
@@ -154,7 +156,7 @@ class Door:
             raise _fault(HTTPStatus.UNAUTHORIZED if caller.token is None else HTTPStatus.FORBIDDEN, message)
 
     def admit_to(self, scope: MutableMapping[str, Any], service_id: str) -> None:
-        """The same for a request that writes a single service. Raises ``HttpFault`` (403)."""
+        """The same for a request that writes a single service. Raises ``HTTPException`` (403)."""
         refusal = self.refusal(scope.get(CALLER), service_id)
         if refusal is not None:
             raise _fault(HTTPStatus.FORBIDDEN, refusal)
@@ -174,7 +176,7 @@ class Door:
         return text if enforced else None
 
     def _caller(self, scope: MutableMapping[str, Any]) -> Caller:
-        """Raises ``HttpFault`` for a token that is not valid."""
+        """Raises ``HTTPException`` for a token that is not valid."""
         tokens = self._node.registry.tokens
         if tokens is not self._tokens:
             self._tokens = tokens
@@ -268,9 +270,9 @@ class Door:
             self._storing = None
 
 
-def _fault(status: HTTPStatus, message: str) -> HttpFault:
-    challenge = [(b"www-authenticate", b'Bearer realm="artemis"')] if status == HTTPStatus.UNAUTHORIZED else []
-    return HttpFault(status, message, headers=challenge)
+def _fault(status: HTTPStatus, message: str) -> HTTPException:
+    challenge = {"www-authenticate": 'Bearer realm="artemis"'} if status == HTTPStatus.UNAUTHORIZED else None
+    return HTTPException(status, message, headers=challenge)
 
 
 def new_secret() -> str:

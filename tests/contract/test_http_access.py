@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import get_args
 
 import pytest
 
 from artemis.access import RIGHTS, Right
 from artemis.api.config.addresses import Address, IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
-from artemis.api.http.endpoints import RIGHTS as RIGHT_OF
-from artemis.api.protocols.artemis.dialects import Kind
+from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.service import auth as door
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
@@ -21,20 +19,15 @@ OPEN = {
     *(f"{prefix}/api/status/node{suffix}" for prefix in ("", "/artemis") for suffix in ("", ".json")),
 }
 """What everybody may ask: whether the node works, and what its API looks like."""
-
-
-def test_each_kind_of_endpoint_has_a_right() -> None:
-    assert RIGHT_OF.keys() == set(get_args(Kind))
+CONSOLE = {"/", "/ui", "/ui/{page}"}
 
 
 def needed(site: Site) -> dict[tuple[str, str], Right | None]:
-    """The right that each door needs, by method (or "socket") and path. From the tables of routes."""
+    """The permission that each HTTP route declares, by method and path."""
     doors: dict[tuple[str, str], Right | None] = {}
-    for path, endpoint in site.app.endpoints.items():
-        doors |= {(method, path): endpoint.right for method in endpoint.handlers}
-    for method, path, endpoint in site.app.open_paths.rows:
-        doors[method, re.sub("{.*?}", "x", path)] = endpoint.right
-    doors |= {("GET", path): right for path, right in site.app.other_rights.items()}
+    for path, route in walk(site.app.routes):
+        if not isinstance(route, SocketRoute) and route.include_in_schema and path not in CONSOLE:
+            doors |= {(method, re.sub("{.*?}", "x", path)): route.permission for method in route.methods - {"HEAD"}}
     assert {path for (_, path), right in doors.items() if right is None} == OPEN
     return doors
 
@@ -56,10 +49,12 @@ def test_each_door_opens_for_its_right_and_those_above_it_only() -> None:
 def test_each_socket_opens_for_its_right_and_those_above_it_only() -> None:
     site = Site()
     headers = {right: bearer(site.token(right)) for right in RIGHTS}
-    for path, endpoint in site.app.sockets.endpoints.items():
+    sockets = {path: route for path, route in walk(site.app.routes) if isinstance(route, SocketRoute)}
+    assert len(sockets) > 10
+    for path, route in sockets.items():
         assert site.shake_hands(path, {}) == 401
         for held in RIGHTS:
-            opens = RIGHTS.index(held) >= RIGHTS.index(endpoint.right)
+            opens = RIGHTS.index(held) >= RIGHTS.index(route.permission)
             assert site.shake_hands(path, headers[held]) == (101 if opens else 403), (path, held)
 
 

@@ -322,7 +322,7 @@ def test_listeners_are_listed_with_their_address_and_how_far_behind_they_are() -
     api.post(REGISTER, {"instances": [camel_instance()]})
     readers = [(1, ("svc1",), bytes((10, 0, 0, 9))), (0, None, bytes.fromhex("20010db800000001")), (1, (), None)]
     for since, services, client in readers:
-        api.app._feed.subscribe(since, services, client)
+        api.app.state.context.feed.subscribe(since, services, client)
     one = {"address": "10.0.0.9", "services": ["svc1"], "service_count": 1, "behind": 0}
     everything = {"address": "2001:db8:0:1::/64", "behind": 1}
     for query, found in (("", [one, everything]), ("?service=SVC1", [one, everything]), ("?service=b", [everything])):

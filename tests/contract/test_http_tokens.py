@@ -75,7 +75,7 @@ def test_a_long_poll_ends_with_its_token() -> None:
         transport = httpx.ASGITransport(app=site.app, client=(STRANGER, 5))
         async with httpx.AsyncClient(transport=transport, base_url=site.url, headers=bearer(secret)) as client:
             polling = asyncio.ensure_future(client.get("/api/watch?since=now&wait=20000"))
-            await until(lambda: site.app._feed.subscriptions > 0)
+            await until(lambda: site.app.state.context.feed.subscriptions > 0)
             await site.node.propose(DeleteToken("read"), timeout_ms=1_000)
             site.app.drain()
             assert (await polling).status_code == 401
@@ -179,7 +179,7 @@ def test_the_last_use_of_tokens_is_stored(monkeypatch: pytest.MonkeyPatch) -> No
     async def story() -> None:
         headers = [(b"x-consul-token", secret.encode()) for secret in secrets[:2]]
         for header in headers * 2:
-            site.app.door.admit({"headers": [header], "client": (STRANGER, 5)}, "read")
+            site.app.state.context.door.admit({"headers": [header], "client": (STRANGER, 5)}, "read")
         await until(lambda: all(token.used_at_ms for token in site.node.registry.tokens if token.id != "unused"))
 
     play(story)

@@ -265,7 +265,7 @@ def test_a_list_that_is_cut_says_so(
     _, api = cluster_of(*(order(name=name) for name in "abc"))
     for name in "abc":
         pull_out(api, "orders", name, "lab")
-        api.app._feed.subscribe(0, None, None)
+        api.app.state.context.feed.subscribe(0, None, None)
 
     def read(path: str, **query: object) -> object:
         given = {name: value for name, value in query.items() if value is not None}

@@ -10,9 +10,9 @@ from typing import Any
 
 import orjson
 import pytest
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.faults import HttpFault
 from artemis.api.http.requests import _INFLATED_AT_ONCE
 from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX
 from tests.support.cycles import freed_at_once
@@ -125,7 +125,7 @@ def test_an_undeclared_body_is_read_no_further_than_its_bound() -> None:
 def test_a_refused_body_is_freed_at_once(body: bytes) -> None:
     exchange = Exchange(LoopbackCluster()["n1"], HttpSettings(items_max=1))
     exchange.run([body])
-    with freed_at_once(HttpFault):
+    with freed_at_once(HTTPException):
         exchange.run([body])
     assert exchange.sent[-2]["status"] in (400, 413)
 

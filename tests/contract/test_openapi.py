@@ -15,8 +15,10 @@ from schemathesis.specs.openapi.checks import (
     response_schema_conformance,
     status_code_conformance,
 )
+from starlette.routing import Route
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.http.routing import walk
 from tests.support.http import ADMIN, Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -74,7 +76,8 @@ UNDESCRIBED = {
 
 def test_each_path_is_described_or_left_out_for_a_reason() -> None:
     app = API.app
-    served = {*app.endpoints, *app.other_rights, *(path for _, path, _ in app.open_paths.rows)}
+    served = {path for path, route in walk(app.routes) if isinstance(route, Route) and route.include_in_schema}
+    served -= {"/", "/ui", "/ui/{page}"}  # the console
     served = {path.removesuffix(".json") if path.startswith("/api/") else path for path in served}
     left_out = {
         path: [name for name in UNDESCRIBED if (path.startswith(name) if name[-1] == "/" else path == name)]

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from artemis.api.http.answers import Answer, Refusal
 from artemis.api.http.context import HandlerContext
 from artemis.api.http.options import ReadOptions
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Kind
 from artemis.api.protocols.artemis.discovery.routes import DiscoveryRoutes
 from artemis.api.protocols.artemis.registry import routes
@@ -51,8 +51,10 @@ def call_every_refusal_definite(patch: pytest.MonkeyPatch) -> None:
 def say_nothing_of_the_outcome(patch: pytest.MonkeyPatch) -> None:
     guarded = HandlerContext.refused
 
-    def refused(self: HandlerContext, request: Request, kind: Kind, exc: Refusal | ArtemisError) -> Answer:
-        return msgspec.structs.replace(guarded(self, request, kind, exc), headers=())
+    def refused(self: HandlerContext, request: ApiRequest, kind: Kind, exc: Refusal | ArtemisError) -> ApiResponse:
+        response = guarded(self, request, kind, exc)
+        response.raw_headers.clear()
+        return response
 
     patch.setattr(HandlerContext, "refused", refused)
 

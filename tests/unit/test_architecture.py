@@ -91,7 +91,7 @@ LAYERS = {
         "readers",
         "app",
         "http.openapi",
-        "http.endpoints metrics console",
+        "metrics console",
         "protocols",
         "http.context",
         "service.consistency",
@@ -103,7 +103,7 @@ LAYERS = {
         "http.compression",
         "http.rate_limits server",
         "server.limits",
-        "config.addresses http.cache http.faults jobs.frames service",
+        "config.addresses http.cache http.errors jobs.frames service",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above."""

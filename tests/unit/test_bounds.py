@@ -11,9 +11,9 @@ import orjson
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.faults import HttpFault
 from artemis.api.protocols.artemis.dialects import bounds
 from artemis.api.protocols.artemis.dialects.bounds import VALUES_BESIDE_ITEMS, VALUES_PER_ITEM, bounded
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX
@@ -60,7 +60,7 @@ def test_a_text_may_have_any_number_of_commas() -> None:
 def test_the_bound_grows_with_the_items_that_are_allowed() -> None:
     most = VALUES_BESIDE_ITEMS + 3 * VALUES_PER_ITEM
     bounded(b"[0%b]" % (b",0" * (most - 1)), 3)
-    with pytest.raises(HttpFault, match=f"at most {most} JSON values"):
+    with pytest.raises(HTTPException, match=f"at most {most} JSON values"):
         bounded(b"[0%b]" % (b",0" * most), 3)
 
 
@@ -71,7 +71,11 @@ FOREIGN = [("POST", "/eureka/apps/a"), ("POST", "/v3/discovery:endpoints"), ("PU
 def answers(content: bytes) -> Iterator[tuple[str, httpx.Response]]:
     """What each endpoint says to a body."""
     api = Api(LoopbackCluster()["n1"], HttpSettings(consul=True))
-    paths = [("POST", path) for path, endpoint in api.app.endpoints.items() if "POST" in endpoint.handlers]
+    paths = [
+        ("POST", path)
+        for path, route in api.app.api_routes.items()
+        if "POST" in route.methods and path.startswith(("/api", "/artemis"))
+    ]
     assert len(paths) > 10
     for method, path in paths + FOREIGN:
         if not path.endswith("/reload"):  # it reads no body

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from starlette.types import Receive, Scope, Send
-from uvicorn.protocols.utils import ClientDisconnected
+from starlette.websockets import WebSocketDisconnect
 from uvicorn.server import ServerState
 from websockets.server import ServerProtocol
 
@@ -206,7 +206,7 @@ def test_one_that_fails_says_why_and_is_cut_when_its_client_does_not_end_it(monk
         scene.protocol.fail(1013, "too slow")
         assert scene.transport.written == b"\x88\x0a\x03\xf5too slow"
         assert scene.transport.closing
-        with pytest.raises(ClientDisconnected):
+        with pytest.raises(WebSocketDisconnect):
             scene.protocol.write_frame(b"\x81\x00")
         await until(lambda: scene.transport.aborted)
         scene.protocol.fail(1011, "again")
@@ -221,7 +221,7 @@ def test_one_whose_client_closed_it_can_fail_no_more() -> None:
         assert scene.transport.written == b"\x88\x02\x03\xe8"
         scene.protocol.fail(1013, "too slow")
         assert scene.transport.written == b"\x88\x02\x03\xe8"
-        with pytest.raises(ClientDisconnected):
+        with pytest.raises(WebSocketDisconnect):
             scene.protocol.write_frame(b"\x81\x00")
 
     play(story)
@@ -273,7 +273,7 @@ def test_a_round_trip_ends_with_the_answer_to_its_own_ping_or_with_the_socket() 
         assert not lost[0].done()
 
     play(story)
-    assert isinstance(lost[0].exception(), ClientDisconnected)
+    assert isinstance(lost[0].exception(), WebSocketDisconnect)
 
 
 def test_sockets_opened_together_are_not_pinged_together() -> None:

@@ -20,12 +20,12 @@ import msgspec
 import orjson
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.openapi import types
 from artemis.api.http.openapi.operations import OPERATIONS, Example, Operation
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
+from artemis.api.http.routing import ProtectedRoute
 from artemis.api.protocols.admin.traffic.history import EVENTS_MAX
 from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
 
@@ -159,7 +159,7 @@ def _json(schema: type, example: Example | None = None) -> Json:
     return {"application/json": content if example is None else {**content, "example": example}}
 
 
-def openapi_routes() -> list[Route]:
+def openapi_routes() -> list[ProtectedRoute]:
     """``/openapi.json`` and ``/openapi.html``. A thread makes them at the first request: most nodes are never asked."""
 
     async def json(_request: Request) -> Response:
@@ -168,7 +168,10 @@ def openapi_routes() -> list[Route]:
     async def html(_request: Request) -> Response:
         return Response(await to_thread(page), media_type="text/html")
 
-    return [Route("/openapi.json", json), Route("/openapi.html", html)]
+    return [
+        ProtectedRoute("/openapi.json", json, permission=None),
+        ProtectedRoute("/openapi.html", html, permission=None),
+    ]
 
 
 @cache

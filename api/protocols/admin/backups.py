@@ -6,18 +6,19 @@ from collections.abc import Callable
 from http import HTTPStatus
 from weakref import ref
 
+from starlette.exceptions import HTTPException
+
 from artemis import backup
 from artemis.api.config.settings import Consistency
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.jobs.backups import label_of
 from artemis.errors import Unavailable
 
 
 class BackupRoute:
-    """Handler. It raises ``HttpFault``."""
+    """Handler. It raises ``HTTPException``."""
 
     def __init__(self, context: HandlerContext, cluster: str) -> None:
         self._context = context
@@ -25,7 +26,7 @@ class BackupRoute:
         self._sent: Callable[[], object] = lambda: None
         """Returns the backup that is being sent, or None."""
 
-    async def get(self, request: Request) -> Answer:
+    async def get(self, request: ApiRequest) -> ApiResponse:
         """The whole state, with the hashes of all tokens. It is made while it is sent."""
         node = self._context.node
         level = await self._reach(request)
@@ -36,9 +37,11 @@ class BackupRoute:
         label = label_of(node, self._cluster, self._context.now_ms())
         stream = backup.encode(label, node.registry.freeze())
         self._sent = ref(stream)  # it dies with the answer, however that ends
-        return Answer(b"", "success", status, revision, level, media_type=b"application/octet-stream", stream=stream)
+        return ApiResponse(
+            b"", "success", status, revision, level, media_type=b"application/octet-stream", stream=stream
+        )
 
-    async def _reach(self, request: Request) -> Consistency:
+    async def _reach(self, request: ApiRequest) -> Consistency:
         options = self._context.options.read(request, default="linearizable")
         try:
             if options.consistency != "stale":
@@ -53,5 +56,5 @@ class BackupRoute:
         return "stale"
 
 
-def _unavailable(message: str) -> HttpFault:
-    return HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, message)
+def _unavailable(message: str) -> HTTPException:
+    return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, message)

@@ -12,10 +12,10 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from artemis.api.config.addresses import NAME, Address
-from artemis.api.http.answers import NOT_APPLIED, Answer
 from artemis.api.http.context import HandlerContext, not_acknowledged
-from artemis.api.http.faults import HttpFault, bad_request
-from artemis.api.http.requests import Request
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, write_failed
 from artemis.api.server.arrivals import budget_left
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.members import Change, Verb
@@ -61,15 +61,15 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     return {"members": rows, "removed": list(found.removed)}
 
 
-async def change_members(context: HandlerContext, request: Request) -> Answer:
-    """Answers with the members when the change is committed. Raises ``HttpFault``."""
+async def change_members(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+    """Answers with the members when the change is committed. Raises ``HTTPException``."""
     change = _change_of(await context.sent(request, ChangeMember))
-    request.about = lambda: {"member": change.node_id, "change": change.verb}
+    request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}
     timeout_ms = context.options.write(request).timeout_ms
     try:
         await context.node.change_members(change, timeout_ms=budget_left(request.scope, timeout_ms))
     except InvalidInput as exc:
-        raise HttpFault(HTTPStatus.BAD_REQUEST, exc.message, headers=NOT_APPLIED) from exc
+        raise write_failed(HTTPStatus.BAD_REQUEST, exc.message, definite=True) from exc
     except Unavailable as exc:
         raise not_acknowledged(exc) from exc
     return context.told(request, members_of(context.node))

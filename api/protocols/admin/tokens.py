@@ -10,13 +10,14 @@ from typing import Annotated
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
+from starlette.exceptions import HTTPException
 
 from artemis.access import TOKENS_MAX, Right, Token
 from artemis.api.config.addresses import NAME
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext, not_acknowledged
-from artemis.api.http.faults import HttpFault, bad_request
-from artemis.api.http.requests import Request
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.server.arrivals import budget_left
 from artemis.api.service.auth import DAY_MS, digest_of, new_secret
 from artemis.commands import DeleteToken, PutToken
@@ -45,12 +46,12 @@ class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenRoutes:
-    """Handlers. They raise ``HttpFault``."""
+    """Handlers. They raise ``HTTPException``."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
-    async def tokens(self, request: Request) -> Answer:
+    async def tokens(self, request: ApiRequest) -> ApiResponse:
         """All tokens, without secrets."""
         found = [
             {
@@ -65,7 +66,7 @@ class TokenRoutes:
         ]
         return self._context.told(request, {"tokens": found})
 
-    async def create(self, request: Request) -> Answer:
+    async def create(self, request: ApiRequest) -> ApiResponse:
         """Replaces the token with this id."""
         wanted = await self._context.sent(request, NewToken)
         if wanted.services and wanted.right != "register":
@@ -75,18 +76,18 @@ class TokenRoutes:
         ends_at_ms = None if wanted.days is UNSET else self._context.now_ms() + wanted.days * DAY_MS
         services = tuple(dict.fromkeys(map(canonical, wanted.services)))
         token = Token(wanted.id, digest, wanted.right, services, ends_at_ms)
-        request.about = lambda: {"created": token.id, "right": token.right, "services": token.services or None}
+        request.audit_fields = lambda: {"created": token.id, "right": token.right, "services": token.services or None}
         await self._propose(request, PutToken(token))
         return self._context.told(request, {"id": token.id, "token": secret})
 
-    async def delete(self, request: Request) -> Answer:
+    async def delete(self, request: ApiRequest) -> ApiResponse:
         """A token that does not exist is a success too."""
         token_id = (await self._context.sent(request, TokenName)).id
-        request.about = lambda: {"deleted": token_id}
+        request.audit_fields = lambda: {"deleted": token_id}
         await self._propose(request, DeleteToken(token_id))
         return self._context.told(request, {})
 
-    async def _propose(self, request: Request, command: PutToken | DeleteToken) -> None:
+    async def _propose(self, request: ApiRequest, command: PutToken | DeleteToken) -> None:
         options = self._context.options.write(request)
         try:
             left_ms = budget_left(request.scope, options.timeout_ms)
@@ -95,5 +96,5 @@ class TokenRoutes:
             raise not_acknowledged(exc) from exc
         if isinstance(outcome, Refused):
             if outcome.reason == "quota":
-                raise HttpFault(HTTPStatus.CONFLICT, f"there are {TOKENS_MAX} tokens; delete some first")
-            raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, f"nothing was changed: {outcome.reason}")
+                raise HTTPException(HTTPStatus.CONFLICT, f"there are {TOKENS_MAX} tokens; delete some first")
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, f"nothing was changed: {outcome.reason}")

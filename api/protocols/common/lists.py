@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from artemis.api.http.cache import BoundedCache
 from artemis.api.http.compression import GZIP_HEADERS, Packer, accepts_gzip, unpacked
-from artemis.api.http.faults import Headers
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import Headers
 from artemis.api.protocols.common.targets import SEPARATOR
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -108,7 +108,7 @@ class Lists:
 
     async def find(
         self,
-        request: Request,
+        request: ApiRequest,
         name: Hashable,
         make: Callable[[], AsyncIterator[Piece]],
         *,
@@ -124,7 +124,7 @@ class Lists:
             revision = self._node.registry.revision
             return Found(b"", [bytes(piece) async for piece in make()], [], revision)
         kept = await self._of_name(name, make, of_any_age=of_any_age, seconds=seconds)
-        if accepts_gzip(request.headers.get(b"accept-encoding", b"")):
+        if accepts_gzip(request.raw_headers.get(b"accept-encoding", b"")):
             return Found(kept.packed, (), GZIP_HEADERS, kept.revision)
         return Found(b"", [piece async for piece in unpacked(kept.packed)], [], kept.revision)
 

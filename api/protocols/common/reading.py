@@ -13,12 +13,14 @@ from http import HTTPStatus
 from itertools import groupby
 from typing import NamedTuple
 
+from starlette.exceptions import HTTPException
+
 from artemis.api.config.settings import Consistency
 from artemis.api.http.cache import ENCODED_AT_ONCE, EncodedServices, Form, Wanted
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import ReadOptions, option_named
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import Batch
 from artemis.consensus.status import NodeStatus
 from artemis.errors import Unavailable
@@ -37,8 +39,8 @@ class Reached(NamedTuple):
     """The request does not say how old the answer may be."""
 
 
-async def reach(context: HandlerContext, request: Request, options: ReadOptions | None = None) -> Reached:
-    """Wait until the read may be answered, as ``ReadConsistency.reach``. Raises ``HttpFault`` (503) if it may not.
+async def reach(context: HandlerContext, request: ApiRequest, options: ReadOptions | None = None) -> Reached:
+    """Wait until the read may be answered, as ``ReadConsistency.reach``. Raises ``HTTPException`` (503) if it may not.
 
     Reads are ``stale`` unless the request asks for more: monitoring and load balancers must work best when the cluster
     does not. But a node that cannot tell never answers with nothing. After an error, programs keep what they had; after
@@ -50,10 +52,10 @@ async def reach(context: HandlerContext, request: Request, options: ReadOptions 
         return Reached(status, level, level == "stale" and options.max_stale_ms is None and not options.min_revision)
     except Unavailable as exc:
         reasons = "".join(f"; {reason}" for reason in context.node.status().reasons)
-        raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, exc.message + reasons) from exc
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message + reasons) from exc
 
 
-async def catch_up(context: HandlerContext, request: Request) -> None:
+async def catch_up(context: HandlerContext, request: ApiRequest) -> None:
     """Wait for all acknowledged writes, before an instance is called unknown: after 404 a client asks no other node."""
     await reach(context, request, ReadOptions("linearizable", 0, None, context.settings.request_timeout_ms))
 
@@ -70,7 +72,7 @@ class Selection(NamedTuple):
 
 
 def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
-    """Raises ``HttpFault`` (400)."""
+    """Raises ``HTTPException`` (400)."""
     given: defaultdict[str, list[str]] = defaultdict(list)
     for name, value in query:
         if name in _PARAMETERS:

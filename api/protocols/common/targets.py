@@ -19,7 +19,7 @@ from typing import Literal
 import msgspec
 
 from artemis.api.http.cache import BoundedCache
-from artemis.api.http.faults import shown
+from artemis.api.http.errors import shown
 from artemis.api.protocols.artemis.dialects.reading import is_blank, whole_number
 from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available, key_of

@@ -6,11 +6,12 @@ from collections.abc import AsyncIterator, Callable, Iterable, Set
 from http import HTTPStatus
 from typing import NamedTuple
 
-from artemis.api.http.answers import Answer
+from starlette.exceptions import HTTPException
+
 from artemis.api.http.cache import EncodedServices, Form, parts_of
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols import prometheus, traefik
 from artemis.api.protocols.common.lists import Batch, Found, Frame, Lists, Piece, bare, joined
 from artemis.api.protocols.common.reading import Selection, encoded, reach, read_selection
@@ -89,7 +90,7 @@ class Views:
             yield found
         yield [(name, b"") for name in empty.values()]
 
-    async def find(self, request: Request, view: View, selection: Selection, *, of_any_age: bool = False) -> Found:
+    async def find(self, request: ApiRequest, view: View, selection: Selection, *, of_any_age: bool = False) -> Found:
         """The lines as one list. That of all instances is kept: many clients ask for it."""
 
         def make() -> AsyncIterator[Piece]:
@@ -111,18 +112,18 @@ class Views:
         return self._forms[key]
 
 
-async def serve_list(context: HandlerContext, views: Views, view: View, request: Request) -> Answer:
-    """One of ``LISTS``. Raises ``HttpFault``."""
+async def serve_list(context: HandlerContext, views: Views, view: View, request: ApiRequest) -> ApiResponse:
+    """One of ``LISTS``. Raises ``HTTPException``."""
     selection = read_selection(request.query)
     status, level, of_any_age = await reach(context, request)
     found = await views.find(request, view, selection, of_any_age=of_any_age)
-    return Answer(found.body, "success", status, found.revision, level, found.headers, rest=found.rest)
+    return ApiResponse(found.body, "success", status, found.revision, level, found.headers, rest=found.rest)
 
 
-async def serve_members(context: HandlerContext, request: Request) -> Answer:
-    """The members of the cluster, for Prometheus. Raises ``HttpFault``."""
+async def serve_members(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+    """The members of the cluster, for Prometheus. Raises ``HTTPException``."""
     status, level, _ = await reach(context, request)
     registry = context.node.registry
     if not registry.members:
-        raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, "no member has announced its address yet")
-    return Answer(prometheus.members(registry.members.values()), "success", status, registry.revision, level)
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "no member has announced its address yet")
+    return ApiResponse(prometheus.members(registry.members.values()), "success", status, registry.revision, level)

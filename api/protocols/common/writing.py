@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from artemis.api.http.answers import NOT_APPLIED, UNKNOWN, Answer, fault_body
+from starlette.exceptions import HTTPException
+
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault
-from artemis.api.http.requests import Request
+from artemis.api.http.errors import error_body
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse
 from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
 from artemis.api.protocols.artemis.registry.instances import other_names
 from artemis.api.protocols.artemis.registry.writes import Places, T, propose
@@ -21,7 +23,7 @@ from artemis.outcomes import Managed, Registered, Unregistered
 
 
 class Writer:
-    """Makes the changes of one node. Its methods raise ``HttpFault``."""
+    """Makes the changes of one node. Its methods raise ``HTTPException``."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
@@ -29,28 +31,28 @@ class Writer:
         self._heartbeats = Heartbeats(context.node, Places(context))
 
     async def register(
-        self, request: Request, instance: Instance, ttl_ms: int, http_status: HTTPStatus = HTTPStatus.OK
-    ) -> Answer:
+        self, request: ApiRequest, instance: Instance, ttl_ms: int, status_code: HTTPStatus = HTTPStatus.OK
+    ) -> ApiResponse:
         """Register or replace an instance. ``ttl_ms`` is brought within the limits of this node. An instance belongs to
         the region that it names, else to that of this node."""
         settings = self._context.settings
         misplaced = self._context.misplaced(settings.region_id, instance.zone_id or settings.zone_id)
         if misplaced is not None:
-            raise HttpFault(HTTPStatus.FORBIDDEN, misplaced)
+            raise HTTPException(HTTPStatus.FORBIDDEN, misplaced)
         self._admit(request, instance)
         region_id = settings.region_id if instance.region_id is None else instance.region_id
         ttl_ms = min(max(ttl_ms, settings.ttl_ms_min), settings.ttl_ms_max)
         command = Register((Registration(instance.replace(region_id=region_id), ttl_ms),))
-        return await self._write(request, command, Registered, http_status)
+        return await self._write(request, command, Registered, status_code)
 
-    async def replace(self, request: Request, record: Record, instance: Instance) -> Answer:
+    async def replace(self, request: ApiRequest, record: Record, instance: Instance) -> ApiResponse:
         """Register ``instance`` again, if it still is as in ``record``."""
         self._admit(request, instance)
         condition = Condition(0, epoch=record.lease_id)
         command = Register((Registration(instance, record.ttl_ms),), (condition,))
         return await self._write(request, command, Registered)
 
-    async def renew(self, request: Request, key: InstanceKey) -> Answer:
+    async def renew(self, request: ApiRequest, key: InstanceKey) -> ApiResponse:
         """Renew the lease of an instance."""
         try:
             missing, _, revision = await self._heartbeats.renew([key], (), self._budget_ms(request))
@@ -60,50 +62,50 @@ class Writer:
             raise no_instance(key.service_id, key.instance_id)
         return self._written(revision)
 
-    async def unregister(self, request: Request, key: InstanceKey) -> Answer:
+    async def unregister(self, request: ApiRequest, key: InstanceKey) -> ApiResponse:
         """Remove an instance."""
         return await self._write(request, Unregister((key,)), Unregistered)
 
     async def operate(
-        self, request: Request, key: InstanceKey, edit: type[Begin | End], name: str, reason: str | None = None
-    ) -> Answer:
+        self, request: ApiRequest, key: InstanceKey, edit: type[Begin | End], name: str, reason: str | None = None
+    ) -> ApiResponse:
         """Take an instance out of traffic, or bring it back. ``name``: that of the operation in its log."""
         target = Target("instance", key.region_id, key.service_id, name=key.instance_id)
         by = Author(operation="create", reason=reason, address=request.address or "", at_ms=self._context.now_ms())
         return await self._write(request, Manage((edit(target, name),), by), Managed)
 
-    def _admit(self, request: Request, instance: Instance) -> None:
+    def _admit(self, request: ApiRequest, instance: Instance) -> None:
         """The right for the service was checked before. Here it is that for other names of the instance."""
         for name in other_names(instance.metadata):
             self._context.door.admit_to(request.scope, name)
 
-    def _budget_ms(self, request: Request) -> int:
+    def _budget_ms(self, request: ApiRequest) -> int:
         """Raises ``Unavailable`` if the request is too old."""
         return budget_left(request.scope, self._context.options.write(request).timeout_ms)
 
     async def _write(
-        self, request: Request, command: Command, expected: type[T], http_status: HTTPStatus = HTTPStatus.OK
-    ) -> Answer:
+        self, request: ApiRequest, command: Command, expected: type[T], status_code: HTTPStatus = HTTPStatus.OK
+    ) -> ApiResponse:
         try:
             outcome = await propose(self._node, command, expected, None, self._budget_ms(request), request.address)
         except ArtemisError as exc:
             return self._refused(request, exc)
         if isinstance(outcome, Registered) and outcome.refused:
-            raise HttpFault(HTTPStatus.CONFLICT, "the instance has changed at the same time; nothing was written")
-        return self._written(outcome.revision, http_status)
+            raise HTTPException(HTTPStatus.CONFLICT, "the instance has changed at the same time; nothing was written")
+        return self._written(outcome.revision, status_code)
 
-    def _written(self, revision: int, http_status: int = HTTPStatus.OK) -> Answer:
-        return Answer(b"", "success", self._node.status(), revision, "linearizable", http_status=http_status)
+    def _written(self, revision: int, status_code: int = HTTPStatus.OK) -> ApiResponse:
+        return ApiResponse(b"", "success", self._node.status(), revision, "linearizable", status_code=status_code)
 
-    def _refused(self, request: Request, exc: ArtemisError) -> Answer:
+    def _refused(self, request: ApiRequest, exc: ArtemisError) -> ApiResponse:
         refusal = self._context.refusal(exc)
-        http_status = HTTPStatus.SERVICE_UNAVAILABLE if isinstance(exc, Unavailable) else HTTPStatus.BAD_REQUEST
-        body = fault_body(HttpFault(http_status, refusal.message), request.scope["path"], self._context.now_ms())
+        status_code = HTTPStatus.SERVICE_UNAVAILABLE if isinstance(exc, Unavailable) else HTTPStatus.BAD_REQUEST
+        body = error_body(HTTPException(status_code, refusal.message), request.scope["path"], self._context.now_ms())
         outcome = NOT_APPLIED if exc.definite else UNKNOWN
         status, revision = self._node.status(), self._node.registry.revision
-        return Answer(body, refusal.code, status, revision, headers=outcome, http_status=http_status)
+        return ApiResponse(body, refusal.code, status, revision, headers=outcome, status_code=status_code)
 
 
-def no_instance(*ids: str) -> HttpFault:
+def no_instance(*ids: str) -> HTTPException:
     """HTTP 404, after which clients register again."""
-    return HttpFault(HTTPStatus.NOT_FOUND, f"{'/'.join(ids)}: is not registered")
+    return HTTPException(HTTPStatus.NOT_FOUND, f"{'/'.join(ids)}: is not registered")

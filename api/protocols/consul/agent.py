@@ -11,11 +11,12 @@ from typing import Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
+from starlette.exceptions import HTTPException
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault, bad_request, shown
-from artemis.api.http.requests import Request
+from artemis.api.http.errors import bad_request, shown
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.dialects.reading import is_blank, parse
 from artemis.api.protocols.common.reading import catch_up
@@ -75,7 +76,7 @@ def _converted(value: object, wanted: type[S], name: str) -> S:
 
 
 def _check(sent: Sent, name: str) -> Check:
-    """The only check. Raises ``HttpFault`` (400) for those that would need a probe."""
+    """The only check. Raises ``HTTPException`` (400) for those that would need a probe."""
     given = [*([sent.check] if sent.check else []), *(sent.checks or [])]
     checks = [_converted(each, Check, "Check") for each in given]
     if len(checks) != 1 or not checks[0].ttl:
@@ -106,14 +107,14 @@ def _metadata(sent: Sent) -> dict[str, str | None]:
 
 
 class AgentRoutes:
-    """Handlers of ``/v1/agent/…``. They raise ``HttpFault``."""
+    """Handlers of ``/v1/agent/…``. They raise ``HTTPException``."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._writer = Writer(context)
         self._ids = Ids(context.node)
 
-    async def register(self, request: Request) -> Answer:
+    async def register(self, request: ApiRequest) -> ApiResponse:
         """Register or replace one instance."""
         sent = _converted(await self._body(request), Sent, "body")
         name = sent.id or sent.name
@@ -125,7 +126,9 @@ class AgentRoutes:
         self._context.door.admit_to(request.scope, sent.name)
         present = await self._ids.find(name)
         if present is not None and canonical(present.instance.service_id) != canonical(sent.name):
-            raise HttpFault(HTTPStatus.CONFLICT, f"ID: {shown(name)} is an instance of {present.instance.service_id}")
+            raise HTTPException(
+                HTTPStatus.CONFLICT, f"ID: {shown(name)} is an instance of {present.instance.service_id}"
+            )
         instance = Instance(
             region_id=None if present is None else present.instance.region_id,
             service_id=sent.name,
@@ -137,24 +140,26 @@ class AgentRoutes:
         )
         return await self._writer.register(request, instance, int(seconds_of("Check.TTL", check.ttl or "") * 1000))
 
-    async def deregister(self, request: Request) -> Answer:
+    async def deregister(self, request: ApiRequest) -> ApiResponse:
         """Remove one instance."""
         return await self._writer.unregister(request, (await self._found(request)).instance.key)
 
-    async def report(self, request: Request) -> Answer:
+    async def report(self, request: ApiRequest) -> ApiResponse:
         """Renew the lease of an instance. Its status is the last part but one of the path, or in the body."""
-        state, _ = request.names
+        state, _ = request.path_values
         status = STATUS_OF.get(state)
         if status is None:
             if state != "update":
-                raise HttpFault(HTTPStatus.NOT_FOUND, f"{shown(state)}: must be one of {', '.join(STATUS_OF)}, update")
+                raise HTTPException(
+                    HTTPStatus.NOT_FOUND, f"{shown(state)}: must be one of {', '.join(STATUS_OF)}, update"
+                )
             status = _converted(await self._body(request), Report, "body").status
         record = await self._found(request)
         if canonical(record.instance.status) == _status(status):
             return await self._writer.renew(request, record.instance.key)
         return await self._writer.replace(request, record, record.instance.replace(status=_status(status)))
 
-    async def maintain(self, request: Request) -> Answer:
+    async def maintain(self, request: ApiRequest) -> ApiResponse:
         """Take one instance out of traffic, or bring it back."""
         query = dict(request.query)
         enable = query.get("enable", "")
@@ -163,13 +168,13 @@ class AgentRoutes:
         key, edit = (await self._found(request)).instance.key, Begin if enable == "true" else End
         return await self._writer.operate(request, key, edit, MAINTENANCE, query.get("reason"))
 
-    async def _body(self, request: Request) -> object:
+    async def _body(self, request: ApiRequest) -> object:
         """The JSON of a request. Some clients do not name its type."""
-        return parse(bounded(await request.content(self._context.settings.body_bytes_max)))
+        return parse(bounded(await request.read_body(self._context.settings.body_bytes_max)))
 
-    async def _found(self, request: Request) -> Record:
+    async def _found(self, request: ApiRequest) -> Record:
         """The instance that the path names last, which the client may change."""
-        name = request.names[-1].removeprefix(CHECK)
+        name = request.path_values[-1].removeprefix(CHECK)
         record = await self._ids.find(name)
         if record is None:
             await catch_up(self._context, request)

@@ -15,15 +15,16 @@ from typing import NamedTuple
 from uuid import NAMESPACE_DNS, uuid5
 
 import orjson
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.addresses import Url
 from artemis.api.config.settings import Consistency
-from artemis.api.http.answers import Answer
 from artemis.api.http.cache import LINES_AT_ONCE
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import ReadOptions
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.watch.poll import next_changes
 from artemis.api.protocols.common.lists import Batch, Found, bare, joined
 from artemis.api.protocols.common.reading import Reached, Selection, reach
@@ -132,7 +133,7 @@ class Asked(NamedTuple):
     at: int
     """The index of what was asked."""
 
-    def answer(self, body: bytes | Found, http_status: int = HTTPStatus.OK) -> Answer:
+    def answer(self, body: bytes | Found, status_code: int = HTTPStatus.OK) -> ApiResponse:
         """``body`` with Consul's headers."""
         found = body if isinstance(body, Found) else Found(body, (), [], self.revision)
         level = {"linearizable": b"consistent", "stale": b"stale"}[self.level]
@@ -143,13 +144,13 @@ class Asked(NamedTuple):
             (b"x-consul-effective-consistency", level),
         ]
         headers += found.headers
-        return Answer(
-            found.body, "success", self.status, self.revision, self.level, headers, http_status, rest=found.rest
+        return ApiResponse(
+            found.body, "success", self.status, self.revision, self.level, headers, status_code, rest=found.rest
         )
 
 
 class ConsulRoutes:
-    """Handlers of ``/v1/…``. They raise ``HttpFault``."""
+    """Handlers of ``/v1/…``. They raise ``HTTPException``."""
 
     def __init__(self, context: HandlerContext, views: Views) -> None:
         self._context = context
@@ -163,21 +164,21 @@ class ConsulRoutes:
         self._nodes = view(lambda target: JSON_LINE % orjson.dumps(_node(target, region)))
         self._tags = view(lambda target: orjson.dumps(target.tags) + b"\n")
 
-    async def health_service(self, request: Request) -> Answer:
+    async def health_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service with their node and checks."""
         only_passing = dict(request.query).get("passing", "false") not in ("false", "0")
         return await self._of_service(request, self._health, True if only_passing else None)
 
-    async def catalog_service(self, request: Request) -> Answer:
+    async def catalog_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service, flat."""
         return await self._of_service(request, self._catalog)
 
-    async def health_checks(self, request: Request) -> Answer:
+    async def health_checks(self, request: ApiRequest) -> ApiResponse:
         """The checks of a service."""
         return await self._of_service(request, self._checks)
 
-    async def _of_service(self, request: Request, view: View, healthy: bool | None = None) -> Answer:
-        (name,) = request.names
+    async def _of_service(self, request: ApiRequest, view: View, healthy: bool | None = None) -> ApiResponse:
+        (name,) = request.path_values
         tags = {canonical(value) for key, value in request.query if key == "tag"}
 
         def wanted(instance: Instance) -> bool:
@@ -188,9 +189,9 @@ class ConsulRoutes:
             await self._views.find(request, view, Selection((name,), wanted if tags else None, healthy))
         )
 
-    async def health_state(self, request: Request) -> Answer:
+    async def health_state(self, request: ApiRequest) -> ApiResponse:
         """The checks of all services in one state."""
-        (name,) = request.names
+        (name,) = request.path_values
         if name not in STATES:
             raise bad_request(f"state: must be one of {', '.join(STATES)}, not {shown(name)}")
         if name == "warning":  # no instance is in this state
@@ -199,7 +200,7 @@ class ConsulRoutes:
         asked = await self._ask(request, listed=(self._checks, healthy))
         return asked.answer(await self._views.find(request, self._checks, Selection(None, None, healthy)))
 
-    async def catalog_nodes(self, request: Request) -> Answer:
+    async def catalog_nodes(self, request: ApiRequest) -> ApiResponse:
         """The machines that have instances."""
 
         async def nodes() -> AsyncIterator[Batch]:
@@ -212,7 +213,7 @@ class ConsulRoutes:
         asked = await self._ask(request, listed="nodes")
         return asked.answer(await self._views.lists.find(request, "nodes", lambda: joined(b"[", nodes(), bare, b"]")))
 
-    async def catalog_services(self, request: Request) -> Answer:
+    async def catalog_services(self, request: ApiRequest) -> ApiResponse:
         """All services with their tags."""
 
         async def services() -> AsyncIterator[Batch]:
@@ -235,34 +236,34 @@ class ConsulRoutes:
             await self._views.lists.find(request, "services", lambda: joined(b"{", services(), _named, b"}"))
         )
 
-    async def datacenters(self, request: Request) -> Answer:
+    async def datacenters(self, request: ApiRequest) -> ApiResponse:
         """The region of this node."""
         return (await self._ask(request)).answer(orjson.dumps([self._region]))
 
-    async def agent(self, request: Request) -> Answer:
+    async def agent(self, request: ApiRequest) -> ApiResponse:
         """This node. Clients begin with this question."""
         asked = await self._ask(request)
         config = {"Datacenter": self._region, "NodeName": asked.status.node_id, "Version": version("artemis-registry")}
         return asked.answer(orjson.dumps({"Config": config}))
 
-    async def leader(self, request: Request) -> Answer:
+    async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""
         asked = await self._ask(request)
         member = self._node.registry.members.get(asked.status.leader_id or "")
         return asked.answer(orjson.dumps((member and Url(member.url).address) or ""))
 
-    async def peers(self, request: Request) -> Answer:
+    async def peers(self, request: ApiRequest) -> ApiResponse:
         """The addresses of all members."""
         asked = await self._ask(request)
         members = self._node.registry.members.values()
         return asked.answer(orjson.dumps([Url(member.url).address for member in members]))
 
-    async def key(self, request: Request) -> Answer:
+    async def key(self, request: ApiRequest) -> ApiResponse:
         """There are no keys. Programs that watch one are content with that."""
         return (await self._ask(request, changes=False)).answer(b"", HTTPStatus.NOT_FOUND)
 
     async def _ask(
-        self, request: Request, service: str | None = None, *, changes: bool = True, listed: Hashable = None
+        self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: Hashable = None
     ) -> Asked:
         """Wait for a change if the request names the present index, and until the state may be read.
 
@@ -272,7 +273,7 @@ class ConsulRoutes:
         if "filter" in query:
             raise bad_request("filter: is not supported; use tag, or choose in the client")
         if canonical(query.get("dc")) not in ("", canonical(self._region)):
-            raise HttpFault(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+            raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
         wait_s = min(seconds_of("wait", query.get("wait") or WAIT), self._context.settings.watch_wait_ms_max / 1000)
         reached = await self._reach(request, query)
         index = self._index(service) if changes else 1
@@ -286,14 +287,14 @@ class ConsulRoutes:
             index = self._index(service) if changes else 1
         return Asked(reached.status, reached.level, self._node.registry.revision, index)
 
-    async def _reach(self, request: Request, query: Mapping[str, str]) -> Reached:
+    async def _reach(self, request: ApiRequest, query: Mapping[str, str]) -> Reached:
         timeout_ms = self._context.settings.request_timeout_ms
         if "stale" in query:
             return await reach(self._context, request, STALE)
         options = ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back="consistent" not in query)
         return await reach(self._context, request, options)
 
-    async def _changed(self, request: Request, services: list[str] | None, wait_ms: int) -> None:
+    async def _changed(self, request: ApiRequest, services: list[str] | None, wait_ms: int) -> None:
         client = self._context.budgets.client_of(request.scope)
         with self._context.feed.subscribe(None, services, client) as subscription:
             await next_changes(subscription, request, wait_ms)
@@ -309,7 +310,7 @@ def _named(service: str) -> tuple[bytes, bytes]:
 
 
 def seconds_of(name: str, text: str) -> float:
-    """A duration as Go writes it, such as ``1m30s``. Raises ``HttpFault`` (400) that calls it ``name``."""
+    """A duration as Go writes it, such as ``1m30s``. Raises ``HTTPException`` (400) that calls it ``name``."""
     found = _DURATION.fullmatch(text) if len(text) <= DURATION_CHARACTERS_MAX else None
     if found is None or not text:
         raise bad_request(f"{name}: must be a duration such as 90s or 1m30s, not {shown(text)}")

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct, field
 
-from artemis.api.http.faults import bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.protocols.artemis.dialects.reading import is_blank
 from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
 from artemis.api.protocols.common.targets import PORT_MAX, PULLED_OUT, UP, Target, address_of
@@ -79,7 +79,7 @@ class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
 
 
 def read_instance(fields: object, app: str) -> tuple[Instance, int]:
-    """The instance that is registered at the path of ``app``, and its TTL in ms. Raises ``HttpFault`` (400)."""
+    """The instance that is registered at the path of ``app``, and its TTL in ms. Raises ``HTTPException`` (400)."""
     try:
         sent = msgspec.convert(fields, Sent, strict=False)
     except msgspec.ValidationError as exc:

@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 from xml.parsers import expat
 from xml.sax.saxutils import escape
 
-from artemis.api.http.faults import bad_request, too_large
+from artemis.api.http.errors import bad_request, too_large
 
 MARKS_MAX = 8_000
 """An instance has about a hundred, and three for each entry of its metadata."""
@@ -67,7 +67,7 @@ def _escaped(character: str) -> str:
 
 
 def read(content: bytes) -> dict[str, object]:
-    """The root element of a document, by its name. Raises ``HttpFault`` (400, 413)."""
+    """The root element of a document, by its name. Raises ``HTTPException`` (400, 413)."""
     if len(content.translate(None, _ALL_BUT_MARKS)) > MARKS_MAX:
         raise too_large(f"body: must have at most {MARKS_MAX} of the characters < = & ] _, tabs and line breaks")
     try:

@@ -16,12 +16,12 @@ from collections.abc import Callable, Sequence, Set
 from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.cache import parts_of, weight
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import bad_request
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.traffic.operations import PULL_OUT, target_fields
 from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
 from artemis.ended import Ended
@@ -58,8 +58,8 @@ class Asked(NamedTuple):
         )
 
 
-async def history(context: HandlerContext, request: Request) -> Answer:
-    """The newest events. Raises ``HttpFault`` for parameters that cannot be read."""
+async def history(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+    """The newest events. Raises ``HTTPException`` for parameters that cannot be read."""
     asked = _read(request)
 
     async def found() -> Event:
@@ -75,7 +75,7 @@ async def history(context: HandlerContext, request: Request) -> Answer:
     return await context.reported(request, found)
 
 
-def _read(request: Request) -> Asked:
+def _read(request: ApiRequest) -> Asked:
     given = read_parameters(request.query, (*_PARAMETERS, *READ_PARAMETERS))
     if "instance" in given and not given.get("service"):
         raise bad_request("service: is required with instance")

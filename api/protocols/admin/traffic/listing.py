@@ -14,12 +14,12 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.cache import BoundedCache, cut, parts_of, weight, weight_of
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Data
 from artemis.api.protocols.artemis.dialects.snake import camel
 from artemis.leases import NONE_HELD
@@ -58,14 +58,14 @@ class Asked(NamedTuple):
 
 
 class ListingRoutes:
-    """Handlers of both lists. They raise ``HttpFault`` for parameters that cannot be read."""
+    """Handlers of both lists. They raise ``HTTPException`` for parameters that cannot be read."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._node = context.node
         self._counts: BoundedCache[str, Counts] = BoundedCache(COUNTS_BYTES_MAX, _size_of)
 
-    async def services(self, request: Request) -> Answer:
+    async def services(self, request: ApiRequest) -> ApiResponse:
         """Services whose id contains ``text``, with the number of their instances."""
         asked = _read(request, "text", "trouble", "after", "limit")
 
@@ -82,7 +82,7 @@ class ListingRoutes:
 
         return await self._context.reported(request, found)
 
-    async def instances(self, request: Request) -> Answer:
+    async def instances(self, request: ApiRequest) -> ApiResponse:
         """Instances whose id, address, machine or URL contains ``text``: those of one service, or of all."""
         asked = _read(request, "text", "service", "instance", "trouble", "after", "limit")
         if asked.instance_id and not asked.service_id:
@@ -225,7 +225,7 @@ async def _page(
     return page, msgspec.json.encode(kept[len(page) - 1][0]).decode() if len(kept) > len(page) else None
 
 
-def _read(request: Request, *names: str) -> Asked:
+def _read(request: ApiRequest, *names: str) -> Asked:
     given = read_parameters(request.query, (*names, *READ_PARAMETERS))
     limit = read_number(given, "limit", ROWS, range(1, ROWS_MAX + 1))
     try:

@@ -18,12 +18,12 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from artemis.api.http.answers import Answer, Refusal
 from artemis.api.http.cache import parts_of
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import bad_request
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_parameters
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.registry.instances import name_request
 from artemis.api.protocols.artemis.registry.writes import propose
 from artemis.api.server.arrivals import budget_left
@@ -124,13 +124,13 @@ class Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class TrafficRoutes:
-    """Handlers. They raise ``HttpFault`` for requests that cannot be read."""
+    """Handlers. They raise ``HTTPException`` for requests that cannot be read."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._node = context.node
 
-    async def pull_out(self, request: Request) -> Answer:
+    async def pull_out(self, request: ApiRequest) -> ApiResponse:
         """Take a target out of traffic."""
         order = await self._context.sent(request, PullOut)
         now_ms = self._context.now_ms()
@@ -145,27 +145,27 @@ class TrafficRoutes:
         edits.append(Begin(target, PULL_OUT, None if order.until is UNSET else order.until - now_ms))
         return await self._operate(request, "pull-out", order, edits)
 
-    async def bring_back(self, request: Request) -> Answer:
+    async def bring_back(self, request: ApiRequest) -> ApiResponse:
         """End all operations on a target, whoever began them."""
         order = await self._context.sent(request, BringBack)
         return await self._operate(request, "bring-back", order, [End(self._target(order))])
 
     async def _operate(
-        self, request: Request, kind: Literal["pull-out", "bring-back"], order: BringBack, edits: list[Edit]
-    ) -> Answer:
+        self, request: ApiRequest, kind: Literal["pull-out", "bring-back"], order: BringBack, edits: list[Edit]
+    ) -> ApiResponse:
         await self._carry_out(request, kind, order, lambda: edits)
         registry = self._node.registry
         services = await covered(registry, self._target(order).canonical, out=kind == "pull-out")
         return self._context.told(request, {"summary": summary(services), "services": services}, "linearizable")
 
     async def _carry_out(
-        self, request: Request, kind: str, order: BringBack | Release, edits: Callable[[], Sequence[Edit]]
+        self, request: ApiRequest, kind: str, order: BringBack | Release, edits: Callable[[], Sequence[Edit]]
     ) -> None:
         """Make the ``edits`` of an order, or none for a dry run. Raises ``ArtemisError``.
 
         ``kind``: the last part of its path.
         """
-        request.about = lambda: msgspec.to_builtins(order)
+        request.audit_fields = lambda: msgspec.to_builtins(order)
         options = self._context.options.write(request)
         if options.expected_revision is not None:
             raise bad_request("If-Match, If-None-Match: must not be sent; an operation has no conditions")
@@ -195,7 +195,7 @@ class TrafficRoutes:
             case ServiceGroup():
                 return Target("group", region_id, target.service_id, target.zone_id, target.group_id)
 
-    async def traffic(self, request: Request) -> Answer:
+    async def traffic(self, request: ApiRequest) -> ApiResponse:
         """The newest targets and the first rules, and how many there are. ``service``: its own, and all machines."""
         service_id = canonical(read_parameters(request.query, ("service", *READ_PARAMETERS)).get("service"))
 
@@ -216,7 +216,7 @@ class TrafficRoutes:
 
         return await self._context.reported(request, found)
 
-    async def release(self, request: Request) -> Answer:
+    async def release(self, request: ApiRequest) -> ApiResponse:
         """Let the weights count that were given to the groups of a rule. Answers the rule after it."""
         order = await self._context.sent(request, Release)
 

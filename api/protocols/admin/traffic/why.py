@@ -12,12 +12,12 @@ from difflib import get_close_matches
 from functools import partial
 from typing import NamedTuple
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.cache import parts_of
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import bad_request
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_parameters
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.traffic.operations import PULL_OUT
 from artemis.api.protocols.artemis.dialects.reading import is_blank
 from artemis.management.model import Operation, Target
@@ -48,8 +48,8 @@ class Place(NamedTuple):
     zone_id: str
 
 
-async def why(context: HandlerContext, request: Request) -> Answer:
-    """All reasons. Raises ``HttpFault`` for parameters that cannot be read."""
+async def why(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+    """All reasons. Raises ``HTTPException`` for parameters that cannot be read."""
     given = read_parameters(request.query, (*_PARAMETERS, *READ_PARAMETERS))
     by_name = [not is_blank(given.get(name)) for name in ("service", "instance")]
     if is_blank(given.get("ip")) != all(by_name) or any(by_name) != all(by_name):

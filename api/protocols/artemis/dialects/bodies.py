@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from artemis.api.http.faults import WrongShape, too_many
+from artemis.api.http.errors import ValidationError, too_many
 from artemis.api.protocols.artemis.dialects import shapes
 from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects.reading import Document, Fields, Naming, parse
@@ -82,13 +82,13 @@ def _exact(decoders: Decoders[Shape], body: BoundedJson) -> tuple[Shape | None, 
 
 
 def _check_number(field: str, items: Sequence[object] | None, body: BoundedJson) -> None:
-    """Raise ``HttpFault`` (413) if the request may not have so many ``items``."""
+    """Raise ``HTTPException`` (413) if the request may not have so many ``items``."""
     if items is not None and len(items) > body.items_max:
         raise too_many(field, body.items_max, len(items))
 
 
 async def read_write(body: BoundedJson) -> WriteBody:
-    """Raises ``HttpFault`` (400, 413) naming the field. Unusual spellings are read in several turns."""
+    """Raises ``HTTPException`` (400, 413) naming the field. Unusual spellings are read in several turns."""
     found, naming = _exact(_write, body)
     if found is not None and (found.instances or found.instance_keys):
         _check_number("instances", found.instances, body)
@@ -103,7 +103,7 @@ async def _read_write_leniently(body: BoundedJson) -> WriteBody:
     for name in ("expected_revision", "expected_epoch"):
         # Unknown names are ignored, but the client relies on this one.
         if top.get(name) is not None:
-            raise WrongShape(f"{top.path(name)}: must be inside an instance or key")
+            raise ValidationError(f"{top.path(name)}: must be inside an instance or key")
     # Counted before any is converted, which costs many times as much.
     _check_number("instances", top.items("instances"), body)
     _check_number("instanceKeys", top.items("instance_keys"), body)
@@ -176,7 +176,7 @@ def _key(fields: Fields) -> SentKey:
 
 
 async def read_lookup(body: BoundedJson) -> LookupBody:
-    """Raises ``HttpFault`` (400) naming the field. Unusual spellings are read in several turns."""
+    """Raises ``HTTPException`` (400) naming the field. Unusual spellings are read in several turns."""
     found, naming = _exact(_lookup, body)
     if found is not None and found.discovery_configs:
         _check_number("discoveryConfigs", found.discovery_configs, body)
@@ -193,7 +193,7 @@ async def read_lookup(body: BoundedJson) -> LookupBody:
 
 
 def read_pick(body: BoundedJson) -> ServiceBody | None:
-    """Read a look-up of one instance; None for any other body. Raises ``HttpFault`` (400) naming the field."""
+    """Read a look-up of one instance; None for any other body. Raises ``HTTPException`` (400) naming the field."""
     document = Document()
     top = document.fields(parse(body), "")
     config = top.child("discovery_config")
@@ -204,7 +204,7 @@ def read_pick(body: BoundedJson) -> ServiceBody | None:
 
 
 def read_service(body: BoundedJson) -> ServiceBody:
-    """Raises ``HttpFault`` (400) naming the field."""
+    """Raises ``HTTPException`` (400) naming the field."""
     found, naming = _exact(_service, body)
     if found is not None:
         return ServiceBody(found.discovery_config.service_id, found.region_id, found.zone_id, naming)
@@ -224,7 +224,7 @@ def _config(fields: Fields) -> str | None:
 
 
 def read_place(body: BoundedJson) -> ServiceBody:
-    """Raises ``HttpFault`` (400) naming the field."""
+    """Raises ``HTTPException`` (400) naming the field."""
     document = Document()
     top = document.fields(parse(body), "")
     version = top.integer("version", INT64_MIN, INT64_MAX) or 0
@@ -239,7 +239,7 @@ def read_query(query: list[tuple[str, str]]) -> ServiceBody:
 
 
 def read_leases(body: BoundedJson) -> LeasesBody:
-    """Raises ``HttpFault`` (400) naming the field."""
+    """Raises ``HTTPException`` (400) naming the field."""
     document = Document()
     top = document.fields(parse(body), "")
     _check_number("serviceIds", top.items("service_ids"), body)

@@ -10,8 +10,9 @@ import re
 from itertools import accumulate
 
 import msgspec
+from starlette.exceptions import HTTPException
 
-from artemis.api.http.faults import HttpFault, too_large
+from artemis.api.http.errors import too_large
 
 VALUES_PER_ITEM = 20
 """For the elements of a list, unless the request has its own allowance."""
@@ -42,14 +43,14 @@ class BoundedJson(msgspec.Struct, frozen=True):
 
 
 def bounded(content: bytes, items_max: int = 0, values_per_item: int = VALUES_PER_ITEM) -> BoundedJson:
-    """Check the number of values in ``content``. Raises ``HttpFault`` (413)."""
+    """Check the number of values in ``content``. Raises ``HTTPException`` (413)."""
     values_max = VALUES_BESIDE_ITEMS + values_per_item * items_max
     if len(content) > values_max and _has_more_values(content, values_max):
         raise too_many_values(values_max)
     return BoundedJson(content, items_max)
 
 
-def too_many_values(most: int) -> HttpFault:
+def too_many_values(most: int) -> HTTPException:
     """HTTP 413 for a document with more than ``most`` values."""
     return too_large(f"body: must have at most {most} JSON values")
 

@@ -2,7 +2,7 @@
 
 Names match in any case, with or without underscores. If a name occurs in two spellings, the last one wins. Unknown
 names are ignored. Numbers may come as strings, strings as numbers or booleans. A value that cannot be converted (an
-object for a string, ``"abc"`` for a port) raises ``WrongShape``, which names the field.
+object for a string, ``"abc"`` for a port) raises ``ValidationError``, which names the field.
 
 One difference is deliberate: bytes after a complete JSON value are refused. The earlier servers ignored them, but no
 client sends them, and half of a damaged request would be acknowledged.
@@ -16,8 +16,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 import orjson
+from starlette.exceptions import HTTPException
 
-from artemis.api.http.faults import SHOWN_CHARACTERS_MAX, HttpFault, WrongShape, bad_request, shown, too_large
+from artemis.api.http.errors import SHOWN_CHARACTERS_MAX, ValidationError, bad_request, shown, too_large
 from artemis.api.protocols.artemis.dialects import shapes
 from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
 
@@ -91,7 +92,7 @@ class Document:
         self.naming: Naming | None = None
 
     def fields(self, value: object, where: str) -> Fields:
-        """The fields of a JSON object at the path ``where``. Raises ``WrongShape`` for other values."""
+        """The fields of a JSON object at the path ``where``. Raises ``ValidationError`` for other values."""
         if not isinstance(value, dict):
             raise mismatch(where or "body", "an object", value)
         return Fields(self, value, where)
@@ -112,7 +113,7 @@ class Fields:
     __slots__ = ("_document", "_source", "_where", "values")
 
     def __init__(self, document: Document, source: dict[str, object], where: str) -> None:
-        """Raises ``HttpFault`` (413) for a source with too many fields."""
+        """Raises ``HTTPException`` (413) for a source with too many fields."""
         if len(source) > FIELDS_MAX:
             raise too_large(f"{where or 'body'}: must have at most {FIELDS_MAX} fields, not {len(source)}")
         self._document = document
@@ -133,7 +134,7 @@ class Fields:
         return self.values.get(name)
 
     def text(self, name: str) -> str | None:
-        """A string; numbers and booleans are converted. Raises ``WrongShape``."""
+        """A string; numbers and booleans are converted. Raises ``ValidationError``."""
         value = self.values.get(name)
         return value if value is None or isinstance(value, str) else _text(value, self, name)
 
@@ -141,11 +142,11 @@ class Fields:
         """As ``text``, but not None."""
         value = self.text(name)
         if value is None:
-            raise WrongShape(f"{self.path(name)}: is required")
+            raise ValidationError(f"{self.path(name)}: is required")
         return value
 
     def integer(self, name: str, least: int, most: int) -> int | None:
-        """An integer from ``least`` to ``most``. Raises ``WrongShape``."""
+        """An integer from ``least`` to ``most``. Raises ``ValidationError``."""
         value = self.get(name)
         if value is None:
             return None
@@ -155,7 +156,7 @@ class Fields:
         return number
 
     def integers(self, name: str, least: int, most: int) -> list[int]:
-        """The integers of a list; null elements are left out. Raises ``WrongShape``."""
+        """The integers of a list; null elements are left out. Raises ``ValidationError``."""
         found: list[int] = []
         for position, item in enumerate(self.items(name) or ()):
             number = _integer(item)
@@ -165,7 +166,7 @@ class Fields:
         return found
 
     def flag(self, name: str) -> bool | None:
-        """A boolean, also as text. Raises ``WrongShape``."""
+        """A boolean, also as text. Raises ``ValidationError``."""
         value = self.get(name)
         if value is None or isinstance(value, bool):
             return value
@@ -193,7 +194,7 @@ class Fields:
         return {key: _text(item, self, name, key) for key, item in value.items()}
 
     def items(self, name: str) -> list[object] | None:
-        """The elements of an array. Raises ``WrongShape``."""
+        """The elements of an array. Raises ``ValidationError``."""
         value = self.get(name)
         if value is not None and not isinstance(value, list):
             raise mismatch(self.path(name), "an array", value)
@@ -205,7 +206,7 @@ class Fields:
         return [text for text in texts if text is not None]
 
     def child(self, name: str) -> Fields | None:
-        """The fields of a nested object. Raises ``WrongShape``."""
+        """The fields of a nested object. Raises ``ValidationError``."""
         value = self.get(name)
         return None if value is None else self._document.fields(value, self.path(name))
 
@@ -225,7 +226,7 @@ _decoder = msgspec.json.Decoder(float_hook=str.encode)
 
 
 def parse(body: BoundedJson) -> object:
-    """Decode JSON. Raises ``HttpFault`` (400).
+    """Decode JSON. Raises ``HTTPException`` (400).
 
     Integers are exact, because ids may have 21 digits. Other numbers are the bytes of their spelling: as a string,
     ``1.10`` is not ``1.1``.
@@ -247,9 +248,9 @@ def _fault(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
     return exc
 
 
-def mismatch(where: str, allowed: str, value: object) -> HttpFault:
+def mismatch(where: str, allowed: str, value: object) -> HTTPException:
     """The error for a value of a wrong type or size."""
-    return WrongShape(f"{where}: must be {allowed}, not {_described(value)}")
+    return ValidationError(f"{where}: must be {allowed}, not {_described(value)}")
 
 
 def _described(value: object) -> str:

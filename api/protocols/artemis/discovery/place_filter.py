@@ -8,16 +8,16 @@ and see the instances of all places.
 from __future__ import annotations
 
 from artemis.api.http.cache import Wanted
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
 from artemis.model import Instance, canonical
 
 _REGIONS = frozenset(("region_id", "region_ids", "regionids"))
 _ZONES = frozenset(("zone_id", "zone_ids", "zoneids"))
 
 
-def read_filter(request: Request) -> Wanted | None:
+def read_filter(request: ApiRequest) -> Wanted | None:
     """None if the request names no place. Only the query of GET does."""
-    if request.scope["method"] != "GET":
+    if request.method != "GET":
         return None
     query = request.query
     regions, zones = (

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 
 import orjson
 
-from artemis.api.http.answers import Answer, Refusal
 from artemis.api.http.cache import ENCODED_AT_ONCE, joined_by_turn, parts_of
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import bad_request
-from artemis.api.http.requests import Request
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import read_lookup, read_pick, read_query, read_service
 from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
@@ -35,7 +35,7 @@ servers did. But 5,000 times the same large service would be gigabytes."""
 
 
 class DiscoveryRoutes:
-    """Handlers of look-ups. They raise ``HttpFault`` for requests that cannot be read."""
+    """Handlers of look-ups. They raise ``HTTPException`` for requests that cannot be read."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
@@ -45,10 +45,10 @@ class DiscoveryRoutes:
         self._services_max = max(SERVICES_MAX, context.settings.items_max)
         self._single = SingleLookup(context)
 
-    async def lookup(self, request: Request) -> Answer:
+    async def lookup(self, request: ApiRequest) -> ApiResponse:
         """Several services in one answer: of one revision, and in the order of the request."""
         options = self._context.options.read(request)
-        content = await request.body(self._bytes_max, self._services_max, VALUES_PER_SERVICE)
+        content = await request.read_json(self._bytes_max, self._services_max, VALUES_PER_SERVICE)
         body = await read_lookup(content)
         pick = read_pick(content) if body.service_ids is None else None
         if pick is not None:
@@ -79,17 +79,17 @@ class DiscoveryRoutes:
             size = sum(len(encoded[service.service_id]) for name in asked if (service := found[name]) is not None)
             if size - sum(map(len, encoded.values())) > REPEATED_BYTES_MAX:
                 raise Refusal("bad-request", REPEATED)
-        return Answer(b"".join(dialect.listed(fragments)), "success", status, revision, level)
+        return ApiResponse(b"".join(dialect.listed(fragments)), "success", status, revision, level)
 
-    async def service(self, request: Request) -> Answer:
+    async def service(self, request: ApiRequest) -> ApiResponse:
         """One service, named in the body or, with GET, by ``?serviceId=…``."""
         options = self._context.options.read(request)
-        if request.scope["method"] == "GET":
+        if request.method == "GET":
             body = read_query(request.query)
             if body.service_id is None:
                 raise bad_request("serviceId: is required as a query parameter")
         else:
-            body = read_service(await request.body(self._bytes_max))
+            body = read_service(await request.read_json(self._bytes_max))
         dialect = self._context.dialect(body.naming, request)
         service_id = body.service_id
         if service_id is None or is_blank(service_id):
@@ -112,9 +112,9 @@ class DiscoveryRoutes:
             raise Refusal("bad-request", f"Service not found: {canonical(service_id)}", consistency=level)
         else:
             fragment = dialect.unknown_service(service_id)
-        return Answer(dialect.found(fragment), "success", status, revision, level)
+        return ApiResponse(dialect.found(fragment), "success", status, revision, level)
 
-    async def services(self, request: Request) -> Answer:
+    async def services(self, request: ApiRequest) -> ApiResponse:
         """Every service, of one revision. The contract ignores region and zone of the request's body."""
         options = self._context.options.read(request)
         await self._context.place(request)
@@ -125,9 +125,9 @@ class DiscoveryRoutes:
         form = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
         fragments = await joined_by_turn(self._services.many(form, registry.services(), read_filter(request)))
         first, *rest = dialect.listed(fragments, revision)
-        return Answer(first, "success", status, revision, level, rest=rest)
+        return ApiResponse(first, "success", status, revision, level, rest=rest)
 
-    async def delta(self, request: Request) -> Answer:
+    async def delta(self, request: ApiRequest) -> ApiResponse:
         """All changes after ``version``, in order. The ``version`` of the answer is the next one to ask for."""
         options = self._context.options.read(request, names_revision=True)
         body = await self._context.place(request)
@@ -145,7 +145,7 @@ class DiscoveryRoutes:
             headers = [(b"x-artemis-compacted", b"%d" % registry.changes_oldest)]
             raise Refusal("data-not-found", NO_DELTA, consistency=level, headers=headers)
         delta = await self._by_service(request.dialect, changes)
-        return Answer(request.dialect.changed(delta, revision), "success", status, revision, level)
+        return ApiResponse(request.dialect.changed(delta, revision), "success", status, revision, level)
 
     async def _by_service(self, dialect: Dialect, changes: Sequence[Change]) -> Data:
         """Encoded changes by service, in order. The first spelling of a service id is the key, because identity ignores

@@ -14,11 +14,11 @@ from types import MappingProxyType
 
 import orjson
 
-from artemis.api.http.answers import Answer, Refusal
 from artemis.api.http.cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.http.context import HandlerContext
 from artemis.api.http.options import ReadOptions
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Code, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
@@ -61,7 +61,7 @@ class SingleLookup:
         )
         """The instances of a service that are up, because it takes 1 µs to decode each."""
 
-    async def answer(self, request: Request, body: ServiceBody, options: ReadOptions) -> Answer:
+    async def answer(self, request: ApiRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
         """One instance that is up."""
         form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         status, level = await self._context.consistency.reach(options)
@@ -75,7 +75,7 @@ class SingleLookup:
             text = f"No instances found for service: {canonical(body.service_id)}"
             raise Refusal("data-not-found", text, consistency=level)
         picked = up[next(self._turn) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
-        return Answer(form.picked(picked, held), "success", status, revision, level)
+        return ApiResponse(form.picked(picked, held), "success", status, revision, level)
 
     async def _up_in(self, service: ServiceView) -> Sequence[Record]:
         version, kept = service.version, self._up.get(service.service_id)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from artemis.api.http.answers import Refusal
+from artemis.api.http.responses import Refusal
 from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects.reading import NAME_CHARACTERS_MAX, Document, Fields, Known, is_blank, parse
 from artemis.api.protocols.artemis.dialects.shapes import INT32_MAX, INT32_MIN, INT64_MAX
@@ -41,7 +41,7 @@ class Refused(Refusal):
 
 
 def read(body: BoundedJson) -> Fields:
-    """The fields of a request. Raises ``HttpFault`` (400)."""
+    """The fields of a request. Raises ``HTTPException`` (400)."""
     return Document(_recognise).fields(parse(body), "")
 
 

@@ -65,7 +65,7 @@ class Change(NamedTuple):
 
     path: str
     edits: Callable[[Fields, Place], Iterable[Edit]]
-    """Raises ``Refused``, and ``HttpFault`` for wrong types."""
+    """Raises ``Refused``, and ``HTTPException`` for wrong types."""
     by_id: bool = False
     """Needs the current state to look up ids."""
     audited: bool = True

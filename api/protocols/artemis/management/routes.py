@@ -15,11 +15,12 @@ from typing import NamedTuple
 import msgspec
 import orjson
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.cache import joined_by_turn, parts_of
-from artemis.api.http.context import JAVA, Handler, HandlerContext
-from artemis.api.http.faults import Headers, bad_request
-from artemis.api.http.requests import Request
+from artemis.api.http.context import JAVA, HandlerContext
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Headers
+from artemis.api.http.routing import Handler
 from artemis.api.protocols.artemis.dialects import Code, Kind, in_pieces
 from artemis.api.protocols.artemis.dialects.java import Java, response_status
 from artemis.api.protocols.artemis.dialects.reading import Fields
@@ -90,7 +91,7 @@ class _Fixed(Java):
 
 
 class ManagementRoutes:
-    """The handlers. They raise ``Refusal`` and ``ArtemisError``, and ``HttpFault`` for requests that cannot be read."""
+    """The handlers. They raise ``Refusal``, ``ArtemisError``, and ``HTTPException`` for invalid requests."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
@@ -114,7 +115,7 @@ class ManagementRoutes:
         """A query. ``nothing``: the fields of an answer that reports an error."""
         return Served(path, "management", partial(self._query, find), get, limited_as, _Fixed(nothing))
 
-    async def _change(self, change: Change, request: Request) -> Answer:
+    async def _change(self, change: Change, request: ApiRequest) -> ApiResponse:
         options = self._context.options.write(request)
         if options.expected_revision is not None:
             raise bad_request("If-Match, If-None-Match: the management plane has no conditions")
@@ -132,9 +133,9 @@ class ManagementRoutes:
                 outcome = await propose(self._node, command, Managed, name, left_ms, request.address)
         except Refused as exc:
             raise Refused(f"{change.failure}{exc}") from exc
-        return Answer(_encoded({}), "success", self._node.status(), outcome.revision, "linearizable")
+        return ApiResponse(_encoded({}), "success", self._node.status(), outcome.revision, "linearizable")
 
-    async def _query(self, find: Find, request: Request) -> Answer:
+    async def _query(self, find: Find, request: ApiRequest) -> ApiResponse:
         options = self._context.options.read(request)
         body = await self._read(request)
         status, level = await self._context.consistency.reach(options)
@@ -143,7 +144,7 @@ class ManagementRoutes:
         found = await find(body, registry)
         headers: Headers = [(LOG_COMPLETE_SINCE, b"%d" % complete_since_ms)] if "logs" in found else []
         first, *rest = _pieces(found)
-        return Answer(first, "success", status, revision, level, headers, rest=rest)
+        return ApiResponse(first, "success", status, revision, level, headers, rest=rest)
 
     async def _services(self, body: Fields, registry: Registry) -> Row:
         first, last = _range(body)
@@ -166,10 +167,10 @@ class ManagementRoutes:
         found = await encoded_service(registry, view, self._context.epoch_offset_ms())
         return {"groups": groups, "service": orjson.Fragment(found)}
 
-    async def _read(self, request: Request) -> Fields:
-        if request.scope["method"] == "GET":
+    async def _read(self, request: ApiRequest) -> Fields:
+        if request.method == "GET":
             return read_query(request.query)
-        return read(await request.body(self._context.settings.body_bytes_max, ITEMS_MAX))
+        return read(await request.read_json(self._context.settings.body_bytes_max, ITEMS_MAX))
 
 
 async def _value(query: Query, body: Fields, registry: Registry) -> Row:

@@ -16,7 +16,7 @@ from starlette.types import Message
 from websockets.frames import CloseCode
 
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.sockets import Socket
+from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
 from artemis.api.protocols.artemis.push.reloads import Cause, Reloads
 from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, End, Session, Sessions
@@ -72,10 +72,10 @@ class ServiceChanges:
         self._settings = context.settings.push
         self._messages = messages
 
-    async def __call__(self, socket: Socket) -> None:
+    async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
         reloads = Reloads(lambda: self._context.node.registry, self._messages.reload)
-        with self._context.feed.subscribe(services=(), client=socket.client) as subscription:
+        with self._context.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "discovery") as session:
                 reading = session.read(partial(self._subscribe, subscription, reloads))
                 await session.run(reading, self._push(session, subscription, reloads), reloads.tell(session))
@@ -126,7 +126,7 @@ class AllChanges:
         self._sessions = sessions
         self._messages = messages
 
-    async def __call__(self, socket: Socket) -> None:
+    async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
         with self._context.feed.subscribe() as subscription:
             async with self._sessions.accept(socket, "discoveries") as session:

@@ -11,12 +11,12 @@ import asyncio
 from functools import partial
 from typing import NoReturn
 
+from starlette.exceptions import HTTPException
 from starlette.types import Message
 
 from artemis.api.http.context import JAVA, HandlerContext
-from artemis.api.http.faults import HttpFault
 from artemis.api.http.rate_limits import LIMITED
-from artemis.api.http.sockets import Socket
+from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.dialects import Code
 from artemis.api.protocols.artemis.dialects.bodies import read_write
 from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_INSTANCE, bounded
@@ -45,7 +45,7 @@ class HeartbeatSocket:
         self._limit = context.limits.of("heartbeat")
         self._budgets = context.budgets
 
-    async def __call__(self, socket: Socket) -> None:
+    async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
         waiting: asyncio.Queue[Message] = asyncio.Queue(WAITING_MAX)
         try:
@@ -53,11 +53,11 @@ class HeartbeatSocket:
                 await session.run(session.read(partial(self._take, session, waiting)), self._work(session, waiting))
         finally:
             while not waiting.empty():
-                self._budgets.memory.give(socket.client, len(waiting.get_nowait()["text"]))
+                self._budgets.memory.give(socket.client_key, len(waiting.get_nowait()["text"]))
 
     async def _take(self, session: Session, waiting: asyncio.Queue[Message], message: Message) -> None:
         """Messages are taken while answers wait for the log, so that pings are answered in time."""
-        refusal = LIMITED if waiting.full() else self._refusal(session.socket.client, len(message["text"]))
+        refusal = LIMITED if waiting.full() else self._refusal(session.socket.client_key, len(message["text"]))
         if refusal is None:
             waiting.put_nowait(message)
         else:
@@ -90,7 +90,7 @@ class HeartbeatSocket:
                     await session.caught_up()
                 await session.send(answer)
         finally:
-            self._budgets.memory.give(session.socket.client, len(message["text"]))
+            self._budgets.memory.give(session.socket.client_key, len(message["text"]))
 
     async def _answers(self, message: Message, caller: Caller | None) -> list[bytes]:
         text: str = message["text"]
@@ -98,8 +98,8 @@ class HeartbeatSocket:
             return self._failed("bad-request", "request is null")
         try:
             body = await read_write(bounded(text.encode(), self._items_max, VALUES_PER_INSTANCE))
-        except HttpFault as fault:
-            return self._failed("bad-request", fault.message)
+        except HTTPException as fault:
+            return self._failed("bad-request", fault.detail)
         if not body.instances and not body.keys:
             return self._failed("bad-request", NOTHING_SENT)
         try:

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import orjson
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.context import JAVA
-from artemis.api.http.faults import HttpFault
 from artemis.api.protocols.artemis.dialects import Failure
 from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.dialects.java import instance_fields
@@ -27,7 +27,7 @@ def read_subscription(text: str) -> str | None:
     try:
         value = parse(bounded(text.encode()))
         service_id = None if value is None else Document().fields(value, "").text("service_id")
-    except HttpFault:
+    except HTTPException:
         return None
     if service_id is None or is_blank(service_id) or len(service_id) > SERVICE_ID_CHARACTERS_MAX:
         return None

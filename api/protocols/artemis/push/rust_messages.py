@@ -11,8 +11,9 @@ from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
 import orjson
+from starlette.exceptions import HTTPException
 
-from artemis.api.http.faults import HttpFault, shown
+from artemis.api.http.errors import shown
 from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.dialects.reading import Document, parse
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
@@ -39,8 +40,8 @@ def read_request(text: str) -> Request | str:
         for known in TYPES:
             if kind == known:
                 return Request(known, "" if known == "ping" else fields.required_text("service_id"))
-    except HttpFault as fault:
-        return fault.message
+    except HTTPException as fault:
+        return fault.detail
     return f"type: must be one of {', '.join(TYPES)}, not {'null' if kind is None else shown(kind)}"
 
 

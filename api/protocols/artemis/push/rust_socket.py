@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.sockets import Socket
+from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.dialects.reading import is_blank
 from artemis.api.protocols.artemis.push.rust_messages import (
     PONG,
@@ -39,11 +39,11 @@ class RustSocket:
         self._subscriptions_max = context.settings.push.subscriptions_max
         self._form = self._encode
 
-    async def __call__(self, socket: Socket) -> None:
+    async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
         spelled: dict[str, str] = {}
         """Services of this session: canonical id -> as subscribed."""
-        with self._context.feed.subscribe(services=(), client=socket.client) as subscription:
+        with self._context.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "rust") as session:
                 await session.run(
                     session.read(lambda message: session.send(self._answer(message["text"], subscription, spelled))),
@@ -96,7 +96,7 @@ class RustSocket:
         for service_id, group in groupby(batch.changes, key=lambda change: change.key.service_id):
             changes = list(group)
             for start in range(0, len(changes), CHANGES_PER_MESSAGE):
-                await session.socket.room()
+                await session.socket.wait_writable()
                 as_subscribed = spelled.get(service_id)
                 if as_subscribed is None:
                     break  # unsubscribed since the batch was taken

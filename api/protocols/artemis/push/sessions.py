@@ -29,13 +29,13 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 
+from starlette.exceptions import HTTPException
 from starlette.types import Message
-from uvicorn.protocols.utils import ClientDisconnected
+from starlette.websockets import WebSocketDisconnect
 from websockets.frames import CloseCode
 
 from artemis.api.config.settings import PushSettings
-from artemis.api.http.faults import HttpFault
-from artemis.api.http.sockets import Socket, SocketStalled, text_frame
+from artemis.api.http.sockets import ApiSocket, SocketStalled, text_frame
 from artemis.api.service.consistency import is_current
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -107,9 +107,9 @@ FAULT = End("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of t
 
 
 class Session:
-    """An accepted connection. Its methods raise as those of ``Socket``."""
+    """An accepted connection. Its methods raise as those of ``ApiSocket``."""
 
-    def __init__(self, socket: Socket, kind: Kind, pace: Pace, sent: Counter[Kind]) -> None:
+    def __init__(self, socket: ApiSocket, kind: Kind, pace: Pace, sent: Counter[Kind]) -> None:
         """``sent``: where messages are counted."""
         self.socket = socket
         self.kind = kind
@@ -121,7 +121,7 @@ class Session:
         """The part that gives each text message to ``take``, until that returns an end."""
         end = None
         while end is None:
-            message = await self.socket.receive()
+            message = await self.socket.receive_message()
             if "text" in message:
                 end = await take(message)
             elif self.kind in JAVA_KINDS:
@@ -132,7 +132,7 @@ class Session:
     async def send(self, text: bytes) -> None:
         """Send a text message, when it is this session's turn and the client has room."""
         await self._pace.turn()
-        await self.socket.room()
+        await self.socket.wait_writable()
         self.socket.connection.write_frame(text_frame(text))
         self._sent[self.kind] += 1
 
@@ -159,14 +159,14 @@ class Session:
         if end.code is not None:
             await self.socket.close(end.code, end.text)
         for outcome in outcomes:
-            if isinstance(outcome, Exception) and not isinstance(outcome, ClientDisconnected):
+            if isinstance(outcome, Exception) and not isinstance(outcome, WebSocketDisconnect):
                 raise outcome
 
     def _on_part_done(self, task: asyncio.Task[End]) -> None:
         if task.cancelled():
             return
         exc = task.exception()
-        if isinstance(exc, ClientDisconnected):
+        if isinstance(exc, WebSocketDisconnect):
             self.end(SLOW if isinstance(exc, SocketStalled) else GONE)
         else:
             self.end(task.result() if exc is None else FAULT)
@@ -205,8 +205,8 @@ class Sessions:
         return sum(session.kind == kind for session in self._open)
 
     @asynccontextmanager
-    async def accept(self, socket: Socket, kind: Kind) -> AsyncIterator[Session]:
-        """Begin a session. Raises ``HttpFault`` to refuse the handshake."""
+    async def accept(self, socket: ApiSocket, kind: Kind) -> AsyncIterator[Session]:
+        """Begin a session. Raises ``HTTPException`` to refuse the handshake."""
         self._check_admission(socket, kind)
         await socket.accept()
         loop = asyncio.get_running_loop()
@@ -222,14 +222,14 @@ class Sessions:
             del self._open[session]
             self.closed[kind, session.reason] += 1
 
-    def _check_admission(self, socket: Socket, kind: Kind) -> None:
+    def _check_admission(self, socket: ApiSocket, kind: Kind) -> None:
         peer = socket.scope["client"]
         if peer is not None and peer[0] in self._denied[kind]:
             self.refused[kind, "denied"] += 1
-            raise HttpFault(HTTPStatus.FORBIDDEN, f"{peer[0]} is not allowed to open a WebSocket here")
+            raise HTTPException(HTTPStatus.FORBIDDEN, f"{peer[0]} is not allowed to open a WebSocket here")
         if kind in PUSHED_KINDS and not is_current(self._node.status()):
             self.refused[kind, "not-current"] += 1
-            raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT.text)
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT.text)
 
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()

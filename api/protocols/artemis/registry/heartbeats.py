@@ -98,7 +98,7 @@ class Heartbeats:
     ) -> Written:
         """Renew the leases of the instances in ``body``, which has at least one element.
 
-        Raises ``ArtemisError``, and ``HttpFault`` if ``expected_revision`` (``If-Match``) does not fit the request.
+        Raises ``ArtemisError``, and ``HTTPException`` if ``expected_revision`` (``If-Match``) does not fit the request.
         """
         accepted, failures = self._places.sort(body, dialect, caller)
         conditions = conditions_of(accepted, body, expected_revision)

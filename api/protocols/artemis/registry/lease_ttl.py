@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.faults import shown
+from artemis.api.http.errors import shown
 from artemis.api.protocols.artemis.dialects.reading import is_blank, whole_number
 from artemis.api.protocols.artemis.dialects.shapes import SentInstance
 

@@ -10,18 +10,21 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from artemis.api.http.answers import Answer, Refusal
+from starlette.exceptions import HTTPException
+
 from artemis.api.http.cache import joined_by_turn
-from artemis.api.http.context import Handler, HandlerContext
-from artemis.api.http.faults import HttpFault, bad_request
-from artemis.api.http.requests import Request
+from artemis.api.http.context import HandlerContext
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.routing import Handler
 from artemis.errors import Unavailable
 
 MARK = b"x-artemis-replication"
 
 
 class ReplicationRoutes:
-    """Handlers of the replication plane. They raise ``HttpFault`` for requests that cannot be read.
+    """Handlers of the replication plane. They raise ``HTTPException`` for requests that cannot be read.
 
     ``marked``: writes need the header ``X-Artemis-Replication`` with any value, and the list of services needs no
     region, as on the earlier Rust server. The header prevents mistakes; it does not protect.
@@ -34,17 +37,17 @@ class ReplicationRoutes:
     def write(self, handler: Handler) -> Handler:
         """Wrap a handler of ``RegistryRoutes``, so that it requires the header if ``marked``."""
 
-        async def marked(request: Request) -> Answer:
+        async def marked(request: ApiRequest) -> ApiResponse:
             await self._require_mark(request)
             return await handler(request)
 
         return marked if self._marked else handler
 
-    async def services(self, request: Request) -> Answer:
+    async def services(self, request: ApiRequest) -> ApiResponse:
         """Every service of one revision, with all its instances."""
         context = self._context
         body = await context.place(request)
-        if request.scope["method"] == "GET" and body.region_id is None and not self._marked:
+        if request.method == "GET" and body.region_id is None and not self._marked:
             raise bad_request("regionId: is required as a query parameter")
         try:
             status, level = await context.consistency.reach(context.options.read(request))
@@ -58,11 +61,11 @@ class ReplicationRoutes:
         revision, dialect = registry.revision, request.dialect
         fragments = await joined_by_turn(context.services.many(dialect.listed_service, registry.services()))
         first, *rest = dialect.listed(fragments)
-        return Answer(first, "success", status, revision, level, rest=rest)
+        return ApiResponse(first, "success", status, revision, level, rest=rest)
 
-    async def _require_mark(self, request: Request) -> None:
+    async def _require_mark(self, request: ApiRequest) -> None:
         if any(name == MARK for name, _ in request.scope["headers"]):
             return
         # Errors of the body come first, as on the earlier server.
         await self._context.written(request)
-        raise HttpFault(HTTPStatus.BAD_REQUEST, "", bare=True)
+        raise HTTPException(HTTPStatus.BAD_REQUEST, "")

@@ -10,10 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from artemis.api.http.answers import NOT_APPLIED, Answer, Refusal
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import Headers
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
 from artemis.api.protocols.artemis.dialects import Dialect, Failure, Kind
 from artemis.api.protocols.artemis.dialects.bodies import WriteBody
 from artemis.api.protocols.artemis.dialects.shapes import SentInstance
@@ -37,7 +36,7 @@ from artemis.outcomes import Conflict, Registered, Unregistered
 
 
 class RegistryRoutes:
-    """Handlers of writes. They raise ``HttpFault`` for requests that cannot be read."""
+    """Handlers of writes. They raise ``HTTPException`` for requests that cannot be read."""
 
     def __init__(self, context: HandlerContext, places: Places) -> None:
         self._context = context
@@ -46,7 +45,7 @@ class RegistryRoutes:
         self._places = places
         self._heartbeats = Heartbeats(context.node, places)
 
-    async def register(self, request: Request) -> Answer:
+    async def register(self, request: ApiRequest) -> ApiResponse:
         """Register instances, all in one command."""
         options = self._context.options.write(request)
         body = await self._context.written(request)
@@ -64,7 +63,7 @@ class RegistryRoutes:
             else:
                 items.append(Registration(to_instance(sent), ttl_ms))
                 accepted.append(sent)
-        request.about = partial(audited, accepted, failures)
+        request.audit_fields = partial(audited, accepted, failures)
         conditions = conditions_of(accepted, body, options.expected_revision)
         if not items:
             return self._answer("register", dialect, body, nothing_accepted(self._node, failures))
@@ -82,7 +81,7 @@ class RegistryRoutes:
         written = Written(failures, outcome.revision, len(items) - len(outcome.refused))
         return self._answer("register", dialect, body, written, headers)
 
-    async def unregister(self, request: Request) -> Answer:
+    async def unregister(self, request: ApiRequest) -> ApiResponse:
         """Remove instances, all in one command."""
         options = self._context.options.write(request)
         body = await self._context.written(request)
@@ -90,7 +89,7 @@ class RegistryRoutes:
         if not body.instances and not body.keys:
             return self._nothing_sent("unregister", dialect, body)
         accepted, failures = self._places.sort(body, dialect, request.caller)
-        request.about = partial(audited, accepted, failures)
+        request.audit_fields = partial(audited, accepted, failures)
         conditions = conditions_of(accepted, body, options.expected_revision)
         if not accepted:
             return self._answer("unregister", dialect, body, nothing_accepted(self._node, failures))
@@ -105,7 +104,7 @@ class RegistryRoutes:
         written = Written(failures, outcome.revision, len(accepted) - len(outcome.refused))
         return self._answer("unregister", dialect, body, written, _present(outcome.refused, len(accepted)))
 
-    async def heartbeat(self, request: Request) -> Answer:
+    async def heartbeat(self, request: ApiRequest) -> ApiResponse:
         """Renew the leases of instances."""
         options = self._context.options.write(request)
         body = await self._context.written(request)
@@ -116,7 +115,7 @@ class RegistryRoutes:
         written = await self._heartbeats.beat(body, dialect, left_ms, request.caller, options.expected_revision)
         return self._answer("heartbeat", dialect, body, written)
 
-    def _nothing_sent(self, kind: Kind, dialect: Dialect, body: WriteBody) -> Answer:
+    def _nothing_sent(self, kind: Kind, dialect: Dialect, body: WriteBody) -> ApiResponse:
         # An empty list of keys belongs to the snake_case contract, in either spelling.
         if body.keys is not None or (body.instances is not None and dialect.strict):
             return self._answer(kind, dialect, body, Written((), self._node.registry.revision, 0, ordered=False))
@@ -124,8 +123,8 @@ class RegistryRoutes:
 
     def _answer(
         self, kind: Kind, dialect: Dialect, body: WriteBody, done: Written, headers: Sequence[tuple[bytes, bytes]] = ()
-    ) -> Answer:
-        return Answer(
+    ) -> ApiResponse:
+        return ApiResponse(
             dialect.written(kind, done.failures, by_key=bool(body.keys)),
             "partial_fail" if done.failures else "success",
             self._node.status(),

@@ -20,7 +20,8 @@ from typing import TypeVar
 import msgspec
 
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import Headers, bad_request
+from artemis.api.http.errors import bad_request
+from artemis.api.http.responses import Headers
 from artemis.api.protocols.artemis.dialects import Dialect, Failure
 from artemis.api.protocols.artemis.dialects.bodies import WriteBody
 from artemis.api.protocols.artemis.dialects.shapes import Sent, SentInstance
@@ -39,7 +40,7 @@ T = TypeVar("T", Registered, Renewed, Unregistered, Managed)
 def conditions_of(accepted: Sequence[Sent], body: WriteBody, expected_revision: int | None) -> tuple[Condition, ...]:
     """Conditions by position in ``accepted``, the instances and keys that are proposed.
 
-    ``expected_revision`` comes from the header. Raises ``HttpFault`` (400) if the header does not fit the request.
+    ``expected_revision`` comes from the header. Raises ``HTTPException`` (400) if the header does not fit the request.
     """
     if expected_revision is not None:
         named = sum(sent is not None for sent in body.instances or ()) + len(body.keys or ())

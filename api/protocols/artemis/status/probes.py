@@ -18,8 +18,8 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
 
+from artemis.api.http.routing import ProtectedRoute
 from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
@@ -32,7 +32,7 @@ SAMPLES_AT_ONCE = 500
 
 def operation_routes(
     node: ReplicatedRegistry, registry: CollectorRegistry, request_timeout_ms: int, deployment: Deployment
-) -> list[Route]:
+) -> list[ProtectedRoute]:
     """The routes of the probes and of ``/metrics``. ``request_timeout_ms``: how long requests wait for a leader."""
 
     async def health(_request: Request) -> Response:
@@ -53,10 +53,10 @@ def operation_routes(
         return Response(await written(registry), headers={"content-type": CONTENT_TYPE_LATEST})
 
     return [
-        Route("/health", health),
-        Route("/livez", health),
-        Route("/readyz", readyz),
-        Route("/metrics", metrics),
+        ProtectedRoute("/health", health, permission=None),
+        ProtectedRoute("/livez", health, permission=None),
+        ProtectedRoute("/readyz", readyz, permission=None),
+        ProtectedRoute("/metrics", metrics, permission="read"),
     ]
 
 

@@ -17,13 +17,14 @@ from types import FrameType
 from typing import Any
 
 import orjson
+from starlette.exceptions import HTTPException
 
 from artemis.api.config.table import ConfigError
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault, bad_request
-from artemis.api.http.requests import Request
-from artemis.api.http.sockets import Sockets
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
+from artemis.api.http.sockets import OpenSockets
 from artemis.api.protocols.admin.members import members_of
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
@@ -44,9 +45,9 @@ DEPTH_MAX = 20
 
 
 class StatusRoutes:
-    """Handlers of the status plane. They raise ``HttpFault`` for requests that cannot be read."""
+    """Handlers of the status plane. They raise ``HTTPException`` for requests that cannot be read."""
 
-    def __init__(self, context: HandlerContext, deployment: Deployment, sockets: Sockets) -> None:
+    def __init__(self, context: HandlerContext, deployment: Deployment, sockets: OpenSockets) -> None:
         self._context = context
         self._deployment = deployment
         self._sockets = sockets
@@ -55,23 +56,23 @@ class StatusRoutes:
         # One listing at a time: 100,000 leases take some 20 MB.
         self._listing = asyncio.Lock()
 
-    async def node(self, request: Request) -> Answer:
+    async def node(self, request: ApiRequest) -> ApiResponse:
         """This node."""
         own, *_ = await self._nodes(request)
         return self._context.told(request, {"nodeStatus": own}, "stale")
 
-    async def cluster(self, request: Request) -> Answer:
+    async def cluster(self, request: ApiRequest) -> ApiResponse:
         """Every member, also those that cannot be reached; this node first."""
         nodes = await self._nodes(request)
         return self._context.told(request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
 
-    async def _nodes(self, request: Request) -> list[dict[str, object]]:
+    async def _nodes(self, request: ApiRequest) -> list[dict[str, object]]:
         await self._context.place(request)
         status, any_zone = self._context.node.status(), self._context.settings.any_zone
         members, health = self._members(status), health_of(status)
         return [_node_status(request.dialect, members[name], health[name], status, any_zone) for name in members]
 
-    async def report(self, request: Request) -> Answer:
+    async def report(self, request: ApiRequest) -> ApiResponse:
         """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
         registry, status = self._context.node.registry, self._context.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
@@ -97,17 +98,17 @@ class StatusRoutes:
         }
         return self._context.told(request, answer, "stale")
 
-    async def debug(self, request: Request) -> Answer:
+    async def debug(self, request: ApiRequest) -> ApiResponse:
         """The end of this node's log, and where its tasks are."""
         return self._context.told(request, {"log": list(recent), "tasks": tasks()}, "stale")
 
-    async def config(self, request: Request) -> Answer:
+    async def config(self, request: ApiRequest) -> ApiResponse:
         """Every setting, secrets hidden."""
         await self._context.place(request)
         answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
         return self._context.told(request, answer, "stale")
 
-    async def deployment(self, request: Request) -> Answer:
+    async def deployment(self, request: ApiRequest) -> ApiResponse:
         """The place of this node."""
         await self._context.place(request)
         place = self._deployment.place
@@ -122,25 +123,25 @@ class StatusRoutes:
         answer = {**place, "properties": Data(properties), "sources": Data(SOURCES)}
         return self._context.told(request, dict(sorted(answer.items())), "stale")
 
-    async def reload(self, request: Request) -> Answer:
+    async def reload(self, request: ApiRequest) -> ApiResponse:
         """Take over changed settings."""
         if self._deployment.reload is None:
-            raise HttpFault(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to read again")
+            raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to read again")
         try:
             reloaded = await self._deployment.reload()
         except ConfigError as exc:
             raise bad_request(f"the settings stay as they were: {exc}") from exc
-        request.about = reloaded._asdict
+        request.audit_fields = reloaded._asdict
         return self._context.told(request, reloaded._asdict(), "stale")
 
-    async def connections(self, _request: Request) -> Answer:
+    async def connections(self, _request: ApiRequest) -> ApiResponse:
         """Open WebSockets of Java clients, as strings and without a response status."""
         count = self._sockets.open
         counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
         status = self._context.node.status()
-        return Answer(orjson.dumps(counts), "success", status, self._context.node.registry.revision)
+        return ApiResponse(orjson.dumps(counts), "success", status, self._context.node.registry.revision)
 
-    async def leases(self, request: Request, *, legacy: bool = False) -> Answer:
+    async def leases(self, request: ApiRequest, *, legacy: bool = False) -> ApiResponse:
         """Leases of all instances without the ``java_registry`` mark. ``legacy``: of those with it."""
         body = await self._which_leases(request)
         dialect = self._context.dialect(body.naming, request)
@@ -154,12 +155,12 @@ class StatusRoutes:
             answer = {**safety(registry), "leaseCount": leases.total, name: Data()}
             head, tail = dialect.reported(answer).split(b"{}")
             rest = [*leases.pieces, b"}" + tail]
-            return Answer(head + b"{", "success", status, revision, "stale", rest=rest)
+            return ApiResponse(head + b"{", "success", status, revision, "stale", rest=rest)
 
-    async def _which_leases(self, request: Request) -> LeasesBody:
-        if request.scope["method"] == "GET":
+    async def _which_leases(self, request: ApiRequest) -> LeasesBody:
+        if request.method == "GET":
             return read_leases_query(request.query)
-        return read_leases(await request.body(self._bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
+        return read_leases(await request.read_json(self._bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
 
     def _members(self, status: NodeStatus) -> Mapping[str, Member]:
         """Every member. Those that have not announced their address yet have empty strings."""

@@ -10,16 +10,16 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from artemis.api.http.answers import Answer, Refusal
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.status.peer_health import health_of
 from artemis.model import Member
 
 NO_NODES = "No available service nodes."
 
 
-async def up_nodes(context: HandlerContext, request: Request) -> Answer:
+async def up_nodes(context: HandlerContext, request: ApiRequest) -> ApiResponse:
     """The members that serve now. Those that refuse other zones are listed only for their own, compared exactly."""
     place, settings = await context.place(request), context.settings
     up = {node_id for node_id, health in health_of(context.node.status()).items() if health.status == "up"}

@@ -5,10 +5,10 @@ from __future__ import annotations
 from ipaddress import IPv6Address, IPv6Network, ip_address
 from itertools import islice
 
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext
 from artemis.api.http.options import read_parameters
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.server.limits import Client
 from artemis.model import canonical
 
@@ -16,8 +16,8 @@ ROWS_MAX = 1_000
 SERVICES_SHOWN = 20
 
 
-async def listeners(context: HandlerContext, request: Request) -> Answer:
-    """The first listeners to ``service``, or of all. Raises ``HttpFault`` for unknown parameters."""
+async def listeners(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+    """The first listeners to ``service``, or of all. Raises ``HTTPException`` for unknown parameters."""
     wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
     revision, count, rows = context.node.registry.revision, 0, []
     for reader in context.feed.readers:

@@ -16,10 +16,10 @@ from __future__ import annotations
 import asyncio
 
 from artemis.api.config.settings import Consistency
-from artemis.api.http.answers import Answer
 from artemis.api.http.context import HandlerContext
 from artemis.api.http.options import read_number, read_parameters
-from artemis.api.http.requests import Request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.api.protocols.artemis.watch.shared import NOW, Watches, read_asked, read_naming
 from artemis.api.service.feed import Batch, Behind, Subscription
@@ -38,11 +38,11 @@ class WatchPoll:
         self._node = context.node
         self._watches = watches
 
-    async def get(self, request: Request) -> Answer:
+    async def get(self, request: ApiRequest) -> ApiResponse:
         """Answer when something has changed, or after ``wait`` milliseconds."""
         given = read_parameters(request.query, _PARAMETERS)
         asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
-        request.dialect = read_naming(given.get("naming"), request.spoken)
+        request.dialect = read_naming(given.get("naming"), request.dialects)
         options = self._context.options.read(request, names_revision=True)
         most = self._context.settings.watch_wait_ms_max
         wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
@@ -59,9 +59,9 @@ class WatchPoll:
             self._watches.check_well()
         self._watches.counters.sent("poll", got)
         body = b"".join(self._watches.encoders[request.dialect].pieces(b"{" + request.dialect.success, got))
-        return Answer(body, "success", self._node.status(), got.revision, level)
+        return ApiResponse(body, "success", self._node.status(), got.revision, level)
 
-    def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> Answer:
+    def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> ApiResponse:
         self._watches.counters.lost(begun=False)
         revision = self._node.registry.revision
         body = b'%b,"compacted":true,"oldest":%d,"revision":%d}' % (
@@ -70,10 +70,10 @@ class WatchPoll:
             revision,
         )
         headers = [(b"x-artemis-compacted", b"%d" % behind.oldest)]
-        return Answer(body, "data-not-found", self._node.status(), revision, level, headers)
+        return ApiResponse(body, "data-not-found", self._node.status(), revision, level, headers)
 
 
-async def next_changes(subscription: Subscription, request: Request, wait_ms: int) -> Batch | Behind:
+async def next_changes(subscription: Subscription, request: ApiRequest, wait_ms: int) -> Batch | Behind:
     """Wait up to ``wait_ms`` for changes, and no longer than the client keeps its sending side open.
 
     A client that closed it may be gone. If not, it gets an answer now.
@@ -91,6 +91,6 @@ async def next_changes(subscription: Subscription, request: Request, wait_ms: in
         gone.cancel()
 
 
-async def _gone(request: Request) -> None:
+async def _gone(request: ApiRequest) -> None:
     while (await request.receive())["type"] != "http.disconnect":
         pass

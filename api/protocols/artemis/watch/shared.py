@@ -15,7 +15,7 @@ from starlette.types import Scope
 
 from artemis.api.http.cache import BoundedCache
 from artemis.api.http.context import JAVA, RUST, SNAKE, HandlerContext
-from artemis.api.http.faults import bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.sockets import text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, Spoken, in_pieces
 from artemis.api.protocols.artemis.dialects.reading import whole_number
@@ -49,7 +49,7 @@ class Asked(NamedTuple):
 
 
 def read_asked(since: object, services: Iterable[object] | None) -> Asked:
-    """The watch that a client asks for. ``services``: ids as sent; None for all. Raises ``HttpFault``."""
+    """The watch that a client asks for. ``services``: ids as sent; None for all. Raises ``HTTPException``."""
     return Asked(_since(since), None if services is None else _services(services))
 
 
@@ -79,7 +79,7 @@ def _services(names: Iterable[object]) -> frozenset[str]:
 
 
 def read_naming(value: object, spoken: Spoken) -> Dialect:
-    """The dialect for the parameter ``naming``, or the default of the path. Raises ``HttpFault``."""
+    """The dialect for the parameter ``naming``, or the default of the path. Raises ``HTTPException``."""
     if value is None:
         return spoken.unhinted
     if value == "snake":

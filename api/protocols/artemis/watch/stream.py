@@ -22,15 +22,16 @@ import asyncio
 from functools import partial
 
 import orjson
+from starlette.exceptions import HTTPException
 from starlette.types import Message, Scope
-from uvicorn.protocols.utils import ClientDisconnected
+from starlette.websockets import WebSocketDisconnect
 from websockets.frames import CloseCode
 
 from artemis.api.http.context import HandlerContext
-from artemis.api.http.faults import HttpFault, bad_request, shown
+from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import query_of
-from artemis.api.http.sockets import Socket, SocketHandler, text_frame
+from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, Spoken
 from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.watch.shared import SERVICES_MAX, Asked, Watches, read_asked, read_naming
@@ -53,23 +54,23 @@ class WatchSocket:
         """The handler for a path with these dialects."""
         return partial(self._serve, spoken)
 
-    async def _serve(self, spoken: Spoken, socket: Socket) -> None:
+    async def _serve(self, spoken: Spoken, socket: ApiSocket) -> None:
         dialect, asked = _read_query(socket.scope, spoken)
         await socket.accept()
         try:
-            asked = asked or _read_message(await socket.receive())
+            asked = asked or _read_message(await socket.receive_message())
             while True:
                 writer = socket.connection.begin(self._write(socket, dialect, asked))
                 del asked  # its ids are in a budget only as long as the writer runs
                 try:
-                    asked = _read_message(await socket.receive())
+                    asked = _read_message(await socket.receive_message())
                 finally:
                     await _stop(writer)
-        except HttpFault as fault:
-            await socket.send(text_frame(orjson.dumps({"type": "error", "message": fault.message})))
+        except HTTPException as fault:
+            await socket.send_frame(text_frame(orjson.dumps({"type": "error", "message": fault.detail})))
             await socket.close(CloseCode.POLICY_VIOLATION)
 
-    async def _write(self, socket: Socket, dialect: Dialect, asked: Asked) -> None:
+    async def _write(self, socket: ApiSocket, dialect: Dialect, asked: Asked) -> None:
         """Stream until nothing more can be said of this subscription. The reader then waits for the client."""
         try:
             since = await self._watches.reach(asked.since, self._context.settings.request_timeout_ms)
@@ -77,14 +78,14 @@ class WatchSocket:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
             socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
-        except ClientDisconnected:
+        except WebSocketDisconnect:
             # The reader notices this by itself, and then sees the reason.
             raise
         except Exception:
             socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
             raise
 
-    async def _stream(self, socket: Socket, dialect: Dialect, subscription: Subscription) -> None:
+    async def _stream(self, socket: ApiSocket, dialect: Dialect, subscription: Subscription) -> None:
         feed, watches, since = self._context.feed, self._watches, subscription.revision
         bookmark_s = self._context.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
         begun = False
@@ -93,18 +94,18 @@ class WatchSocket:
             if isinstance(got, Behind):
                 watches.counters.lost(begun=begun)
                 lost = {"type": "resync" if begun else "compacted", "oldest": got.oldest, "revision": feed.revision}
-                await socket.send(text_frame(orjson.dumps(lost)))
+                await socket.send_frame(text_frame(orjson.dumps(lost)))
                 return
             if not begun:
-                await socket.send(text_frame(b'{"type":"subscribed","revision":%d}' % since))
+                await socket.send_frame(text_frame(b'{"type":"subscribed","revision":%d}' % since))
             watches.check_ready()
             if got.changes:
-                await socket.room()
+                await socket.wait_writable()
                 socket.connection.write_frame(watches.encoders[dialect].message(got))
                 watches.counters.sent("socket", got)
             elif begun:
                 watches.check_well()
-                await socket.send(text_frame(b'{"type":"bookmark","revision":%d}' % got.revision))
+                await socket.send_frame(text_frame(b'{"type":"bookmark","revision":%d}' % got.revision))
                 watches.counters.sent("socket", got)
             begun = True
 
@@ -118,7 +119,7 @@ async def _stop(writer: asyncio.Task[None]) -> None:
 
 
 def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
-    """Raises ``HttpFault``: the handshake is refused."""
+    """Raises ``HTTPException``: the handshake is refused."""
     given = read_parameters(query_of(scope), _PARAMETERS)
     dialect = read_naming(given.get("naming"), spoken)
     if "since" not in given:
@@ -129,7 +130,7 @@ def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
 
 
 def _read_message(message: Message) -> Asked:
-    """Raises ``HttpFault``."""
+    """Raises ``HTTPException``."""
     text = message.get("text")
     try:
         document = orjson.loads(bounded(message["bytes"] if text is None else text.encode(), SERVICES_MAX).content)

@@ -1,0 +1,26 @@
+"""The routes of the console. They are public: its pages call the API, which checks the reader's permissions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from http import HTTPStatus
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import BaseRoute, Mount
+
+from artemis.api.console.site import HEADERS, ROOT, Site
+from artemis.api.http.errors import not_found
+from artemis.api.http.routing import ProtectedRoute
+
+
+def routes(site: Site) -> Iterator[BaseRoute]:
+    yield Mount(ROOT, routes=[ProtectedRoute("/{page:path}", site, permission=None)])
+    for path in ("/", ROOT.removesuffix("/")):
+        yield ProtectedRoute(path, _redirect, permission=None, methods=("GET", "POST", "PUT", "PATCH", "DELETE"))
+
+
+async def _redirect(request: Request) -> Response:
+    if request.method != "GET":  # no browser: an API client with a wrong URL needs to hear where the API is
+        raise not_found(request.scope["path"])
+    return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)

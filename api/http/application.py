@@ -1,0 +1,109 @@
+"""The Starlette application of a node, and the fast path in front of its middleware and router.
+
+Lookups, heartbeats and registrations are nearly all requests, and the middleware and router would add half to their
+cost. The fast path finds their route in a dictionary and passes it to the same ``Dispatcher``. It takes only requests
+that no middleware would touch, so switching it off changes nothing but speed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from http import HTTPStatus
+from typing import NoReturn
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.middleware.exceptions import ExceptionMiddleware
+from starlette.routing import BaseRoute
+from starlette.types import Receive, Scope, Send
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.dispatch import Dispatcher
+from artemis.api.http.errors import not_found
+from artemis.api.http.middleware import NormalizePathMiddleware, OriginMiddleware, ProbePortMiddleware, normalized_path
+from artemis.api.http.origins import OriginPolicy, may_be_browser
+from artemis.api.http.routing import ApiRoute, ProtectedRoute, SocketRoute, route_tree, walk
+from artemis.api.http.sockets import OpenSockets
+from artemis.api.server.limits import Budgets, LimitReached
+
+
+class Application(Starlette):
+    """Serves the routes of all protocols. Raises ``TypeError`` if one of them declares no permission."""
+
+    def __init__(
+        self,
+        routes: Iterable[BaseRoute],
+        probes: Sequence[ProtectedRoute],
+        settings: HttpSettings,
+        *,
+        dispatcher: Dispatcher,
+        sockets: OpenSockets,
+        origins: OriginPolicy,
+        budgets: Budgets,
+    ) -> None:
+        self._probe_port = None if settings.probe_listen is None else settings.probe_listen.port
+        handlers = {HTTPException: dispatcher.handle_error, LimitReached: dispatcher.handle_error}
+        # Starlette applies exception handlers inside all middleware. A second instance covers errors of the middleware.
+        middleware = [Middleware(NormalizePathMiddleware), Middleware(ExceptionMiddleware, handlers)]
+        if self._probe_port is not None:
+            by_path = {route.path: route for route in probes}
+            middleware.append(Middleware(ProbePortMiddleware, self._probe_port, by_path, origins))
+        middleware.append(Middleware(OriginMiddleware, origins))
+        tree = route_tree((*probes, *routes), self._not_found)
+        super().__init__(routes=tree, middleware=middleware, exception_handlers=handlers)
+        self.router.redirect_slashes = False
+        self.router.default = self._not_found
+        self.state.dispatcher, self.state.sockets = dispatcher, sockets
+        self._dispatcher = dispatcher
+        self.budgets = budgets
+        self.on_reload: list[Callable[[HttpSettings], None]] = [origins.use]
+        self.on_drain: list[Callable[[], None]] = []
+
+        declared = list(walk(tree))
+        self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}
+        """The API routes without path parameters, by their full path."""
+        self._fast_routes = {
+            path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
+        }
+        self.brief_paths = frozenset(self._fast_routes)
+        self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
+        sockets.open |= {route.operation: 0 for route in self._socket_routes.values()}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        route = self._fast_routes.get(scope["path"])
+        if (
+            route is not None
+            and scope.get("method") in route.methods
+            and b"%" not in scope.get("raw_path", b"")
+            and not may_be_browser(scope["headers"])
+            and (self._probe_port is None or scope["server"][1] != self._probe_port)
+        ):
+            await self._dispatcher.serve(route, scope, receive, send)
+        else:
+            await super().__call__(scope, receive, send)
+
+    async def _not_found(self, scope: Scope, _receive: Receive, _send: Send) -> NoReturn:
+        path = scope["path"]
+        if scope["type"] == "websocket":
+            raise HTTPException(HTTPStatus.NOT_FOUND, f"{path}: no WebSocket at this path")
+        if path in self._socket_routes:
+            headers = {"upgrade": "websocket", "connection": "upgrade"}
+            raise HTTPException(
+                HTTPStatus.UPGRADE_REQUIRED, f"{path}: is a WebSocket; send Upgrade: websocket", headers
+            )
+        raise not_found(path)
+
+    def has_socket(self, path: str) -> bool:
+        """Whether a WebSocket is served at ``path``, which is given as it was sent."""
+        return normalized_path(path) in self._socket_routes
+
+    def use(self, settings: HttpSettings) -> None:
+        """Apply reloaded settings. Only those that decide who may use the API take effect without a restart."""
+        for apply in self.on_reload:
+            apply(settings)
+
+    def drain(self) -> None:
+        """Complete long polls and end streams now, because the server is about to close."""
+        for drain in self.on_drain:
+            drain()

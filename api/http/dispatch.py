@@ -1,0 +1,148 @@
+"""The steps around every API handler: permission, rate limit, errors, compression, metrics and audit.
+
+They are one function and not a stack of middleware, because each depends on the matched route, and because the fast
+path runs them too. Starlette's ``GZipMiddleware`` would compress a 30 MB body in one step and cache nothing.
+"""
+
+from __future__ import annotations
+
+from asyncio import get_running_loop
+from collections.abc import Callable
+from http import HTTPStatus
+from time import perf_counter
+from urllib.parse import unquote
+
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, HTTPConnection
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
+from artemis.api.http.errors import ValidationError, error_body
+from artemis.api.http.requests import REQUEST_ID, ApiRequest
+from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, Headers, Refusal, ResponseHeaders
+from artemis.api.http.routing import ApiRoute
+from artemis.api.server.limits import Budgets, LimitReached
+from artemis.api.service.auth import Door
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.errors import ArtemisError
+
+INTERNAL_ERROR = "internal-error"
+
+
+class Dispatcher:
+    """Serves the ``ApiRoute`` requests of one node, and formats its HTTP errors."""
+
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        door: Door,
+        budgets: Budgets,
+        now_ms: Callable[[], int],
+        observe: Callable[[str, str, float], None],
+    ) -> None:
+        """``observe`` gets the operation, the outcome and the seconds of each request."""
+        self.authorize = door.admit
+        self._door = door
+        self._audit = door.audit
+        self._budgets = budgets
+        self._now_ms = now_ms
+        self._observe = observe
+        self._headers = ResponseHeaders(node)
+        self._compressor = Compressor()
+
+    async def serve(self, route: ApiRoute, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve one request. An unexpected exception gets HTTP 500 and is raised again, so that the server logs it."""
+        started = perf_counter()
+        audit = self._audit if route.audited else None
+        request: ApiRequest | None = None
+        outcome, revision, headers = INTERNAL_ERROR, None, UNKNOWN
+        try:
+            request = self._admit(route, scope, receive)
+            if route.json_only:
+                request.check_accept()
+            if audit is not None:
+                audit.check()
+            limit = route.rate_limit
+            admitted = limit is None or limit.admits(get_running_loop().time(), self._budgets.client_of(scope))
+            try:
+                response = await (route.endpoint(request) if admitted else route.on_rate_limit(request))
+            except (ArtemisError, Refusal) as exc:
+                response = route.on_refusal(request, exc)
+            outcome, revision, headers = response.outcome, response.revision, response.raw_headers
+            encodings = request.raw_headers.get(b"accept-encoding")
+            if (
+                encodings is not None
+                and response.size >= COMPRESSED_BYTES_MIN
+                and accepts_gzip(encodings)
+                and GZIP_HEADERS[0] not in response.raw_headers
+            ):
+                response.body, response.rest = await self._compressor.compressed(response.body, *response.rest), ()
+                response.raw_headers += GZIP_HEADERS
+            self._headers.add_to(response)
+            await response(scope, receive, send)
+        except (HTTPException, LimitReached) as exc:
+            # No variable may outlive this block with the exception: its traceback refers to this frame and the request
+            # body, a reference cycle of megabytes until the next full garbage collection.
+            strict = route.dialects.unhinted.strict
+            failure = self._error_response(scope, exc, NOT_APPLIED if route.is_write else [], strict=strict)
+            outcome, headers = f"http-{failure.status_code}", NOT_APPLIED + failure.raw_headers
+            await failure(scope, receive, send)
+        except ClientDisconnect:
+            outcome = "client-gone"
+        except Exception:
+            if outcome == INTERNAL_ERROR:
+                unexpected = HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the log of the node")
+                await self._error_response(scope, unexpected, UNKNOWN if route.is_write else [])(scope, receive, send)
+            raise
+        finally:
+            self._observe(route.operation, outcome, perf_counter() - started)
+            if audit is not None and request is not None:
+                audit.write(route.operation, outcome, _audit_record(request, revision, headers))
+
+    def _admit(self, route: ApiRoute, scope: Scope, receive: Receive) -> ApiRequest:
+        """Check the permission, then the method. Raises ``HTTPException``."""
+        self.authorize(scope, route.permission)
+        if route.service_parameter is not None:
+            self._door.admit_to(scope, unquote(scope["path_params"][route.service_parameter]))
+        method = scope["method"]
+        if method not in route.methods:
+            allowed = ", ".join((*sorted(route.path_methods), "OPTIONS"))
+            text = f"method: must be one of {allowed}, not {method}"
+            raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"allow": allowed})
+        if method == "HEAD":
+            scope = {**scope, "method": "GET"}  # the server omits the body, because its own scope still says HEAD
+        return ApiRequest(scope, receive, route.dialects, self._budgets)
+
+    async def handle_error(self, connection: HTTPConnection, exc: Exception) -> Response:
+        """Starlette's exception handler for errors outside an ``ApiRoute``, including rejected WebSocket handshakes."""
+        assert isinstance(exc, HTTPException | LimitReached)
+        is_http = connection.scope["type"] == "http"
+        return self._error_response(connection.scope, exc, NOT_APPLIED if is_http else [(b"connection", b"close")])
+
+    def _error_response(
+        self, scope: Scope, error: HTTPException | LimitReached, headers: Headers, *, strict: bool = False
+    ) -> Response:
+        """``headers`` are added unless the error has its own. ``strict``: the client expects 422 for invalid JSON."""
+        if isinstance(error, LimitReached):
+            error = HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, error.message)
+        elif strict and isinstance(error, ValidationError):
+            error = HTTPException(HTTPStatus.UNPROCESSABLE_ENTITY, error.detail)
+        body = error_body(error, scope["path"], self._now_ms())
+        own = {name.encode(): value.encode() for name, value in (error.headers or {}).items()}
+        response = Response(body, int(error.status_code))
+        response.raw_headers = [*self._headers.for_error(body), *own.items(), *(h for h in headers if h[0] not in own)]
+        return response
+
+
+def _audit_record(request: ApiRequest, revision: int | None, headers: Headers) -> dict[str, object]:
+    """The fields of an audit log line, apart from operation and outcome. ``headers``: those of the response."""
+    caller, request_id = request.caller, request.raw_headers.get(REQUEST_ID)
+    return {
+        "token": None if caller is None or caller.token is None else caller.token.id,
+        "address": request.address,
+        "request_id": None if request_id is None else request_id.decode("latin-1"),
+        "revision": revision,
+        "applied": dict(headers).get(OUTCOME, b"applied").decode(),
+        **request.audit_fields(),
+    }

@@ -1,0 +1,69 @@
+"""HTTP errors for requests that cannot be processed: Starlette's ``HTTPException`` with a small JSON body.
+
+Outcomes of the registry are not errors in this sense: they are HTTP 200 with a code in the body (``java-http.md`` 1.3).
+Every error message names the invalid part of the request and the values that are allowed.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+import orjson
+from starlette.exceptions import HTTPException
+
+PHRASES = {413: "Payload Too Large", 422: "Unprocessable Entity"}
+"""Reason phrases that differ between Python versions."""
+
+SHOWN_CHARACTERS_MAX = 60
+_JSON_LITERALS = {None: "null", True: "true", False: "false"}
+
+
+class ValidationError(HTTPException):
+    """JSON with a wrong type or value: 400 for Java clients, 422 for clients of the Rust server."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(HTTPStatus.BAD_REQUEST, message)
+
+
+def bad_request(message: str) -> HTTPException:
+    """HTTP 400. ``message`` starts with the name of the invalid part."""
+    return HTTPException(HTTPStatus.BAD_REQUEST, message)
+
+
+def not_found(path: str) -> HTTPException:
+    """HTTP 404 for a path without a route."""
+    return HTTPException(HTTPStatus.NOT_FOUND, f"{path}: not found; the API is under /artemis/api/ and /api/")
+
+
+def too_large(message: str) -> HTTPException:
+    """HTTP 413. ``message`` starts with the name of the oversized part."""
+    return HTTPException(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
+
+
+def too_many(field: str, most: int, sent: int) -> HTTPException:
+    """HTTP 413 for a request that names more than ``most`` elements."""
+    return too_large(f"{field}: must have at most {most} elements, not {sent}")
+
+
+def error_body(error: HTTPException, path: str, now_ms: int) -> bytes:
+    """The JSON body of an error response, in the format of the Java server. Empty if the error has no message."""
+    if not error.detail:
+        return b""
+    return orjson.dumps(
+        {
+            "timestamp": now_ms,
+            "status": int(error.status_code),
+            "error": PHRASES.get(error.status_code) or HTTPStatus(error.status_code).phrase,
+            "message": error.detail,
+            "path": path,
+        }
+    )
+
+
+def shown(value: object) -> str:
+    """Format a client's value for an error message: short, quoted, with ``null``, ``true`` and ``false`` as JSON."""
+    if value is None or isinstance(value, bool):
+        return _JSON_LITERALS[value]
+    # Truncate first: the text may have megabytes, and repr would escape all of them.
+    text = repr(value[: SHOWN_CHARACTERS_MAX + 1] if isinstance(value, str) else value)
+    return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}…"

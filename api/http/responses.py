@@ -1,0 +1,179 @@
+"""API responses and their headers.
+
+Every response names the state it was computed from and the node that computed it. Most of these headers change only
+with the term, the leader or protection, so they are encoded once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from http import HTTPStatus
+
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from artemis.api.config.settings import Consistency
+from artemis.api.http.compression import VARY
+from artemis.api.protocols.artemis.dialects import Code
+from artemis.api.server.http_cycle import ANSWER
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.consensus.status import NodeStatus
+
+Headers = list[tuple[bytes, bytes]]
+
+OUTCOME = b"x-artemis-outcome"
+NOT_APPLIED: Headers = [(OUTCOME, b"not-applied")]
+UNKNOWN: Headers = [(OUTCOME, b"unknown")]
+
+_NO_CONTENT = int(HTTPStatus.NO_CONTENT)
+_CONSISTENCY_LINES: dict[Consistency | None, bytes] = {
+    "linearizable": b"x-artemis-consistency: linearizable\r\n",
+    "session": b"x-artemis-consistency: session\r\n",
+    "stale": b"x-artemis-consistency: stale\r\n",
+    None: b"x-artemis-consistency: none\r\n",
+}
+
+
+def write_failed(status_code: int, message: str, *, definite: bool) -> HTTPException:
+    """An HTTP error for a write, with the header that says whether the write may still be applied."""
+    return HTTPException(status_code, message, {OUTCOME.decode(): "not-applied" if definite else "unknown"})
+
+
+def header_lines(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """Encode headers for the wire, each line ended by CRLF."""
+    return b"".join([b"%b: %b\r\n" % header for header in headers])
+
+
+class ApiResponse(Response):
+    """The response of an API handler. ``ResponseHeaders.add_to`` completes it before it is sent."""
+
+    node_headers = b""
+    """Encoded headers that precede ``raw_headers``."""
+
+    def __init__(
+        self,
+        body: bytes,
+        outcome: str,
+        node_status: NodeStatus,
+        revision: int,
+        consistency: Consistency | None = None,
+        headers: Sequence[tuple[bytes, bytes]] = (),
+        status_code: int = 200,
+        media_type: bytes = b"application/json",
+        rest: Sequence[bytes] = (),
+        stream: Iterator[bytes] | None = None,
+    ) -> None:
+        """
+        ``outcome``: the result code that the metrics count.
+        ``revision``: the revision of the state that the body was computed from.
+        ``consistency``: the level that the read got; None if nothing was read.
+        ``rest``: further pieces of a long body. Joining them would block the event loop.
+        ``stream``: a body of unknown length, produced as fast as the client reads it.
+        """
+        super().__init__(None, status_code)
+        self.body: bytes = body
+        self.raw_headers = [*headers]
+        self.content_type = media_type
+        self.outcome = outcome
+        self.node_status = node_status
+        self.revision = revision
+        self.consistency = consistency
+        self.rest = rest
+        self.stream = stream
+
+    def init_headers(self, headers: Mapping[str, str] | None = None) -> None:
+        """Add no headers yet: the length is known only after compression."""
+
+    @property
+    def size(self) -> int:
+        """Length of the whole body."""
+        return len(self.body) + sum(map(len, self.rest)) if self.rest else len(self.body)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        head = self.node_headers + header_lines(self.raw_headers) if self.raw_headers else self.node_headers
+        if self.stream is None and ANSWER in scope.get("extensions", ()):
+            await send({"type": ANSWER, "status": self.status_code, "head": head, "body": self.body, "rest": self.rest})
+            return
+        await send({"type": "http.response.start", "status": int(self.status_code), "headers": split_headers(head)})
+        # Not a StreamingResponse, which stops when the client disconnects: freeing everything that the remaining pieces
+        # refer to at once could block the event loop for 0.1 s.
+        for piece in self.stream or ():
+            await send({"type": "http.response.body", "body": piece, "more_body": True})
+            await asyncio.sleep(0)
+        await send({"type": "http.response.body", "body": b"".join((self.body, *self.rest))})
+
+
+def split_headers(lines: bytes) -> Headers:
+    """The inverse of ``header_lines``."""
+    return [(name, value) for name, _, value in (line.partition(b": ") for line in lines.split(b"\r\n")[:-1])]
+
+
+class Refusal(Exception):
+    """The registry rejects a request as a whole. The route turns this into a response in the client's dialect."""
+
+    def __init__(
+        self,
+        code: Code,
+        message: str,
+        *,
+        definite: bool = True,
+        consistency: Consistency | None = None,
+        headers: Headers | None = None,
+    ) -> None:
+        """``definite``: as in ``ArtemisError``. ``consistency`` and ``headers``: as in ``ApiResponse``."""
+        super().__init__(message)
+        self.code = code
+        self.message = message
+        self.definite = definite
+        self.consistency = consistency
+        self.headers = headers or []
+
+
+class ResponseHeaders:
+    """Encodes the headers that every API response of one node carries."""
+
+    def __init__(self, node: ReplicatedRegistry) -> None:
+        self._node = node
+        self._cached_for: tuple[int, str | None, bool, str | None] | None = None
+        self._cached = b""
+
+    def add_to(self, response: ApiResponse) -> None:
+        """Set ``response.node_headers``. Call this once the body is final."""
+        status, protected = response.node_status, self._node.registry.protected_scope
+        key = (status.term, status.leader_id, status.known_leader, protected)
+        if key != self._cached_for:
+            self._cached_for, self._cached = key, header_lines(_slowly_changing(status, protected))
+        has_no_length = response.status_code == _NO_CONTENT or response.stream is not None
+        response.node_headers = (
+            b"content-type: %b\r\n%b%bx-artemis-revision: %d\r\nx-artemis-apply-lag-ms: %d\r\n%b"
+            % (
+                response.content_type,
+                self._cached,
+                b"" if has_no_length else b"content-length: %d\r\n" % response.size,
+                response.revision,
+                status.apply_lag_ms,
+                _CONSISTENCY_LINES[response.consistency],
+            )
+        )
+
+    def for_error(self, body: bytes) -> Headers:
+        """The headers of an error response. No handler has read any state, so they name the current one."""
+        response = ApiResponse(body, "", self._node.status(), self._node.registry.revision)
+        self.add_to(response)
+        return split_headers(response.node_headers)
+
+
+def _slowly_changing(status: NodeStatus, protected: str | None) -> Headers:
+    headers = [
+        VARY,
+        (b"x-artemis-term", b"%d" % status.term),
+        (b"x-artemis-node", status.node_id.encode()),
+        (b"x-artemis-leader", (status.leader_id or "").encode()),
+        (b"x-artemis-known-leader", b"true" if status.known_leader else b"false"),
+    ]
+    if protected is not None:
+        # Some listed instances may be dead: too many stopped renewing at once for them to be evicted.
+        headers.append((b"x-artemis-protection", protected.encode()))
+    return headers

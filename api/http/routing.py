@@ -1,0 +1,177 @@
+"""Starlette routes that declare the permission they need, and the tree of mounts that routes to them.
+
+``ApiRoute`` is for the JSON APIs, ``SocketRoute`` for WebSockets, and ``ProtectedRoute`` for any other Starlette
+endpoint. ``route_tree`` rejects every other kind of route, so none can be served without a decision about access.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from http import HTTPStatus
+from typing import Any, NoReturn
+
+from starlette.exceptions import HTTPException
+from starlette.routing import BaseRoute, Match, Mount, Route, Router, WebSocketRoute
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from artemis.access import Right
+from artemis.api.http.rate_limits import LIMITED, RateLimit
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.sockets import SocketHandler
+from artemis.api.protocols.artemis.dialects import Spoken
+from artemis.errors import ArtemisError
+
+Handler = Callable[[ApiRequest], Awaitable[ApiResponse]]
+RefusalHandler = Callable[[ApiRequest, Refusal | ArtemisError], ApiResponse]
+
+GET, POST, PUT, DELETE = ("GET",), ("POST",), ("PUT",), ("DELETE",)
+GET_OR_POST = ("GET", "POST")
+
+
+class ProtectedRoute(Route):
+    """A route to an ordinary Starlette endpoint. ``permission=None`` makes it public."""
+
+    def __init__(
+        self,
+        path: str,
+        endpoint: Callable[..., Any],
+        *,
+        permission: Right | None,
+        methods: Collection[str] | None = None,
+    ) -> None:
+        super().__init__(path, endpoint, methods=methods)
+        self.permission = permission
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        scope["app"].state.dispatcher.authorize(scope, self.permission)
+        await self.handle_authorized(scope, receive, send)
+
+    async def handle_authorized(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve the request without checking its permission."""
+        if self.methods and scope["method"] not in self.methods:
+            text = f"{scope['method']} {scope['path']}: method not allowed"
+            raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"allow": ", ".join(sorted(self.methods))})
+        await self.app(scope, receive, send)
+
+
+async def too_many_requests(_request: ApiRequest) -> NoReturn:
+    """Reject a request over its rate limit with HTTP 429."""
+    raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, LIMITED)
+
+
+class ApiRoute(Route):
+    """A route whose requests go through the ``Dispatcher``: permission, rate limit, compression, metrics and audit."""
+
+    endpoint: Handler
+    methods: set[str]
+
+    def __init__(
+        self,
+        path: str,
+        endpoint: Handler,
+        *,
+        methods: Collection[str],
+        permission: Right | None,
+        operation: str,
+        dialects: Spoken,
+        on_refusal: RefusalHandler,
+        is_write: bool = False,
+        audited: bool = True,
+        rate_limit: RateLimit | None = None,
+        on_rate_limit: Handler = too_many_requests,
+        json_only: bool = True,
+        service_parameter: str | None = None,
+        fast: bool = False,
+    ) -> None:
+        """
+        ``permission``: what the client needs; None makes the route public.
+        ``operation``: the name in metrics and in the audit log.
+        ``on_refusal``: makes the response when the endpoint raises ``Refusal`` or a domain error.
+        ``is_write``: error responses say whether the write may have been applied.
+        ``audited``: False keeps it out of the audit log. Routes that need no more than ``read`` are never in it.
+        ``on_rate_limit``: runs instead of the endpoint when ``rate_limit`` is exceeded.
+        ``json_only``: reject clients that do not accept JSON.
+        ``service_parameter``: the path parameter that names a service which the client must be allowed to register.
+        ``fast``: serve it on the fast path too. Its path must have no parameters.
+        """
+        super().__init__(path, endpoint, methods=methods, name=operation)
+        self.permission = permission
+        self.operation = operation
+        self.dialects = dialects
+        self.on_refusal = on_refusal
+        self.is_write = is_write
+        self.audited = audited and permission not in (None, "read")
+        self.rate_limit = rate_limit
+        self.on_rate_limit = on_rate_limit
+        self.json_only = json_only
+        self.service_parameter = service_parameter
+        self.fast = fast
+        self.path_methods = self.methods
+        """The methods of all routes with this path. Set by ``route_tree``."""
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        match, child_scope = super().matches(scope)
+        # Starlette would go on to less specific paths: POST /apps/delta must get 405, not register an app "delta".
+        is_final = match is Match.PARTIAL and scope["method"] not in self.path_methods
+        return Match.FULL if is_final else match, child_scope
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await scope["app"].state.dispatcher.serve(self, scope, receive, send)
+
+
+class SocketRoute(WebSocketRoute):
+    """A WebSocket route. ``operation`` names it in the metrics. The permission is checked while the socket is open."""
+
+    def __init__(self, path: str, endpoint: SocketHandler, *, permission: Right, operation: str) -> None:
+        super().__init__(path, endpoint, name=operation)
+        self.permission = permission
+        self.operation = operation
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await scope["app"].state.sockets.serve(self.endpoint, self.operation, self.permission, scope, receive, send)
+
+
+DeclaredRoute = ApiRoute | SocketRoute | ProtectedRoute
+
+
+def route_tree(routes: Iterable[BaseRoute], not_found: ASGIApp) -> list[BaseRoute]:
+    """Merge the mounts of all protocols into one tree, with one mount for each path segment.
+
+    Starlette tries the routes of a router one by one, and never leaves a mount that has matched. The tree keeps each
+    list short and lets protocols share a prefix. Raises ``TypeError`` for a route that declares no permission.
+    """
+    leaves: list[DeclaredRoute] = []
+    below: defaultdict[str, list[BaseRoute]] = defaultdict(list)
+    for route in routes:
+        if isinstance(route, DeclaredRoute):
+            leaves.append(route)
+        elif isinstance(route, Mount) and type(route.app) is Router and route.path:
+            segment, slash, rest = route.path[1:].partition("/")
+            below[f"/{segment}"] += [Mount(slash + rest, routes=route.routes)] if rest else route.routes
+        else:
+            raise TypeError(f"{route!r} declares no permission; use ApiRoute, SocketRoute or ProtectedRoute")
+    _share_methods([route for route in leaves if isinstance(route, ApiRoute)])
+    mounts = [
+        Mount(segment, Router(route_tree(inner, not_found), redirect_slashes=False, default=not_found))
+        for segment, inner in below.items()
+    ]
+    fixed = [route for route in leaves if not route.param_convertors]
+    return [*fixed, *mounts, *(route for route in leaves if route.param_convertors)]
+
+
+def _share_methods(routes: list[ApiRoute]) -> None:
+    by_path: defaultdict[str, set[str]] = defaultdict(set)
+    for route in routes:
+        route.path_methods = by_path[route.path]
+        route.path_methods |= route.methods
+
+
+def walk(routes: Iterable[BaseRoute], prefix: str = "") -> Iterator[tuple[str, DeclaredRoute]]:
+    """Yield every route of a ``route_tree`` with its full path."""
+    for route in routes:
+        if isinstance(route, Mount):
+            yield from walk(route.routes, prefix + route.path)
+        elif isinstance(route, DeclaredRoute):
+            yield prefix + route.path_format, route

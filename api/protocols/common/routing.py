@@ -1,0 +1,125 @@
+"""Helpers that declare routes: below ``/api`` in the dialects of Artemis, or at the paths of another program.
+
+Everything below ``/api`` is served behind several prefixes: ``/artemis``, each configured context (the servlet context
+of a 1.x server), and none, where the Rust server had its API. The prefix and suffix of a path tell which clients are
+likely to call it, and so select the dialect when the spelling of the request does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+from typing import NamedTuple, NoReturn
+
+from starlette.routing import Mount
+
+from artemis.access import Right
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.context import JAVA, RUST, SNAKE, HandlerContext
+from artemis.api.http.rate_limits import LIMITED
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.routing import ApiRoute, Handler
+from artemis.api.protocols.artemis.dialects import WRITES, Kind, Spoken
+from artemis.errors import ArtemisError
+
+ARTEMIS, ROOT = "/artemis", ""
+BARE, JSON = "", ".json"
+
+
+class Operation(NamedTuple):
+    """One row of a route table. ``api_mounts`` and ``foreign_routes`` turn it into Starlette routes."""
+
+    methods: Collection[str]
+    path: str
+    handler: Handler
+    permission: Right | None
+    name: str
+    """The label in metrics and in the audit log."""
+    kind: Kind
+    """Selects the shape of the response when the request is refused."""
+    rate_limit: str | None = None
+    """The key in the setting ``rate_limits``."""
+    root_dialects: Spoken | None = None
+    """The dialects without a prefix, if they differ from ``dialects_at``."""
+    fast: bool = False
+
+
+def prefixes(settings: HttpSettings) -> tuple[str, ...]:
+    """Every prefix of ``/api``. The empty one is last."""
+    return (ARTEMIS, *settings.contexts, ROOT)
+
+
+def dialects_at(prefix: str, suffix: str, settings: HttpSettings) -> Spoken:
+    """The dialects of a path (``java-client-and-push.md`` 1 and 11).
+
+    Java clients end every path in ``.json``. Clients of the Rust server that write camelCase never do.
+    """
+    if prefix != ROOT:
+        return Spoken(JAVA, JAVA)
+    camel = JAVA if suffix else RUST
+    return Spoken(SNAKE if settings.snake_default else camel, camel)
+
+
+def api_mounts(
+    context: HandlerContext,
+    directory: str,
+    operations: Collection[Operation],
+    suffixes: Iterable[str] = (BARE, JSON),
+    only_prefixes: Iterable[str] | None = None,
+) -> Iterator[Mount]:
+    """Mount ``operations`` at ``/api`` + ``directory``, once for each prefix, with one route for each suffix."""
+    for prefix in only_prefixes or prefixes(context.settings):
+        routes = [_api_route(context, each, prefix, suffix) for each in operations for suffix in suffixes]
+        yield Mount(f"{prefix}/api{directory}", routes=routes)
+
+
+def _api_route(context: HandlerContext, operation: Operation, prefix: str, suffix: str) -> ApiRoute:
+    dialects = operation.root_dialects if prefix == ROOT else None
+    route = _route(context, operation, suffix, dialects or dialects_at(prefix, suffix, context.settings))
+    route.on_rate_limit = partial(_refuse_rate_limited, context, operation)
+    return route
+
+
+def foreign_routes(
+    context: HandlerContext, operations: Iterable[Operation], service_parameter: str | None = None
+) -> Iterator[ApiRoute]:
+    """Routes at the paths of another program. Its clients may add a slash, and need not accept JSON.
+
+    ``service_parameter``: the path parameter that names the service in routes that require ``register``.
+    """
+    for operation in operations:
+        for suffix in ("",) if operation.path.endswith(":path}") else ("", "/"):
+            route = _route(context, operation, suffix, Spoken(JAVA, JAVA))
+            route.json_only = False
+            route.service_parameter = service_parameter if operation.permission == "register" else None
+            route.include_in_schema = not suffix
+            yield route
+
+
+def _route(context: HandlerContext, operation: Operation, suffix: str, dialects: Spoken) -> ApiRoute:
+    def on_refusal(request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
+        return context.refused(request, operation.kind, exc)
+
+    return ApiRoute(
+        operation.path + suffix,
+        operation.handler,
+        methods=operation.methods,
+        permission=operation.permission,
+        operation=operation.name,
+        dialects=dialects,
+        on_refusal=on_refusal,
+        is_write=operation.kind in WRITES,
+        audited=operation.kind != "heartbeat",  # a heartbeat changes nothing that anybody can see
+        rate_limit=context.limits.of(operation.rate_limit),
+        fast=operation.fast,
+    )
+
+
+async def _refuse_rate_limited(context: HandlerContext, operation: Operation, request: ApiRequest) -> NoReturn:
+    """Refuse a request over its rate limit. The body is parsed first, because its spelling selects the dialect."""
+    if operation.permission == "register":
+        await context.written(request)
+    elif operation.kind not in ("operate", "management"):  # these have only one spelling
+        await context.place(request)
+    raise Refusal("rate-limited", LIMITED)
