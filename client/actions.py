@@ -42,6 +42,8 @@ class Send(msgspec.Struct, frozen=True, kw_only=True):
     headers: Mapping[str, str]
     body: bytes
     timeouts: Timeouts
+    interruptible: bool = False
+    """Closing the client aborts the request."""
 
     @property
     def url(self) -> str:

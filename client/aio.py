@@ -119,7 +119,7 @@ class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport,
     async def _send(self, http: httpx.AsyncClient, send: Send, timeout: httpx.Timeout) -> Answer:
         request = http.build_request(send.method, send.url, content=send.body, headers=send.headers, timeout=timeout)
         limit = asyncio.timeout(send.timeouts.total_s)
-        if send.method == "GET":
+        if send.interruptible:
             self._polls.add(limit)
         try:
             async with limit:

@@ -85,6 +85,8 @@ class FailedInstance:
     message: str
     present: InstanceVersion | None = None
     """The present registration, if a condition failed."""
+    definite: bool = True
+    """False if an earlier attempt of the same request may have been applied."""
 
     @property
     def is_conflict(self) -> bool:
@@ -108,6 +110,11 @@ class FailedInstance:
 
     def to_error(self) -> ArtemisError:
         """The error for the caller: ``InvalidInput``, ``ConditionFailed`` or ``Refused``."""
+        error = self._classify()
+        error.definite = self.definite
+        return error
+
+    def _classify(self) -> ArtemisError:
         if self.is_conflict:
             present = self.present or InstanceVersion(0, 0)
             return ConditionFailed(self.code, self.message, revision=present.revision, epoch=present.epoch)
@@ -282,13 +289,6 @@ def _accept_services(response: wire.ServicesResponse, provenance: Provenance, _:
     )
 
 
-def _accept_if_gone(response: RegistryResponse, *_: object) -> None:
-    """A conflict means that the registration is already gone, and another one has taken its place."""
-    for failure in failures_of(response):
-        if not failure.is_conflict:
-            raise failure.to_error()
-
-
 def _accept_all(_: wire.SnakeResponse, given: Provenance, answer: Answer) -> Reply:
     content = msgspec.json.decode(answer.body)
     del content["response_status"]
@@ -312,7 +312,6 @@ def _accept_changes(response: wire.WatchResponse, *_: object) -> Found:
     return WatchChanges(changes=changes, revision=response.revision)
 
 
-GONE: Interpret[None] = interpreter(RegistryResponse, _accept_if_gone)
 SERVICES = interpreter(wire.ServicesResponse, _accept_services)
 MEMBERS = interpreter(wire.NodesResponse, lambda response, *_: wire.members_of(response), empty_on_not_found=True)
 REPLY = interpreter(wire.SnakeResponse, _accept_all)

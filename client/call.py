@@ -52,6 +52,8 @@ class Operation(Generic[T_co]):
     """True for a write. A failed read is always definite, because it changes nothing."""
     node_budget_ms: int | None = None
     """The node's time budget, if it is shorter than an attempt."""
+    interruptible: bool = False
+    """Closing the client aborts the request."""
 
 
 class Session:
@@ -131,6 +133,19 @@ class Call(Generic[T_co]):
         self.attempt_started_at = 0.0
         """Start of the latest attempt."""
 
+    @property
+    def applied_not_before(self) -> float:
+        """The earliest time at which the acknowledged write can have taken effect.
+
+        A retry with a request ID may return the outcome of the first attempt. Without one, the last attempt counts.
+        """
+        return self.started_at if "x-artemis-request-id" in self._operation.headers else self.attempt_started_at
+
+    @property
+    def definite(self) -> bool:
+        """False if a failed attempt may have been applied, or still may be."""
+        return all(attempt.definite for attempt in self._attempts)
+
     def step(self, event: Event | None, now: float) -> Action[T_co]:
         """The next action. ``event``: what came of the last request; None at the beginning and after a pause.
 
@@ -169,6 +184,7 @@ class Call(Generic[T_co]):
             },
             body=self._operation.body,
             timeouts=timeouts,
+            interruptible=self._operation.interruptible,
         )
 
     def _answered(self, answer: Answer, now: float) -> Action[T_co]:
@@ -204,7 +220,7 @@ class Call(Generic[T_co]):
         return about_budget and self._node_budget_ms > 1
 
     def _final(self, error: ArtemisError) -> ArtemisError:
-        error.definite = error.definite and all(attempt.definite for attempt in self._attempts)
+        error.definite = error.definite and self.definite
         return error
 
     def _note(self, reason: str, definite: bool, now: float, *, reached: bool) -> None:

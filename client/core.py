@@ -13,14 +13,15 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from artemis.client import answers, traffic, wire
+from artemis.client import answers, sharing, traffic, wire
 from artemis.client.actions import Answer
 from artemis.client.answers import FailedInstance, Found, Interpret, failures_of, interpreter
 from artemis.client.call import Call, Operation, Session
-from artemis.client.leases import Batch, HeartbeatPlan, Lease, Notice, matched
+from artemis.client.leases import Batch, HeartbeatPlan, Lease, Notice
 from artemis.client.nodes import NodeChooser, without_secrets
 from artemis.client.policy import RetryBudget, RetryPolicy
 from artemis.client.results import CONSISTENCIES, Consistency, Provenance, Reply, Service, Services
+from artemis.client.sharing import InstancePage
 from artemis.errors import InvalidInput
 from artemis.model import Instance, Member
 
@@ -116,24 +117,42 @@ class Core:
             state="registering",
         )
 
-    def register(self, leases: Sequence[Lease], expected: wire.Expected = wire.ANYTHING) -> Call[None]:
-        """Register the instances of ``leases``, which get their versions."""
-        body = wire.encode_instances((lease.instance, lease.ttl_ms, expected) for lease in leases)
+    def register(self, items: Sequence[wire.WriteItem], what: str, budget_s: float | None = None) -> Call[BatchResult]:
+        """Build a registration. ``budget_s`` is given for background work, which has its own retry budget."""
+        return self._call(
+            what,
+            wire.REGISTER_PATH,
+            _BATCH_RESULT,
+            wire.encode_instances(items),
+            changes=True,
+            budget_s=budget_s or math.inf,
+            retries=None if budget_s is None else self._lease_retries,
+        )
 
-        def accept(response: wire.RegistryResponse, _: object, answer: Answer) -> None:
-            failed = failures_of(response)
-            _note_registered(leases, failed, answer)
-            for failure in failed:
-                raise failure.to_error()
-
-        what, interpret = f"registration of {_named(leases)}", interpreter(wire.RegistryResponse, accept)
-        return self._call(what, wire.REGISTER_PATH, interpret, body, changes=True)
-
-    def unregister(self, leases: Sequence[Lease], budget_s: float = math.inf) -> Call[None]:
+    def unregister(self, leases: Sequence[Lease], budget_s: float = math.inf) -> Call[BatchResult]:
         """Unregister the instances of ``leases``, within ``budget_s`` seconds."""
         body = wire.encode_instances([(lease.instance, None, lease.expected) for lease in leases])
-        what = f"unregistration of {_named(leases)}"
-        return self._call(what, wire.UNREGISTER_PATH, answers.GONE, body, changes=True, budget_s=budget_s)
+        what = f"unregistration of {describe(leases)}"
+        return self._call(what, wire.UNREGISTER_PATH, _BATCH_RESULT, body, changes=True, budget_s=budget_s)
+
+    def stored_registrations(self, leases: Sequence[Lease], after: str | None, budget_s: float) -> Call[InstancePage]:
+        """Read one page of the registrations of ``leases``, which all belong to one service."""
+        key = leases[0].key
+        query = {"service": key.service_id, "limit": sharing.PAGE_SIZE}
+        if len(leases) == 1:
+            query["instance"] = key.instance_id
+        if after is not None:
+            query["after"] = after
+        what, path = f"lookup of {describe(leases)}", f"{sharing.INSTANCES_PATH}?{urlencode(query)}"
+        headers, retries = self._level("linearizable"), self._lease_retries
+        return self._call(what, path, sharing.INSTANCE_PAGE, headers=headers, budget_s=budget_s, retries=retries)
+
+    def changes_since(self, lease: Lease, revision: int, budget_s: float) -> Call[Found]:
+        """Read the changes to the service of ``lease`` after ``revision``, without waiting for new ones."""
+        query = urlencode({"since": revision, "wait": 0, "services": lease.key.service_id})
+        return self._call(
+            f"changes of {describe([lease])}", f"{wire.WATCH_PATH}?{query}", answers.FOUND, budget_s=budget_s
+        )
 
     def lookup(
         self, service_id: str, consistency: Consistency, max_stale_ms: int | None, *, versions: bool = False
@@ -181,6 +200,7 @@ class Core:
             policy=policy,
             retries=self._watch_retries,
             node_budget_ms=max(1, int(self.policy.read_timeout_s * 900)),
+            interruptible=True,
         )
 
     def state(self, names: Sequence[str] | None, consistency: Consistency = "linearizable") -> Call[Services]:
@@ -215,7 +235,7 @@ class Core:
     def ask(self, path: str, parameters: Mapping[str, str | int | None], interpret: Interpret[T]) -> Call[T]:
         """A GET request with those ``parameters`` that have a value."""
         given = {name: value for name, value in parameters.items() if value is not None}
-        return self._call(f"request for {path}", f"{path}?{urlencode(given)}", interpret)
+        return self._call(f"request for {path}", f"{path}?{urlencode(given)}", interpret, interruptible=True)
 
     def post(self, path: str, body: Mapping[str, object], *, changes: bool, request_id: str | None) -> Call[Reply]:
         """A POST request. ``request_id``: None for another one."""
@@ -237,18 +257,14 @@ class Core:
         return self.members(LEARN_BUDGET_S, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
 
     def lease_call(self, batch: Batch) -> Call[BatchResult]:
-        """Send ``batch``.
+        """Send a batch of renewals or unregistrations.
 
         A renewal carries no request ID, because it is idempotent. The registry remembers a limited number of request
         IDs, and heartbeats would displace those of registrations.
         """
-        with_ttl = batch.kind == "register"
-        body = wire.encode_instances(
-            (lease.instance, lease.ttl_ms, wire.ANYTHING) if with_ttl else (lease.instance, None, lease.expected)
-            for lease in batch.leases
-        )
+        body = wire.encode_instances((lease.instance, None, lease.expected) for lease in batch.leases)
         return self._call(
-            f"heartbeat ({batch.kind}) for {_named(batch.leases)}",
+            f"heartbeat ({batch.kind}) for {describe(batch.leases)}",
             _BATCH_PATHS[batch.kind],
             _BATCH_RESULT,
             body,
@@ -257,13 +273,6 @@ class Core:
             budget_s=batch.budget_s,
             retries=self._lease_retries,
         )
-
-    def lease_call_done(self, batch: Batch, call: Call[BatchResult], result: BatchResult, now: float) -> list[Notice]:
-        """Apply the answer to ``batch``. ``result`` is that of ``call``."""
-        if batch.kind == "register":
-            _note_registered(batch.leases, result.failed, result.answer)
-        began_at = call.attempt_started_at if batch.kind == "renew" else call.started_at
-        return self.plan.settle(batch, result.failed, began_at, now)
 
     def log_lines(self, notices: Sequence[Notice]) -> Iterator[tuple[int, str]]:
         """Levels and texts of log lines, one for each kind of news.
@@ -280,7 +289,7 @@ class Core:
             if kind != "refused" and not any(lease.was_logged for lease in leases):
                 level = logging.DEBUG
             reason = next(notice.text for notice in notices if notice.kind == kind)
-            yield level, f"{text} {_named(leases)}: {reason}"
+            yield level, f"{text} {describe(leases)}: {reason}"
 
     def _level(self, consistency: Consistency, max_stale_ms: int | None = None) -> dict[str, str]:
         """Headers that ask for a consistency."""
@@ -310,6 +319,7 @@ class Core:
         policy: RetryPolicy | None = None,
         retries: RetryBudget | None = None,
         node_budget_ms: int | None = None,
+        interruptible: bool = False,
     ) -> Call[T]:
         """``body``: none for a GET request. ``changes``: a write; it gets a request ID unless it is ``idempotent``.
         ``policy``: None for that of the client, within ``budget_s`` seconds."""
@@ -319,7 +329,7 @@ class Core:
         if changes and not idempotent and "x-artemis-request-id" not in given:
             given["x-artemis-request-id"] = self._new_request_id()
         return Call(
-            Operation(what, path, body, given, interpret, changes, node_budget_ms),
+            Operation(what, path, body, given, interpret, changes, node_budget_ms, interruptible),
             policy=policy or self.policy.within(budget_s),
             nodes=self.nodes,
             retries=retries or self._retries,
@@ -346,16 +356,7 @@ def _checked_ttl(field: str, ttl_ms: int) -> int:
     return ttl_ms
 
 
-def _note_registered(leases: Sequence[Lease], failed: Sequence[FailedInstance], answer: Answer) -> None:
-    """Give each registered lease its version."""
-    refused = matched(failed, leases)
-    registered = [lease for lease in leases if lease not in refused]
-    for lease, version in zip(registered, answers.versions_of(answer, len(registered)), strict=True):
-        lease.version = version
-        lease.was_registered = True
-
-
-def _named(leases: Sequence[Lease]) -> str:
+def describe(leases: Sequence[Lease]) -> str:
     """For people: ``'orders/orders-1' and 2 others``. Quoted, because IDs may contain anything."""
     others = len(leases) - 1
     return repr(leases[0].name) + (f" and {others} other{'s' if others > 1 else ''}" if others else "")
@@ -364,7 +365,7 @@ def _named(leases: Sequence[Lease]) -> str:
 _BATCH_RESULT = interpreter(
     wire.RegistryResponse, lambda response, _, answer: BatchResult(failures_of(response), answer)
 )
-_BATCH_PATHS = {"unregister": wire.UNREGISTER_PATH, "register": wire.REGISTER_PATH, "renew": wire.HEARTBEAT_PATH}
+_BATCH_PATHS = {"unregister": wire.UNREGISTER_PATH, "renew": wire.HEARTBEAT_PATH}
 _LINES: tuple[tuple[str, int, str], ...] = (
     ("lost", logging.WARNING, "lost the lease of"),
     ("refused", logging.WARNING, "the registry refuses"),

@@ -7,9 +7,11 @@ import logging
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-from artemis.client.base import AnyRegistration, BaseClient, Http, Transport
+from artemis.client.base import AnyRegistration, Http, Transport
 from artemis.client.errors import Refused, closed_during_call
 from artemis.client.leases import Batch, Lease, Notice, is_too_large
+from artemis.client.registrar import Registrar
+from artemis.client.sharing import StoredRegistration, WorkerDetector
 from artemis.client.wire import Expected
 from artemis.errors import ArtemisError, Unavailable
 
@@ -23,7 +25,7 @@ RESTART_S = 1.0
 """Pause of the heartbeat loop after an unexpected error, in seconds."""
 
 
-class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
+class LeaseKeeper(Registrar[Http, Transport, AnyRegistration]):
     """A client that keeps leases alive, without its public operations."""
 
     @abstractmethod
@@ -52,17 +54,19 @@ class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
                 self._core.plan.add_unregistered(leases, self._clock())
             await self._start_keeping(leases)
             return
-        call = self._core.register(leases, expected)
         try:
             with self._lock:
                 self._registering.update(leases)
-            await self._drive(call)
+            failed, started_at = await self._write_registrations(leases, expected)
+            for failure in failed:
+                raise failure.to_error()
+            await self._observe_workers(leases, WorkerDetector.set_baseline)
             with self._lock:
                 if self._closed:
                     self._late += leases
                     raise closed_during_call()
                 for lease in leases:
-                    self._core.plan.add(lease, call.started_at)
+                    self._core.plan.add(lease, started_at)
             await self._start_keeping(leases)
         except BaseException:
             # Also after a cancellation or an exception from a signal handler: nobody would own these leases.
@@ -132,10 +136,18 @@ class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
 
     async def _send_batch(self, batch: Batch) -> None:
         try:
-            call = self._core.lease_call(batch)
-            result = await self._drive(call, self._stopping)
+            of_workers: dict[Lease, StoredRegistration] = {}
+            if batch.kind == "register":
+                failed, started_at = await self._write_registrations(batch.leases, budget_s=batch.budget_s)
+            else:
+                await self._observe_workers(batch.leases, WorkerDetector.observe)
+                call = self._core.lease_call(batch)
+                failed = (await self._drive(call, self._stopping)).failed
+                started_at = call.applied_not_before
+                failed, of_workers = await self._resolve_conflicts(batch, failed)
+            await self._observe_workers(batch.leases, WorkerDetector.set_baseline)
             with self._lock:
-                notices = self._core.lease_call_done(batch, call, result, self._clock())
+                notices = self._core.plan.settle(batch, failed, started_at, self._clock(), of_workers)
         except BaseException as exc:  # a custom transport may raise anything, and must not cost a lease
             if self._must_end(exc):
                 raise
@@ -175,7 +187,7 @@ class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
         if lease.settled is not None:
             lease.settled.set()
         if is_kept and not lease.shared:
-            await self._drive(self._core.unregister([lease]))
+            await self._write_unregistrations([lease], self._clock() + self._core.policy.budget_s)
 
     async def _unregister_all(self, leases: Sequence[Lease], deadline: float) -> None:
         """Unregister in requests of the same size as heartbeats. Nodes reject requests that are too large, such as
@@ -184,10 +196,8 @@ class LeaseKeeper(BaseClient[Http, Transport, AnyRegistration]):
         leases = [lease for lease in leases if not lease.shared]
         try:
             while leases:
-                # Without remaining time the call fails at once, and the log shows it.
-                call = self._core.unregister(leases[:size], budget_s=max(0.001, deadline - self._clock()))
                 try:
-                    await self._drive(call)
+                    await self._write_unregistrations(leases[:size], deadline)
                     leases = leases[size:]
                 except Refused as exc:
                     size = min(size, len(leases)) // 2

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from artemis.client.answers import FailedInstance
 from artemis.client.errors import Refused
 from artemis.client.results import InstanceVersion
+from artemis.client.sharing import StoredRegistration, WorkerDetector
 from artemis.client.wire import ANYTHING, Expected
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, key_of
@@ -54,6 +55,8 @@ class Lease:
     """Registered on a condition. Then the client does not register the instance again."""
     shared: bool = False
     """Other processes keep the same instance alive. Renewals are for whichever registration is there."""
+    workers: WorkerDetector | None = None
+    """Set while other processes at the same address may share this registration, without ``shared=True``."""
     version: InstanceVersion | None = None
     """The version that the registry returned. None if it is unknown."""
     was_registered: bool = False
@@ -138,6 +141,10 @@ class HeartbeatPlan:
         """True if there are instances to unregister again, because a registration may have come after the first
         time."""
         return bool(self._orphans)
+
+    def predecessor(self, lease: Lease) -> Lease | None:
+        """The lease that this client holds for the same instance, which may be ``lease`` itself."""
+        return self._leases.get(lease.key)
 
     def add(self, lease: Lease, registered_at: float) -> None:
         """Keep ``lease`` alive. Its registration began at ``registered_at``.
@@ -224,11 +231,19 @@ class HeartbeatPlan:
             if lease.lost_at <= now
         ]
 
-    def settle(self, batch: Batch, failed: Sequence[FailedInstance], began_at: float, now: float) -> list[Notice]:
+    def settle(
+        self,
+        batch: Batch,
+        failed: Sequence[FailedInstance],
+        began_at: float,
+        now: float,
+        of_workers: Mapping[Lease, StoredRegistration] = {},
+    ) -> list[Notice]:
         """The registry answered ``batch``.
 
         ``began_at``: start of the answered attempt for a renewal. For a registration, start of the first attempt: the
         registry answers a repeated request ID with the first outcome.
+        ``of_workers``: for leases whose renewal conflicted with another worker, that worker's registration.
         """
         by_lease = matched(failed, batch.leases)
         factor = self._beat_factor()
@@ -240,6 +255,8 @@ class HeartbeatPlan:
             failure = by_lease.get(lease)
             if failure is None:
                 notices += self._kept(lease, batch, began_at, factor)
+            elif lease in of_workers:
+                self._join(lease, of_workers[lease], now)
             elif failure.is_replaced or (lease.conditional and failure.is_gone):
                 lease.due_at = math.inf
                 lease.is_given_up = True
@@ -298,6 +315,13 @@ class HeartbeatPlan:
         how = "is registered again" if batch.kind == "register" else "was still registered and is renewed again"
         return [Notice("back", lease, how)]
 
+    def _join(self, lease: Lease, stored: StoredRegistration, now: float) -> None:
+        """Renew another worker's registration from now on, or replace it if its TTL is too short for our heartbeats."""
+        lease.version = stored.version
+        lease.workers = WorkerDetector()
+        lease.must_register = stored.lease_ttl_ms < lease.ttl_ms
+        lease.due_at = now
+
     def _settle_closed(self, lease: Lease, batch: Batch, now: float) -> None:
         """The owner unregistered during a registration. The registry may have applied the registration last.
 
@@ -308,7 +332,7 @@ class HeartbeatPlan:
             return
         successor = self._leases.get(lease.key)
         if successor is None:
-            if not lease.shared:
+            if not lease.shared and lease.workers is None:
                 self._orphans.append(lease)
         else:
             successor.must_register = True

@@ -41,12 +41,12 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         - ``ttl_ms``: TTL of the lease in milliseconds; None for the client's default.
         - ``expected_revision``, ``expected_epoch``: register only if the present registration has these values; 0 means
           that there is none. If such a registration expires, it is lost and not registered again.
-        - ``shared``: several processes register this instance on purpose, for example workers behind one address. It
-          stays until the last one has stopped, and then for its TTL.
+        - ``shared``: renew whichever registration of this instance exists, at any address, and never unregister it.
+          Workers at one address do not need this.
         - ``wait``: False returns at once, also while no node answers. The client then tries until it succeeds;
           ``registration.wait()`` waits for that.
-        - ``on_lease_lost``: the registry no longer has this registration. If another process has taken its place,
-          ``last_error`` says so, and the client does not take it back.
+        - ``on_lease_lost``: the registry no longer has this registration. If a process at another address has
+          replaced it, ``last_error`` says so, and the client does not take it back.
         - ``on_lease_lost``, ``on_reregistered``: called on the heartbeat thread or in the event loop. Keep them short.
           They may be ``async def``.
 

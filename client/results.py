@@ -64,7 +64,7 @@ class Service(Provenance):
     instances: tuple[Instance, ...]
     versions: tuple[InstanceVersion, ...] = ()
     """The version of each instance, if requested."""
-    routes: Mapping[str, tuple[RoutedGroup, ...]] = field(default_factory=dict)
+    routes: Mapping[str, tuple[RoutedGroup, ...]] = field(default_factory=dict, hash=False)
     """The groups of each route rule, by the name of the rule in lower case."""
     held: frozenset[InstanceKey] = frozenset()
     """Instances that have fallen silent and may be gone. The registry keeps them for some minutes, because too many

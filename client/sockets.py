@@ -139,7 +139,7 @@ class BlockingTransport(httpx.BaseTransport):
             for name, value in request.headers.raw:
                 connection.putheader(name, value)
             connection.endheaders(request.read())
-            response = self._answer(connection, is_poll=request.method == "GET")
+            response = self._answer(connection, is_poll=request.extensions.get("interruptible", False))
         return httpx.Response(response.status, headers=response.getheaders(), stream=_Body(connection, response))
 
     def _answer(self, connection: _Connection, *, is_poll: bool) -> http.client.HTTPResponse:

@@ -153,6 +153,7 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
     async def _send(self, http: httpx.Client, send: Send, timeout: httpx.Timeout) -> Answer:
         deadline = time.monotonic() + send.timeouts.total_s
         request = http.build_request(send.method, send.url, content=send.body, headers=send.headers, timeout=timeout)
+        request.extensions["interruptible"] = send.interruptible
         body = bytearray()
         response = http.send(request, stream=True)  # noqa: ASYNC212 - this client blocks
         try:

@@ -55,6 +55,8 @@ class Expected(NamedTuple):
 
 
 ANYTHING = Expected()
+WriteItem = tuple[Instance, int | None, Expected]
+"""An instance, its TTL in milliseconds, and the condition of the write."""
 
 
 class ResponseStatus(msgspec.Struct, rename="camel"):
@@ -166,12 +168,9 @@ class NodesResponse(Response, rename="camel"):
 _encode = msgspec.json.Encoder().encode
 
 
-def encode_instances(items: Iterable[tuple[Instance, int | None, Expected]]) -> bytes:
+def encode_instances(items: Iterable[WriteItem]) -> bytes:
     """Body of register, heartbeat and unregister. It contains complete instances, because nodes validate them each
-    time.
-
-    Each item is an instance, its TTL in milliseconds, and the condition of the write.
-    """
+    time."""
     return _encode({"instances": [wire_of(instance, ttl_ms, expected) for instance, ttl_ms, expected in items]})
 
 

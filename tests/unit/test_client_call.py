@@ -21,7 +21,7 @@ from artemis.client.errors import ClusterUnavailable, Refused
 from artemis.client.leases import Batch, BatchKind, Lease
 from artemis.client.nodes import NodeChooser
 from artemis.client.policy import RetryBudget, RetryPolicy
-from artemis.client.wire import Response
+from artemis.client.wire import ANYTHING, Response
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 from artemis.model import Instance
 
@@ -232,7 +232,7 @@ def test_an_answer_about_the_request_ends_the_call(event: Answer, error_type: ty
     assert error.definite
 
 
-@pytest.mark.parametrize("name", ["GONE", "SERVICES", "MEMBERS", "FOUND", "EFFECT", "HISTORY", "REASONS"])
+@pytest.mark.parametrize("name", ["SERVICES", "MEMBERS", "FOUND", "EFFECT", "HISTORY", "REASONS"])
 def test_every_answer_may_be_a_reason_or_unreadable(name: str) -> None:
     interpret = {**vars(answers), **vars(traffic)}[name]
     reason = interpret(failed("service-unavailable", "no leader"), "")
@@ -349,7 +349,12 @@ def test_the_request_id_is_drawn_once_per_operation_and_not_for_reads() -> None:
     core = new_core(lambda: f"id-{next(drawn)}")
     lease = Lease(instance=Instance(service_id="s", instance_id="i", url="u"), ttl_ms=1000)
     ids = []
-    for call in (core.register([lease]), core.lookup("s", "stale", None), core.unregister([lease]), core.members()):
+    for call in (
+        core.register([(lease.instance, 1000, ANYTHING)], "registration"),
+        core.lookup("s", "stale", None),
+        core.unregister([lease]),
+        core.members(),
+    ):
         send = call.step(None, 0.0)
         assert isinstance(send, Send)
         ids.append(send.headers.get("x-artemis-request-id"))
@@ -358,7 +363,7 @@ def test_the_request_id_is_drawn_once_per_operation_and_not_for_reads() -> None:
 
 def test_absent_fields_are_not_sent() -> None:
     lease = Lease(instance=Instance(service_id="s", instance_id="i", url="u"), ttl_ms=1000)
-    send = new_core().register([lease]).step(None, 0.0)
+    send = new_core().register([(lease.instance, 1000, ANYTHING)], "registration").step(None, 0.0)
     assert isinstance(send, Send)
     expected = {"serviceId": "s", "instanceId": "i", "url": "u", "port": 0, "leaseTtlMs": 1000}
     assert json.loads(send.body) == {"instances": [expected]}
@@ -424,16 +429,14 @@ def test_a_lease_runs_from_the_attempt_that_may_have_set_it(kind: BatchKind, ren
     renewal renews."""
     core = new_core()
     lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
-    core.plan.add(lease, 0.0)
-    batch = Batch(kind, (lease,), 3.0)
-    call = core.lease_call(batch)
+    registration = core.register([(lease.instance, 1000, ANYTHING)], "registration")
+    call = registration if kind == "register" else core.lease_call(Batch(kind, (lease,), 3.0))
     call.step(None, 100.0)
     call.step(Failure("reset", definite=False), 100.1)
     call.step(None, 100.5)
     done = call.step(answer(), 100.9)
     assert isinstance(done, Done)
-    core.lease_call_done(batch, call, done.value, 100.9)
-    assert lease.last_renewed == renewed_at
+    assert call.applied_not_before == renewed_at
 
 
 def test_a_forked_core_draws_other_numbers_and_keeps_no_lease() -> None:

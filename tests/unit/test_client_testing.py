@@ -75,3 +75,8 @@ def test_requests_that_wait_end_with_the_registry() -> None:
         if thread.name.startswith("artemis"):
             thread.join(10)
             assert not thread.is_alive()
+
+
+def test_lookup_results_are_hashable() -> None:
+    with registry() as running, running.client() as client:
+        assert len({client.lookup("orders"), client.lookup("orders")}) == 1

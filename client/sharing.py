@@ -1,0 +1,95 @@
+"""Detection of other processes that register the same instance at the same address ("workers"). No IO.
+
+The registry stores one registration per instance and does not count its owners, so workers infer each other:
+
+- A worker whose registration or renewal conflicts reads the registration that it met. If the address is its own, it
+  shares that registration. Any other address belongs to a successor or predecessor.
+- Workers renew the same lease. One that finds the lease renewed between two of its own heartbeats is not alone.
+- A worker that exits and may not be alone *releases* the instance instead of unregistering it: it registers it with
+  half the TTL. Heartbeats are at most a third of the TTL apart, so a remaining worker sees the short TTL in time and
+  restores the full one. Without a remaining worker the instance expires.
+
+A worker registers again only to lengthen the TTL, so workers cannot keep replacing each other.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from artemis.client import wire
+from artemis.client.answers import interpreter
+from artemis.client.results import InstanceVersion
+from artemis.model import Instance
+
+INSTANCES_PATH = "/artemis/api/instances"
+"""Unlike a lookup, this listing includes lease details and instances that are pulled out."""
+PAGE_SIZE = 1_000
+RELEASE_TTL_MS_MIN = 1_000
+"""The shortest TTL that nodes accept by default."""
+
+
+class StoredRegistration(wire.WireInstance, rename="camel"):
+    """The registration of an instance as the registry has it now, whichever process made it."""
+
+    lease_ttl_ms: int = 0
+    revision: int = 0
+    lease_epoch: int = 0
+    registered_at: int = 0
+    renewed_at: int = 0
+
+    @property
+    def version(self) -> InstanceVersion:
+        return InstanceVersion(self.revision, self.lease_epoch)
+
+    def has_address_of(self, instance: Instance) -> bool:
+        return (self.url, self.ip or "", self.port or 0) == (instance.url, instance.ip or "", instance.port)
+
+
+class InstancePage(wire.Response, rename="camel"):
+    """One page of the instance listing. ``next`` is the cursor of the following page."""
+
+    instances: list[StoredRegistration] | None = None
+    next: str | None = None
+
+
+INSTANCE_PAGE = interpreter(InstancePage, lambda page, *_: page)
+
+
+@dataclass(slots=True)
+class WorkerDetector:
+    """Tells from the renewals of a lease whether other workers still keep it alive."""
+
+    _baseline: tuple[int, int] | None = None
+    """Epoch and last renewal of the lease after this process last renewed it."""
+    _baseline_at: float = 0.0
+    _quiet_ttls: float = 0.0
+    """How long no other worker has renewed the lease, as a multiple of its TTL."""
+
+    @property
+    def is_alone(self) -> bool:
+        """True if every other worker has missed a heartbeat."""
+        return self._quiet_ttls >= 0.5
+
+    @property
+    def is_done(self) -> bool:
+        """True if observing can stop. This takes longer than ``is_alone`` because it is final, and a renewal that
+        coincides with our own goes unnoticed."""
+        return self._quiet_ttls >= 3
+
+    def set_baseline(self, stored: StoredRegistration, now: float) -> None:
+        """Record the lease as it is right after this process renewed it."""
+        self._baseline, self._baseline_at = _last_renewal(stored), now
+
+    def observe(self, stored: StoredRegistration, now: float) -> None:
+        """Compare the lease with the baseline, before this process renews it again."""
+        if self._baseline == _last_renewal(stored):
+            # Capped at one heartbeat interval: during an outage the other workers cannot renew either.
+            self._quiet_ttls += min(1 / 3, (now - self._baseline_at) * 1000 / stored.lease_ttl_ms)
+        elif self._baseline is not None:
+            self._quiet_ttls = 0.0
+        self._baseline = None
+
+
+def _last_renewal(stored: StoredRegistration) -> tuple[int, int]:
+    # Both times include the wall-clock offset of the responding node. Their difference is the same on every node.
+    return stored.lease_epoch, stored.renewed_at - stored.registered_at
