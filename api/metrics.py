@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from operator import itemgetter
@@ -27,6 +27,7 @@ from prometheus_client.registry import Collector
 from artemis.api.http.context import HandlerContext
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
+from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.artemis.push.sessions import KINDS, Sessions
 from artemis.api.protocols.artemis.watch.shared import Watches
 from artemis.api.protocols.common.views import Views
@@ -231,6 +232,15 @@ def of_readers(current: int, lent: int, failures: int) -> Iterator[Metric]:
         ("artemis_reader_connections", "Client connections that readers serve.", lent),
     )
     yield from _counters(("artemis_reader_failures", "Readers that ended, fell behind or differed.", failures))
+
+
+def of_children(children: Sequence[ChildProcess]) -> Iterator[Metric]:
+    """State of the supervised child processes."""
+    up = GaugeMetricFamily("artemis_child_process_up", "1 if the child process is serving.", labels=("process",))
+    yield _with(up, [(child.name, child.problem is None) for child in children])
+    text = "Times a child process could not be started, exited or stopped responding."
+    failures = CounterMetricFamily("artemis_child_process_failures", text, labels=("process",))
+    yield _with(failures, [(child.name, child.failures) for child in children])
 
 
 def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:

@@ -33,6 +33,7 @@ from artemis.api.metrics import (
     Scraped,
     of_backups,
     of_certificates,
+    of_children,
     of_dns,
     of_links,
     of_log,
@@ -188,6 +189,7 @@ def _beside_requests(
     metrics.register(Scraped(of_links, node.link_counters))
     metrics.register(Scraped(of_log, node.journal_syncs, node.commits, node.disk_bytes))
     metrics.register(Scraped(of_certificates, certificates))
+    metrics.register(Scraped(of_children, reload.deployment.children))
     yield asyncio.ensure_future(reload.watch_certificates())
     backups = None
     if config.backup.dir is not None:
@@ -225,8 +227,10 @@ def _parts(
         tasks.extend(_beside_requests(config, node, reload, certificates, metrics))
         ProtectionLog(node)
         left_out, filters = LeftOut(), installed()
+        reload.deployment.children.extend(readers.children)
         if dns_sockets is not None:
             dns = _dns(config, node, dns_sockets, left_out, filters)
+            reload.deployment.children.append(dns.child)
             metrics.register(Scraped(of_dns, dns))
             tasks.append(asyncio.ensure_future(dns.run()))
         app = create_app(
@@ -269,8 +273,9 @@ def _parts(
 async def _while_serving(reload: Reload, request_timeout_ms: int, node: Node) -> None:
     """Run the jobs that must end as soon as shutdown begins."""
     jobs = [reload.serve_hangups()]
+    children = reload.deployment.children
     if address := os.environ.get("NOTIFY_SOCKET"):
-        jobs.append(systemd.report(address, lambda: summary(node.status(), request_timeout_ms)))
+        jobs.append(systemd.report(address, lambda: summary(node.status(), request_timeout_ms, children)))
     await asyncio.gather(*jobs)
 
 

@@ -55,6 +55,10 @@ groups:
       - alert: ArtemisBackupOld
         expr: artemis_backup_age_seconds > 2 * artemis_backup_interval_seconds
         annotations: {summary: "{{ $labels.instance }} wrote its last backup {{ $value | humanizeDuration }} ago"}
+      - alert: ArtemisChildProcessDown
+        expr: artemis_child_process_up == 0 or increase(artemis_child_process_failures_total[10m]) > 5
+        for: 1m
+        annotations: {summary: "the {{ $labels.process }} process of {{ $labels.instance }} is down or keeps restarting"}
       - alert: ArtemisFewFilesLeft
         expr: process_open_fds / process_max_fds > 0.9
         annotations: {summary: "{{ $labels.instance }} has used 90 % of its file descriptors"}

@@ -1,23 +1,90 @@
-"""Starts the child processes of a node."""
+"""Runs a node's child processes (the DNS server and the readers) and restarts them with exponential backoff."""
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NoReturn
 
+logger = logging.getLogger(__name__)
+
+BACKOFF_SECONDS_MIN = 0.25
+BACKOFF_SECONDS_MAX = 10.0
+STABLE_SECONDS = 5.0
+"""Uptime after which the backoff starts again from its minimum."""
 NODE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that only the node handles, although a terminal or a service manager sends them to the whole group."""
 
 
-def spawn(module: str, arguments: Sequence[str], pass_fds: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Run a module of this package as a child process. Raises ``OSError``."""
-    # -P keeps the working directory off sys.path, so a stray dns.py there is never imported.
-    command = (sys.executable, "-P", "-m", module, *arguments)
-    # The child inherits the signal mask and keeps it, which protects it from its first instruction on.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, NODE_SIGNALS)
-    try:
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=pass_fds)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+class ChildProcess:
+    """One supervised child process, across its restarts."""
+
+    def __init__(self, name: str, module: str, *, required: bool) -> None:
+        """``required``: the node is not ready while this process is down."""
+        self.name = name
+        self.required = required
+        self.failures = 0
+        self.problem: str | None = "it is starting"
+        """Why the process is not serving, or None if it is."""
+        self._module = module
+        self._process: subprocess.Popen[bytes] | None = None
+        self._up_since: float | None = None
+
+    def spawn(self, arguments: Sequence[str], pass_fds: Sequence[int]) -> subprocess.Popen[bytes]:
+        """Start the process. Only the ``session`` of ``supervise`` may call this. Raises ``OSError``."""
+        # -P keeps the working directory off sys.path, so a stray dns.py there is never imported. -I would also ignore
+        # PYTHONPATH and the user's site-packages, where this package or a discovery filter may be installed.
+        command = (sys.executable, "-P", "-m", self._module, *arguments)
+        # The child inherits the signal mask and keeps it, which protects it from its first instruction on.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, NODE_SIGNALS)
+        try:
+            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=pass_fds)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        logger.info("%s starts as process %d", self.name, self._process.pid)
+        return self._process
+
+    def mark_up(self) -> None:
+        """Record that the process has finished starting and is serving."""
+        self.problem = None
+        self._up_since = self._up_since or time.monotonic()
+
+    async def supervise(self, session: Callable[[], Awaitable[str | None]]) -> NoReturn:
+        """Keep the process running until cancelled.
+
+        ``session`` calls ``spawn`` and talks to the process for as long as it is usable. It returns what went wrong, or
+        None for a planned restart. The process is then killed.
+        """
+        delay_s = BACKOFF_SECONDS_MIN
+        while True:
+            failure = await self._run_once(session)
+            if failure is None or (self._up_since and time.monotonic() - self._up_since >= STABLE_SECONDS):
+                delay_s = BACKOFF_SECONDS_MIN
+            self._up_since = None
+            if failure is not None:
+                self.failures += 1
+                logger.error("the %s process is restarted in %g s, because %s", self.name, delay_s, failure)
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, BACKOFF_SECONDS_MAX)
+
+    async def _run_once(self, session: Callable[[], Awaitable[str | None]]) -> str | None:
+        failure = None
+        try:
+            failure = await session()
+        except OSError as exc:
+            failure = f"it cannot run: {exc}"
+        except Exception as exc:
+            logger.exception("unexpected error while talking to the %s process", self.name)
+            failure = f"of an internal error: {exc!r}"
+        finally:
+            self.problem = failure or "it is restarting"
+            process, self._process = self._process, None
+            if process is not None:
+                process.kill()  # children hold no state that needs saving
+                await asyncio.to_thread(process.wait)
+        return failure

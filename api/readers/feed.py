@@ -26,10 +26,16 @@ class Feed:
     """Sends the state as it is when this is made, and then what it is told."""
 
     def __init__(
-        self, node: ReplicatedRegistry, writer: asyncio.StreamWriter, changes: memoryview, settings: Settings
+        self,
+        node: ReplicatedRegistry,
+        writer: asyncio.StreamWriter,
+        changes: memoryview,
+        settings: Settings,
+        on_current: Callable[[], None] = lambda: None,
     ) -> None:
         self._node = node
         self._writer = writer
+        self._on_current = on_current
         self.changes = changes
         """One number in memory that the reader shares: how often state or settings have changed. A request waits there
         until the copy has as many. So it sees whatever any process of this node has shown or acknowledged before."""
@@ -91,6 +97,7 @@ class Feed:
         self._reached = tick
         if self.is_current:
             self._ticks_max = BEHIND_TICKS_MAX
+            self._on_current()
 
     def _end(self, failure: str) -> None:
         self.failure = failure

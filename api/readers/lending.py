@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import mmap
 import os
 import socket
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, NamedTuple
 
 from prometheus_client.core import Metric
 
 from artemis.api.config.settings import Config
 from artemis.api.http.application import Application
-from artemis.api.jobs.supervisor import spawn
+from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.metrics import HttpMetrics, of_readers
 from artemis.api.readers.feed import TICK_SECONDS, Feed
 from artemis.api.readers.heads import LookupHeads
@@ -26,11 +25,8 @@ from artemis.api.server.arrivals import Delayed
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.consensus.node import RegistryNode
 
-logger = logging.getLogger(__name__)
-
 LOOKUPS_IN_A_ROW = 8
 """A connection is lent with the last of so many. One that also writes would only go to and fro."""
-RESTART_SECONDS = 1.0
 
 
 class Reader(NamedTuple):
@@ -46,9 +42,11 @@ class Readers:
     """All readers of a node."""
 
     def __init__(self, config: Config) -> None:
-        self._count = config.readers
+        self.children = [
+            ChildProcess(f"reader-{number}", "artemis.api.readers.borrowed", required=False)  # the node can stand in
+            for number in range(1, config.readers + 1)
+        ]
         self._running: list[Reader] = []
-        self._failures = 0
         self._starting = asyncio.Lock()
         self.use(config)
 
@@ -56,7 +54,8 @@ class Readers:
         """Keep the readers running until the returned tasks are cancelled."""
         self.heads = LookupHeads(app.api_routes)
         node.on_entry(self._on_entry)
-        return [asyncio.create_task(self._keep_one(node, metrics)) for _ in range(self._count)]
+        session = partial(self._session, node, metrics)
+        return [asyncio.create_task(child.supervise(partial(session, child))) for child in self.children]
 
     def use(self, config: Config) -> None:
         """Pass on reloaded settings."""
@@ -72,7 +71,8 @@ class Readers:
     def metrics(self) -> Iterator[Metric]:
         """For a scrape."""
         current = sum(reader.feed.is_current for reader in self._running)
-        return of_readers(current, sum(len(reader.lent) for reader in self._running), self._failures)
+        failures = sum(child.failures for child in self.children)
+        return of_readers(current, sum(len(reader.lent) for reader in self._running), failures)
 
     def _on_entry(self, index: int, payload: bytes | None) -> None:
         for reader in self._running:
@@ -81,23 +81,13 @@ class Readers:
             else:
                 reader.feed.change(Applied(index, payload))
 
-    async def _keep_one(self, node: RegistryNode, metrics: HttpMetrics) -> None:
+    async def _session(self, node: RegistryNode, metrics: HttpMetrics, child: ChildProcess) -> str | None:
+        """Run one reader once the node is ready. Returns what went wrong, or None for a planned restart."""
         while True:
             async with self._starting:  # each start copies the state, and must have a turn of its own
                 await asyncio.sleep(TICK_SECONDS)
-            if not node.status().ready:
-                continue
-            try:
-                failure = await self._run_one(node, metrics)
-            except OSError as exc:
-                failure = f"it cannot run: {exc}"
-            if failure is not None:
-                self._failures += 1
-                logger.error("a reader is replaced, because %s", failure)
-            await asyncio.sleep(RESTART_SECONDS)
-
-    async def _run_one(self, node: RegistryNode, metrics: HttpMetrics) -> str | None:
-        """Returns what went wrong."""
+            if node.status().ready:
+                break
         with ExitStack() as own:
             with ExitStack() as given:
                 stream, far_stream = _pair(socket.SOCK_STREAM, own, given)
@@ -107,18 +97,18 @@ class Readers:
                 changes = memoryview(mmap.mmap(memory, 8)).cast("Q")
                 incoming, writer = await asyncio.open_unix_connection(sock=stream)
                 own.callback(writer.transport.abort)
-                process = _start(far_stream, far_descriptors, memory)
-            reader = Reader(Feed(node, writer, changes, self._settings), descriptors, {})
+                files = (far_stream, far_descriptors, memory)
+                process = child.spawn([str(file) for file in files], files)
+            reader = Reader(Feed(node, writer, changes, self._settings, child.mark_up), descriptors, {})
             self._running.append(reader)
             try:
                 await reader.feed.run(incoming, metrics, lambda loan: reader.lent.pop(loan.number).take_back(loan))
             finally:
                 self._running.remove(reader)
-                process.kill()
+                process.kill()  # before its connections are aborted, so that it writes nothing more to them
                 # Nobody knows how much of a request was read, or of an answer written.
                 for connection in reader.lent.values():
                     connection.transport.abort()
-                await asyncio.to_thread(process.wait)
         return None if reader.feed.recalled and not reader.lent else reader.feed.failure
 
 
@@ -126,12 +116,6 @@ def _pair(kind: socket.SocketKind, own: ExitStack, given: ExitStack) -> tuple[so
     near, far = socket.socketpair(type=kind)
     near.setblocking(False)
     return own.enter_context(near), given.enter_context(far).fileno()
-
-
-def _start(*files: int) -> subprocess.Popen[bytes]:
-    process = spawn("artemis.api.readers.borrowed", [str(file) for file in files], files)
-    logger.info("a reader starts as process %d", process.pid)
-    return process
 
 
 class LendingProtocol(OneWriteProtocol):

@@ -285,6 +285,7 @@ def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest
         async with asyncio.timeout(10):
             running = asyncio.ensure_future(lookups.run())
             await asyncio.sleep(0)
+            assert near.recv(1024), "it reports as soon as it starts"
             near.close()
             await running
             writer.close()
@@ -324,5 +325,5 @@ def test_a_new_process_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
         return started[-1]
 
     monkeypatch.setattr(subprocess, "Popen", start)
-    monkeypatch.setattr("artemis.api.protocols.dns.process.RESTART_SECONDS", 0.01)
+    monkeypatch.setattr("artemis.api.jobs.supervisor.BACKOFF_SECONDS_MIN", 0.01)
     asyncio.run(run())

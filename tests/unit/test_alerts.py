@@ -44,6 +44,7 @@ FIRING = {
     },
     "ArtemisCertificateEnds": {"artemis_tls_not_after_seconds": f"{14 * 86_400 + 10}x30"},
     "ArtemisBackupOld": {"artemis_backup_age_seconds": "150+5x30", "artemis_backup_interval_seconds": "100x30"},
+    "ArtemisChildProcessDown": {"artemis_child_process_up": "1 0x30"},
     "ArtemisFewFilesLeft": {"process_open_fds": "5 95x30", "process_max_fds": "100x30"},
 }
 """Samples every ``STEP_S`` seconds after which an alert fires."""

@@ -113,6 +113,7 @@ LONGER_FUNCTIONS: dict[str, int] = {}
 """Functions over the limit, as ``path:name``, with the length they must not exceed. May only shrink."""
 
 BROAD_EXCEPTS = {
+    "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/readers/borrowed.py:_answer": "the boundary of a request: it is logged, and the node answers it",
     "api/service/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
     "api/service/filters.py:kept": "a filter given by the user may raise anything, and look-ups must go on",

@@ -92,6 +92,7 @@ class Lookups:
     async def run(self) -> None:
         """Until the node is gone."""
         try:
+            self._writer.write(frame(self._report([])))  # the node is not ready until it hears from this process
             while True:
                 await self._wait()
                 # Taken out now: what is kept may be dropped before the answer says that it is still right.

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
-import subprocess
 from typing import NamedTuple, NoReturn
 
 import msgspec
@@ -14,15 +12,16 @@ from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.http.cache import ShownRecords
 from artemis.api.http.rate_limits import DEFAULT_LIMITS
 from artemis.api.jobs.frames import frame, read_frame
-from artemis.api.jobs.supervisor import spawn
+from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.targets import REGION, LeftOut
 from artemis.api.protocols.dns.directory import Directory
 from artemis.api.protocols.dns.messages import Questions, Setup
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-logger = logging.getLogger(__name__)
-
-RESTART_SECONDS = 1.0
+TICK_SECONDS = 1.0
+SILENT_TICKS_MAX = 10
+"""The DNS process reports every second. Its silence is counted in ticks, so a stalled node does not blame it."""
+START_TICKS_MAX = 60
 SECONDS_PER_LOOKUP = 0.0001
 """10,000 look-ups a second take a tenth of the node's time. No flood of new names gets more."""
 
@@ -64,45 +63,49 @@ class DnsProcess:
             exempt=tuple(map(str, http.client_percent_exempt)),
         )
         self._directory = Directory(node, left_out, region, shown)
+        self.child = ChildProcess("dns", "artemis.api.protocols.dns.server", required=True)
         self.report = Questions()
-        """The newest counters."""
+        """The latest message from the DNS process, with its counters."""
+        self._ticks_left = START_TICKS_MAX
 
     async def run(self) -> None:
-        """Until this is cancelled."""
-        while True:
-            await self._run_once()
-            logger.error("the DNS process has ended; the next one starts in %.0f s", RESTART_SECONDS)
-            await asyncio.sleep(RESTART_SECONDS)
+        """Keep a DNS process running until cancelled."""
+        await self.child.supervise(self._session)
 
-    async def _run_once(self) -> None:
+    async def _session(self) -> str:
         near, far = socket.socketpair()
-        with far:
-            process = self._start(far.fileno())
-        reader, writer = await asyncio.open_unix_connection(sock=near)
+        with near, far:
+            setup = self.setup(far.fileno())
+            self.child.spawn([msgspec.json.encode(setup).decode()], (setup.node_fd, setup.udp_fd, setup.tcp_fd))
+            reader, writer = await asyncio.open_unix_connection(sock=near.dup())
+        watchdog = asyncio.create_task(self._abort_when_silent(writer))
         try:
             await self.answer(reader, writer)
-        except (asyncio.IncompleteReadError, ConnectionError) as exc:
-            logger.debug("the DNS process is gone: %r", exc)
+        except (asyncio.IncompleteReadError, ConnectionError):
+            return "it does not respond" if watchdog.done() else "it has exited"
         finally:
+            watchdog.cancel()
             writer.close()
-            # It has nothing to finish.
-            process.kill()
-            process.wait()
+
+    async def _abort_when_silent(self, writer: asyncio.StreamWriter) -> None:
+        self._ticks_left = START_TICKS_MAX
+        while self._ticks_left > 0:
+            await asyncio.sleep(TICK_SECONDS)
+            self._ticks_left -= 1
+        writer.transport.abort()
 
     def setup(self, node_fd: int) -> Setup:
         """The settings of a DNS process that has the other end of the node's socket as ``node_fd``."""
         return msgspec.structs.replace(self._setup, node_fd=node_fd)
 
-    def _start(self, node_fd: int) -> subprocess.Popen[bytes]:
-        setup = self.setup(node_fd)
-        files = (setup.node_fd, setup.udp_fd, setup.tcp_fd)
-        return spawn("artemis.api.protocols.dns.server", [msgspec.json.encode(setup).decode()], files)
-
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
         """Answer the look-ups of one DNS process until it is gone (``IncompleteReadError``, ``ConnectionError``)."""
         while True:
             self.report = await read_frame(reader, _questions)
+            self.child.mark_up()
+            self._ticks_left = SILENT_TICKS_MAX
             for lookup in self.report.lookups:
                 writer.write(frame(await self._directory.find(lookup)))
                 await writer.drain()
+                self._ticks_left = SILENT_TICKS_MAX
             await asyncio.sleep(SECONDS_PER_LOOKUP * len(self.report.lookups))

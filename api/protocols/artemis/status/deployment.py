@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 from artemis.api.config.rules import weaknesses
 from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import Reloaded
 from artemis.api.config.table import shown, values
+from artemis.api.jobs.supervisor import ChildProcess
 
 HIDDEN = "(hidden)"
 _SECRET = re.compile(r"secret|password|token|key")
@@ -30,6 +31,7 @@ class Deployment:
     """Every setting by name, as a string. Secrets are hidden."""
     weaknesses: Sequence[str] = ()
     """What other machines can do because of the settings."""
+    children: list[ChildProcess] = field(default_factory=list)
 
     reload: Callable[[], Awaitable[Reloaded]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""

@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from artemis.api.http.routing import ProtectedRoute
+from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
@@ -40,12 +41,10 @@ def operation_routes(
 
     async def readyz(request: Request) -> Response:
         status = node.status()
-        ready = is_ready(status, request_timeout_ms)
+        ready = is_ready(status, request_timeout_ms, deployment.children)
         verbose = request.query_params.get("verbose", "false").lower() not in ("false", "0")
         text = (
-            "".join(_report(status, ready, node.registry, deployment.weaknesses))
-            if verbose
-            else ("ok" if ready else "not ready")
+            "".join(_report(status, ready, node.registry, deployment)) if verbose else ("ok" if ready else "not ready")
         )
         return PlainTextResponse(text, 200 if ready else 503)
 
@@ -92,22 +91,29 @@ class _Parts(Collector):
             yield family
 
 
-def is_ready(status: NodeStatus, request_timeout_ms: int) -> bool:
+def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildProcess] = ()) -> bool:
     """The answer of ``/readyz``: the node can serve, or will within the timeout of a request.
 
     The reasons against it come from ``consensus/readiness.py``. Without a leader, the age of the state tells how long
     ago there was one.
     """
+    if any(child.required and child.problem for child in children):
+        return False
     if not status.ready or any(reason != NO_LEADER for reason in status.reasons):
         return False
     return status.known_leader or status.apply_lag_ms <= request_timeout_ms
 
 
-def summary(status: NodeStatus, request_timeout_ms: int) -> str:
+def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildProcess] = ()) -> str:
     """The verbose answer of ``/readyz`` in one line."""
-    state = "ready" if is_ready(status, request_timeout_ms) else "not ready"
+    state = "ready" if is_ready(status, request_timeout_ms, children) else "not ready"
     place = f"{status.role} in term {status.term}, leader {_leader(status)}"
-    return f"{state}: {'; '.join(status.reasons) or place}"
+    problems = [*status.reasons, *(_child_state(child) for child in children if child.problem)]
+    return f"{state}: {'; '.join(problems) or place}"
+
+
+def _child_state(child: ChildProcess) -> str:
+    return f"the {child.name} process is " + (f"down, because {child.problem}" if child.problem else "running")
 
 
 def nearly_full(registry: RegistryState) -> list[str]:
@@ -120,19 +126,26 @@ def nearly_full(registry: RegistryState) -> list[str]:
     return [f"{share:.0%} of {name} are used" for name, share in used.items() if share >= QUOTA_WARNING]
 
 
-def _report(status: NodeStatus, ready: bool, registry: RegistryState, weaknesses: Sequence[str]) -> list[str]:
+def _report(status: NodeStatus, ready: bool, registry: RegistryState, deployment: Deployment) -> list[str]:
     """The verbose answer: a line for each condition and each reason, as in etcd and Kubernetes."""
     lines = [
         f"[{'+' if status.ready else '-'}]caught up since start\n",
         f"[{'+' if status.known_leader else '-'}]leader known ({_leader(status)}, term {status.term})\n",
         f"[{'-' if status.quarantined else '+'}]state compared with the others' {_compared(status)}\n",
         *(f"[-]{reason}\n" for reason in status.reasons),
+        *(f"[{_child_mark(child)}]{_child_state(child)}\n" for child in deployment.children),
         *(f"[!]{warning}\n" for warning in nearly_full(registry)),
-        *(f"[!]insecure: {weakness}\n" for weakness in weaknesses),
+        *(f"[!]insecure: {weakness}\n" for weakness in deployment.weaknesses),
         f"role {status.role}, applied {status.applied_index} of {status.commit_index} committed, {_age(status)}\n",
         f"log format {registry.log_format}\n",
     ]
     return [*lines, "readyz check passed\n" if ready else "readyz check failed\n"]
+
+
+def _child_mark(child: ChildProcess) -> str:
+    if child.problem is None:
+        return "+"
+    return "-" if child.required else "!"
 
 
 def _leader(status: NodeStatus) -> str:
