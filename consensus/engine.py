@@ -34,7 +34,7 @@ from artemis.consensus.settings import Bounds, Timing
 from artemis.consensus.snapshotting import Snapshotting
 from artemis.consensus.status import REMOVED, Role
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.storage.snapshot_store import SnapshotStore
+from artemis.consensus.storage.snapshot_store import SnapshotStore, check_formats
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import World
 from artemis.errors import Unavailable
@@ -73,7 +73,7 @@ class Engine:
         self._clock = clock = world.clock
         syncobj.activate(clock, world.rng)
         self.journal = Journal.open(
-            world.disk, node_id=node_id, cluster=cluster, wall_ms=world.wall_ms(), rng=world.rng
+            world.disk, node_id=node_id, cluster=cluster, wall_ms=world.wall_ms(), rng=world.rng, precheck=check_formats
         )
         store = SnapshotStore.open(world.disk, cluster)
         read_base, stamp_base = world.rng.getrandbits(51), world.rng.getrandbits(51)

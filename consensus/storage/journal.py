@@ -102,6 +102,7 @@ class Journal:
         rng: Random,
         wall_ms: int,
         segment_bytes: int = SEGMENT_BYTES,
+        precheck: recovery.Precheck | None = None,
     ) -> Journal:
         """Lock the directory, recover its data, and store a new incarnation.
 
@@ -111,7 +112,9 @@ class Journal:
         disk.lock()
         try:
             drawn = rng.getrandbits(128).to_bytes(16, "big")
-            recovered = recovery.recover(disk, cluster=cluster, node_id=node_id, new_journal_id=drawn)
+            recovered = recovery.recover(
+                disk, cluster=cluster, node_id=node_id, new_journal_id=drawn, precheck=precheck
+            )
             writer = SegmentWriter(disk, recovered.tracker, segment_bytes)
             # Above every earlier start, also when the wall clock was set back.
             start = _start_above(max(recovered.tracker.incarnation, wall_ms << _START_RANDOM_BITS), drawn)

@@ -25,7 +25,9 @@ from typing import Final
 import google_crc32c
 import msgspec
 
+from artemis.commands import LOG_FORMAT
 from artemis.consensus.messages import LogEntry
+from artemis.consensus.storage.formats import FIRST_SEGMENT_VERSION, is_known_segment_version
 
 RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
 """Largest payload. A longer length field is damage, known without reading on."""
@@ -33,7 +35,8 @@ RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
 COMMAND_BYTES_MAX: Final = 16 * 1024 * 1024
 """Largest command of one entry: a ``Reset`` carries two of them, and a link frame none larger than 8 MiB."""
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = FIRST_SEGMENT_VERSION
+"""Version of the record layout. Segments with higher versions have the same layout and newer entries (``formats``)."""
 _MAGIC: Final = b"ARTEMISJ"
 
 _HEADER, _ENTRY, _TRUNCATE, _VOTE, _BASE, _RESET, _START, _MARK, _ADMIT = range(1, 10)
@@ -130,6 +133,8 @@ class Bad:
     """Why the bytes at some offset are no record."""
 
     reason: str
+    intact: bool = False
+    """The checksum matches, so a newer version wrote these bytes. They must never be cut as a torn write."""
 
 
 _vote_decoder = msgspec.msgpack.Decoder(tuple[int, str | None])
@@ -144,9 +149,9 @@ def place_seed(journal_id: bytes, segment: int) -> int:
     return _crc32c(0, journal_id + _NUMBER.pack(segment))
 
 
-def encode_header(header: SegmentHeader) -> bytes:
-    """The first record of a segment."""
-    payload = _MAGIC + _VERSION.pack(FORMAT_VERSION) + _encoder.encode(header)
+def encode_header(header: SegmentHeader, version: int = FORMAT_VERSION) -> bytes:
+    """Encode the first record of a segment."""
+    payload = _MAGIC + _VERSION.pack(version) + _encoder.encode(header)
     return _frame(_HEADER, payload, seed=0, offset=0)
 
 
@@ -158,13 +163,17 @@ def decode_header(data: bytes) -> tuple[SegmentHeader, int] | Bad:
     kind, payload, end = framed
     if kind != _HEADER or payload[:8] != _MAGIC:
         return Bad("this is not an Artemis journal")
-    (version,) = _VERSION.unpack_from(payload, 8)
-    if version != FORMAT_VERSION:
-        return Bad(f"format version {version}; this program reads version {FORMAT_VERSION}")
+    if not is_known_segment_version(version := version_of(data)):
+        return Bad(f"its format is {version}, this version reads formats up to {LOG_FORMAT}", intact=True)
     try:
         return _header_decoder.decode(payload[10:]), end
     except (msgspec.DecodeError, ValueError) as exc:
-        return Bad(f"header: {exc}")
+        return Bad(f"header: {exc}", intact=True)
+
+
+def version_of(data: bytes) -> int:
+    """Return the version of a segment whose header has a valid checksum."""
+    return int(_VERSION.unpack_from(data, _FRAME.size + len(_MAGIC))[0])
 
 
 def encode(records: Iterable[Record], seed: int, offset: int) -> bytes:
@@ -197,7 +206,7 @@ def decode(data: bytes, seed: int, offset: int) -> tuple[Record, int] | Bad:
             return (payload[16:], index, term), end
         return _decode_control(kind, payload), end
     except (struct.error, msgspec.DecodeError, ValueError) as exc:
-        return Bad(f"record of kind {kind}: {exc}")
+        return Bad(f"record of kind {kind}: {exc}", intact=True)
 
 
 def find_mark(data: bytes, seed: int, offset: int) -> int | None:

@@ -11,11 +11,13 @@ is rewritten and synced. Then everything that only memory holds is appended as o
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import records
+from artemis.consensus.storage.formats import UnsupportedFormat
 from artemis.consensus.storage.records import (
     Admit,
     Bad,
@@ -49,6 +51,9 @@ REPLACE: Final = (
 _NAME: Final = re.compile(r"journal-(\d{12})\.log")
 _SNAPSHOT: Final = re.compile(r"snapshot-.*\.bin")
 
+Precheck: TypeAlias = Callable[[Disk, list[LogEntry]], None]
+"""Inspects a data directory and its log before recovery writes anything, and raises to refuse them."""
+
 
 @dataclass(slots=True)
 class Recovered:
@@ -60,16 +65,15 @@ class Recovered:
     created: bool
 
 
-def recover(disk: Disk, *, cluster: str, node_id: str, new_journal_id: bytes) -> Recovered:
+def recover(
+    disk: Disk, *, cluster: str, node_id: str, new_journal_id: bytes, precheck: Precheck | None = None
+) -> Recovered:
     """Read all segments and cut a torn end. Raises ``DataDamaged``, ``InvalidInput`` or ``OSError``."""
-    if TEMPORARY in (names := disk.names()):
-        disk.remove(TEMPORARY)
-    # A process may have been killed between rename and directory sync. A power cut would then delete the segment, with
-    # everything appended to it from now on.
-    disk.sync_directory()
+    names = disk.names()
     numbers = sorted(int(found[1]) for name in names if (found := _NAME.fullmatch(name)))
     if not numbers:
         _refuse_snapshot_alone(names)
+        _clean_up(disk, names)
         tracker = Tracker(cluster, node_id, new_journal_id)
         tracker.segments.append(create_segment(disk, tracker.header(1, 0)))
         return Recovered(tracker, [], 0, created=True)
@@ -78,12 +82,24 @@ def recover(disk: Disk, *, cluster: str, node_id: str, new_journal_id: bytes) ->
     for number in run:
         replay.segment(number, cluster, node_id)
     replay.finish()
+    if precheck is not None:
+        precheck(disk, replay.entries)
+    _clean_up(disk, names)
     # Rewritten, not only cut: after a failed sync the kernel may hold bytes that no later sync writes. A restarted node
     # would count on them, acknowledge later entries, and lose both in a power cut.
     write_aside(disk, segment_name(run[-1]), replay.newest_bytes)
     for number in numbers[: len(numbers) - len(run)]:
         disk.remove(segment_name(number))
     return Recovered(replay.tracker, replay.entries, replay.cut_bytes, created=False)
+
+
+def _clean_up(disk: Disk, names: list[str]) -> None:
+    """Finish what a killed process left half done."""
+    if TEMPORARY in names:
+        disk.remove(TEMPORARY)
+    # A process may have been killed between rename and directory sync. A power cut would then delete the segment, with
+    # everything appended to it from now on.
+    disk.sync_directory()
 
 
 def _behind_last_gap(numbers: list[int]) -> list[int]:
@@ -120,7 +136,7 @@ class _Replay:
         data = self._disk.read(name)
         decoded = records.decode_header(data)
         if isinstance(decoded, Bad):
-            raise damaged(name, 0, decoded.reason)
+            raise UnsupportedFormat(name, decoded.reason) if decoded.intact else damaged(name, 0, decoded.reason)
         header, offset = decoded
         if header.segment != number:
             raise damaged(name, 0, f"it is segment {header.segment} under another name")
@@ -131,6 +147,7 @@ class _Replay:
         if header.node_id != node_id:
             raise InvalidInput("node_id", f"the data directory belongs to node {header.node_id!r}, not {node_id!r}")
         self._enter(name, header)
+        self.tracker.version = records.version_of(data)
         segment = Segment(number, len(data))
         self.tracker.segments.append(segment)
         seed = records.place_seed(header.journal_id, number)
@@ -172,6 +189,8 @@ class _Replay:
             raise damaged(name, 0, "the segment does not continue the one before it, whose end is missing or changed")
 
     def _cut_or_refuse(self, name: str, data: bytes, seed: int, offset: int, bad: Bad) -> None:
+        if bad.intact:
+            raise UnsupportedFormat(f"{name} at byte {offset}", bad.reason)
         if segment_name(self._newest) != name:
             raise damaged(name, offset, bad.reason + ", and newer segments follow")
         mark = records.find_mark(data, seed, offset)

@@ -8,14 +8,12 @@ from typing import Final
 from artemis import snapshot
 from artemis.backup import Beginning
 from artemis.commands import decode_entry
+from artemis.consensus.storage.formats import REGULAR
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.storage.snapshot_store import SnapshotHeader, SnapshotStore
+from artemis.consensus.storage.snapshot_store import SnapshotHeader, SnapshotStore, check_formats
 from artemis.consensus.world import Disk, Random
 from artemis.errors import DataDamaged, InvalidInput
 from artemis.registry import Registry
-
-REGULAR: Final = b"\x00"
-"""First byte of the entries that change the registry (``raft.core``)."""
 
 OURS: Final = ("journal-", "snapshot-", "acknowledged.")
 
@@ -49,7 +47,7 @@ def read_survivor(disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_m
     """
     if not any(name.startswith(OURS) for name in disk.names()):
         raise InvalidInput("data_dir", "has no data of a member")
-    journal = Journal.open(disk, node_id=node_id, cluster=cluster, rng=rng, wall_ms=wall_ms)
+    journal = Journal.open(disk, node_id=node_id, cluster=cluster, rng=rng, wall_ms=wall_ms, precheck=check_formats)
     try:
         store, registry, index = SnapshotStore.open(disk, cluster), Registry(), 0
         if store.latest is not None:

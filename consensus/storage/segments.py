@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from artemis.consensus.storage import records
+from artemis.consensus.storage import formats, records
 from artemis.consensus.storage.records import Admit, Base, Record, Reset, SegmentHeader, Start, Truncate, Vote
 from artemis.consensus.world import AppendFile, Disk
 
@@ -47,6 +47,8 @@ class Tracker:
     base_index: int = 0
     next_index: int = 0
     founders: tuple[tuple[str, bytes], ...] = ()
+    version: int = records.FORMAT_VERSION
+    """Version of the newest segment. It never decreases."""
     segments: list[Segment] = field(default_factory=list)
 
     def follow(self, batch: Sequence[Record]) -> None:
@@ -132,8 +134,9 @@ class SegmentWriter:
         A new writer's first batch has no mark before it, because recovered bytes may not be on disk.
         """
         with self._guard():
-            if self.tracker.segments[-1].size >= self.segment_bytes:
-                self._rotate()
+            version = max(self.tracker.version, _version_for(batch))
+            if version > self.tracker.version or self.tracker.segments[-1].size >= self.segment_bytes:
+                self._rotate(version)
             self._write((records.MARK, *batch) if self._mark_due else batch)
             self.tracker.follow(batch)
             self._file.sync()
@@ -187,21 +190,33 @@ class SegmentWriter:
         self._file.write(data)
         segment.size += len(data)
 
-    def _rotate(self) -> None:
+    def _rotate(self, version: int) -> None:
         # The new header confirms the full size of the old segment, which may not be synced after a start.
         self._file.sync()
         self._file.close()
         old = self.tracker.segments[-1]
-        new = create_segment(self._disk, self.tracker.header(old.number + 1, old.size))
+        new = create_segment(self._disk, self.tracker.header(old.number + 1, old.size), version)
+        self.tracker.version = version
         self.tracker.segments.append(new)
         self._seed = records.place_seed(self.tracker.journal_id, new.number)
         self._file = self._disk.append(segment_name(new.number))
         self._mark_due = False  # the header has the meaning of a mark
 
 
-def create_segment(disk: Disk, header: SegmentHeader) -> Segment:
+def _version_for(batch: Sequence[Record]) -> int:
+    """Return the lowest version of a segment that may hold all entries of the batch."""
+    version = records.FORMAT_VERSION
+    for record in batch:
+        if type(record) is tuple:
+            version = max(version, formats.segment_version(record[0]))
+        elif isinstance(record, Reset):
+            version = max(version, _version_for(record.entries))
+    return version
+
+
+def create_segment(disk: Disk, header: SegmentHeader, version: int = records.FORMAT_VERSION) -> Segment:
     """Create a segment with only a header, durably."""
-    data = records.encode_header(header)
+    data = records.encode_header(header, version)
     write_aside(disk, segment_name(header.segment), data)
     return Segment(header.segment, len(data))
 

@@ -2,7 +2,7 @@
 
 Header: magic, format version (u16), length (u32), msgpack fields. Trailer: number of state bytes (u64), SHA-256 of
 everything before it, magic. The length of the state is in the trailer because it is only known at the end. Nodes with
-equal state write equal files.
+equal state write equal files. Future versions must keep this framing, by which older ones tell them from damage.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from typing import Final
 
 import msgspec
 
+from artemis import snapshot
 from artemis.consensus.members import Members
 from artemis.consensus.messages import LogEntry
+from artemis.consensus.storage.formats import UnsupportedFormat
 from artemis.consensus.world import Disk
 from artemis.errors import DataDamaged, InvalidInput
 
@@ -101,8 +103,6 @@ def verify(disk: Disk, name: str, *, keep_state: bool) -> tuple[SnapshotHeader, 
     magic, version, length = _START.unpack(start)
     if magic != _MAGIC:
         raise _damaged(name, "it does not begin like a snapshot")
-    if version != FORMAT_VERSION:
-        raise _damaged(name, f"format version {version}; this program reads version {FORMAT_VERSION}")
     body = _START.size + length
     end = size - _TRAILER.size
     if length > _HEADER_BYTES_MAX or body > end:
@@ -123,10 +123,47 @@ def verify(disk: Disk, name: str, *, keep_state: bool) -> tuple[SnapshotHeader, 
     hashed.update(trailer[:8])
     if trailer != _TRAILER.pack(end - body, hashed.digest(), _END):
         raise _damaged(name, "the checksum over its bytes does not match")
+    # Only after the checksum: a flipped bit in the version is damage, not a newer format.
+    if version != FORMAT_VERSION:
+        raise UnsupportedFormat(name, f"its file format is {version}, this version reads {FORMAT_VERSION}")
     try:
         return SnapshotHeader(*msgspec.structs.astuple(_decoder.decode(fields))), bytes(state)
-    except (msgspec.DecodeError, ValueError, InvalidInput) as exc:
+    except InvalidInput as exc:
         raise _damaged(name, f"header: {exc}") from exc
+    except (msgspec.DecodeError, ValueError) as exc:
+        raise UnsupportedFormat(name, f"header: {exc}") from exc
+
+
+def check_format(disk: Disk, name: str) -> None:
+    """Raise ``UnsupportedFormat`` if a newer version wrote the file. Damage is left for ``verify`` to report.
+
+    Reads only the beginning of the file, unless that looks unfamiliar.
+    """
+    start = disk.read_range(name, 0, _START.size)
+    if len(start) < _START.size:
+        return
+    _, version, length = _START.unpack(start)
+    state_format = disk.read_range(name, _START.size + length + len(snapshot.MAGIC), 1)
+    is_newer_state = state_format > bytes((snapshot.SNAPSHOT_FORMAT,))
+    if version == FORMAT_VERSION and not is_newer_state and _is_known_header(disk, name, length):
+        return
+    try:
+        verify(disk, name, keep_state=False)
+    except UnsupportedFormat:
+        raise
+    except DataDamaged:
+        return
+    if is_newer_state:
+        readable = f"{snapshot.OLDEST_SNAPSHOT_FORMAT} to {snapshot.SNAPSHOT_FORMAT}"
+        raise UnsupportedFormat(name, f"its format is {state_format[0]}, this version reads {readable}")
+
+
+def _is_known_header(disk: Disk, name: str, length: int) -> bool:
+    try:
+        _decoder.decode(disk.read_range(name, _START.size, min(length, _HEADER_BYTES_MAX)))
+    except (msgspec.DecodeError, ValueError):
+        return False
+    return True
 
 
 def _damaged(name: str, reason: str) -> DataDamaged:

@@ -14,7 +14,8 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from artemis.consensus.storage import snapshot_file
+from artemis.consensus.messages import LogEntry
+from artemis.consensus.storage import formats, snapshot_file
 from artemis.consensus.storage.recovery import REPLACE
 from artemis.consensus.storage.snapshot_file import Sealer, SnapshotHeader
 from artemis.consensus.storage.snapshot_writer import WRITING, SnapshotReceiver, SnapshotWriter
@@ -23,7 +24,7 @@ from artemis.errors import DataDamaged, InvalidInput
 
 log = logging.getLogger("artemis.consensus")
 
-__all__ = ["SnapshotHeader", "SnapshotReader", "SnapshotReceiver", "SnapshotStore"]
+__all__ = ["SnapshotHeader", "SnapshotReader", "SnapshotReceiver", "SnapshotStore", "check_formats"]
 
 _NAME: Final = re.compile(r"snapshot-\d{20}-\d{20}\.bin")
 _TEMPORARY: Final = re.compile(r"snapshot-.*\.tmp")
@@ -31,6 +32,13 @@ _TEMPORARY: Final = re.compile(r"snapshot-.*\.tmp")
 
 def _file_name(header: SnapshotHeader) -> str:
     return f"snapshot-{header.index:020d}-{header.term:020d}.bin"
+
+
+def check_formats(disk: Disk, entries: list[LogEntry]) -> None:
+    """Raise ``UnsupportedFormat`` if a newer version wrote a log entry or the latest snapshot. Changes nothing."""
+    formats.check_entries(entries)
+    if snapshots := [name for name in disk.names() if _NAME.fullmatch(name)]:
+        snapshot_file.check_format(disk, max(snapshots))
 
 
 class SnapshotReader:

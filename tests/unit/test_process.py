@@ -231,7 +231,7 @@ def test_the_log_says_what_was_found_and_what_was_cut_off(start: Start, tmp_path
     assert node.logged(".artemis/n1 holds no data yet")
     node.process.kill()
     node.process.wait()
-    with next((tmp_path / ".artemis" / "n1").glob("journal-*.log")).open("ab") as journal:
+    with max((tmp_path / ".artemis" / "n1").glob("journal-*.log")).open("ab") as journal:
         journal.write(b"torn")
     node = start()
     assert node.logged(".artemis/n1 holds entries 1 to ")

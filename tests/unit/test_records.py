@@ -74,13 +74,10 @@ def test_a_mark_is_found_behind_garbage_but_not_inside_a_command() -> None:
     assert records.find_mark(marked, SEED, len(data) + len(garbage) + 1) is None
 
 
-def test_a_header_of_another_format_version_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(records, "FORMAT_VERSION", 2)
-    data = records.encode_header(HEADER)
-    monkeypatch.undo()
-    decoded = records.decode_header(data)
+def test_a_header_of_another_format_version_says_so() -> None:
+    decoded = records.decode_header(records.encode_header(HEADER, 99))
     assert isinstance(decoded, Bad)
-    assert "format version 2" in decoded.reason
+    assert "its format is 99" in decoded.reason
 
 
 def test_a_record_is_no_header() -> None:
