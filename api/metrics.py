@@ -37,7 +37,7 @@ from artemis.api.server.stalls import THRESHOLD_S
 from artemis.consensus.links.settings import LinkCounters
 from artemis.consensus.status import UNKNOWN_MS, Durations, NodeStatus
 from artemis.consensus.tls.certificates import Certificates
-from artemis.leases import LATENESS_BUCKETS_MS
+from artemis.leases.table import LATENESS_BUCKETS_MS
 from artemis.registry import Registry
 
 LAG_BUCKETS_S = (0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.075, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5)

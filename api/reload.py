@@ -16,7 +16,7 @@ from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
 from artemis.api.service.audit import AuditLog
-from artemis.commands import ClusterSetting, Configure, Limit, Retain
+from artemis.commands import ClusterSetting, SetProtection, SetQuota, SetRetention
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node
 from artemis.consensus.tls.certificates import Certificates
@@ -142,4 +142,4 @@ def announced(config: Config) -> Member:
 
 def cluster_settings(config: Config) -> tuple[ClusterSetting, ...]:
     """Settings that all members share."""
-    return Configure(config.protection), Limit(config.quota), Retain(config.operation_log)
+    return SetProtection(config.protection), SetQuota(config.quota), SetRetention(config.operation_log)

@@ -29,12 +29,12 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis import snapshot
+from artemis.catalog.services import ServiceView
 from artemis.commands import LOG_FORMAT
 from artemis.errors import DataDamaged
-from artemis.leases import deadline_after
-from artemis.protection import ProtectionState
+from artemis.leases.protection import ProtectionState
+from artemis.leases.table import deadline_after
 from artemis.registry import RESTORE_GAP, FrozenState, Registry
-from artemis.services import ServiceView
 
 MAGIC = b"ARTEMISB"
 """Followed by one byte with the format."""

@@ -11,12 +11,12 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from artemis.access import Token
+from artemis.auth.tokens import Token
 from artemis.errors import DataDamaged
+from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Edit
 from artemis.management.model import Author, LogBounds
 from artemis.model import Instance, InstanceKey, Member
-from artemis.protection import ProtectionSettings
 
 LOG_FORMAT = 6
 """Newest format of log entries, and their first byte.
@@ -87,7 +87,7 @@ class Announce(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     member: Member
 
 
-class Configure(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
+class SetProtection(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
     """Store settings that must be the same on all nodes. The last command wins. Does not change the revision."""
 
     protection: ProtectionSettings
@@ -105,7 +105,7 @@ class Quota(
     """Limits of the registry. Replicated, because all nodes must refuse the same registrations.
 
     Sizes are those of encoded instances; in memory, each instance takes about 0.4 kB more. Each field is a setting of
-    the node as well, as in ``artemis.protection.ProtectionSettings``.
+    the node as well, as in ``artemis.leases.protection.ProtectionSettings``.
     """
 
     instances: Annotated[
@@ -118,7 +118,7 @@ class Quota(
     instance_bytes: Annotated[int, Meta(ge=1, le=1 << 24), "Maximum size of one instance."] = 64 * 1024
 
 
-class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=6):
+class SetQuota(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=6):
     """Store the quota of the registry. Since format 3. Does not change the revision."""
 
     quota: Quota
@@ -131,7 +131,7 @@ class Manage(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     by: Author
 
 
-class Retain(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
+class SetRetention(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
     """Store the bounds of the operation log. Since format 4. Does not change the revision."""
 
     bounds: LogBounds
@@ -157,11 +157,28 @@ class UseTokens(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 Command = (
-    Register | Renew | Unregister | Announce | Configure | Limit | Manage | Retain | PutToken | DeleteToken | UseTokens
+    Register
+    | Renew
+    | Unregister
+    | Announce
+    | SetProtection
+    | SetQuota
+    | Manage
+    | SetRetention
+    | PutToken
+    | DeleteToken
+    | UseTokens
 )
-ClusterSetting = Configure | Limit | Retain
+ClusterSetting = SetProtection | SetQuota | SetRetention
 
-FORMAT_OF: dict[type[Command], int] = {Limit: 3, Manage: 4, Retain: 4, PutToken: 4, DeleteToken: 4, UseTokens: 4}
+FORMAT_OF: dict[type[Command], int] = {
+    SetQuota: 3,
+    Manage: 4,
+    SetRetention: 4,
+    PutToken: 4,
+    DeleteToken: 4,
+    UseTokens: 4,
+}
 """The log format in which a command appeared, for those that not all members may know."""
 
 

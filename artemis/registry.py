@@ -19,28 +19,30 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from artemis.access import TOKENS_MAX
+from artemis.auth.tokens import TOKENS_MAX
+from artemis.catalog.services import ServiceIndex
+from artemis.catalog.tombstones import Tombstone, Tombstones
 from artemis.changes import ChangeRing
 from artemis.commands import (
     Announce,
     Command,
     Condition,
-    Configure,
     DeleteToken,
     Entry,
-    Limit,
     Manage,
     Proposal,
     PutToken,
     Register,
     Renew,
-    Retain,
+    SetProtection,
+    SetQuota,
+    SetRetention,
     Unregister,
     UseTokens,
 )
-from artemis.ended import Ended, EndedInstances
-from artemis.lease_queues import LeaseLists
-from artemis.leases import LeaseTable, list_of_machine, term_of, was_renewed
+from artemis.leases.protection import LeaseCounts, Protection, ProtectionSettings
+from artemis.leases.queues import LeaseLists
+from artemis.leases.table import LeaseTable, list_of_machine, term_of, was_renewed
 from artemis.management import plane, sweep
 from artemis.management.edits import growth_max
 from artemis.management.model import Target
@@ -70,8 +72,6 @@ from artemis.outcomes import (
     Renewed,
     Unregistered,
 )
-from artemis.protection import LeaseCounts, Protection, ProtectionSettings
-from artemis.services import ServiceIndex
 from artemis.sessions import PARTS_MAX, RequestWindow, Session
 from artemis.state import FrozenState, RegistryState, StateLimits
 
@@ -106,7 +106,7 @@ class Registry(RegistryState):
         self.work = 0
         if entry.format > self.log_format:
             if self.log_format < 4 <= entry.format and self.revision:
-                self.ended.complete_since_ms = entry.at_ms
+                self.tombstones.complete_since_ms = entry.at_ms
             self.log_format = entry.format
         if self.restored:
             self._rebase(entry.at_ms)
@@ -204,14 +204,14 @@ class Registry(RegistryState):
             case Announce():
                 self._members[command.member.node_id] = command.member
                 return Announced(self.revision)
-            case Configure():
+            case SetProtection():
                 return self._configure(command.protection)
-            case Limit():
+            case SetQuota():
                 self.quota = command.quota
                 return Configured(self.revision)
             case Manage():
                 return self._manage(command)
-            case Retain():
+            case SetRetention():
                 self.management.log.bound(command.bounds)
                 return Configured(self.revision)
             case PutToken():
@@ -339,7 +339,7 @@ class Registry(RegistryState):
                 created.append(False)
                 continue
             if replaced is None:
-                self.ended.forget(key)
+                self.tombstones.forget(key)
                 place = self._index.place_of(key)
                 key = InstanceKey(place.region_id, place.service_id, key.instance_id)
             else:
@@ -417,7 +417,7 @@ class Registry(RegistryState):
         key = record.key
         if self.log_format >= 4:
             silent_ms = self.clock_ms - max(term_of(record).renewed_ms, record.granted_ms)
-            self.ended.add(Ended(key, record.instance.ip, because, self._at_ms, silent_ms, self._address))
+            self.tombstones.add(Tombstone(key, record.instance.ip, because, self._at_ms, silent_ms, self._address))
         revision = self._change("delete", key, record.encoded, because, hidden=self._index.hides(record))
         self._index.remove(key, record, revision)
         return record
@@ -466,8 +466,8 @@ class Registry(RegistryState):
             log_format=self.log_format,
             quota=self.quota,
             management=self.management.freeze(),
-            ended=list(self.ended.values()),
-            ended_since_ms=self.ended.complete_since_ms,
+            ended=list(self.tombstones.values()),
+            ended_since_ms=self.tombstones.complete_since_ms,
             tokens=self.tokens,
             sweep=self.sweep.copy(),
             restored=self.restored,
@@ -492,7 +492,7 @@ class Registry(RegistryState):
         registry.restored = state.restored
         registry._next_lease_id = state.next_lease_id
         registry.management = Management(state.management)
-        registry.ended = EndedInstances(state.ended_since_ms, state.ended)
+        registry.tombstones = Tombstones(state.ended_since_ms, state.ended)
         registry._index = ServiceIndex.thaw(state.services, registry.management, marked=state.log_format >= 5)
         records = (record for service in state.services for record in service.all_records)
         registry._leases = LeaseTable(records, state.held_until_ms, machines)

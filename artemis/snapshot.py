@@ -18,12 +18,14 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from artemis.access import Token, Tokens
+from artemis.auth.tokens import Token, Tokens
+from artemis.catalog.services import ServiceView
+from artemis.catalog.tombstones import Tombstone
 from artemis.commands import LOG_FORMAT_0_1, Quota
-from artemis.ended import Ended
 from artemis.errors import DataDamaged
-from artemis.lease_queues import LeaseLists
-from artemis.leases import list_of_machine
+from artemis.leases.protection import ProtectionState
+from artemis.leases.queues import LeaseLists
+from artemis.leases.table import list_of_machine
 from artemis.management.model import Group, LogicalInstance, LogRow, Operations, RouteRule
 from artemis.management.operation_log import LogState
 from artemis.management.plane import FrozenManagement
@@ -39,9 +41,7 @@ from artemis.model import (
     decode_instance,
 )
 from artemis.outcomes import Outcome
-from artemis.protection import ProtectionState
 from artemis.registry import FrozenState, Registry, StateLimits
-from artemis.services import ServiceView
 from artemis.sessions import Remembered, Session
 
 MAGIC = b"artemis"
@@ -293,7 +293,7 @@ def _read(rows: _RowReader, snapshot_format: int) -> Registry:
     rules = rows.next(Rules) if snapshot_format >= 3 else Rules()
     management = _read_management(rows) if snapshot_format >= 4 else None
     ended = rows.next(EndedRow) if snapshot_format >= 4 else EndedRow(0, 0)
-    ended_rows = [rows.next(Ended) for _ in range(ended.count)]
+    ended_rows = [rows.next(Tombstone) for _ in range(ended.count)]
     tokens = rows.next(list[Token]) if snapshot_format >= 4 else []
     sweep = rows.next(Sweep) if snapshot_format >= 5 else Sweep()
     held_until_ms: dict[int, int] = {}

@@ -12,17 +12,12 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import astuple
 
-from artemis.access import Tokens
+from artemis.auth.tokens import Tokens
+from artemis.catalog.services import ServiceIndex, ServiceView
+from artemis.catalog.tombstones import Tombstone, Tombstones
 from artemis.changes import ChangeRing
 from artemis.commands import LOG_FORMAT_0_1, Quota, RequestId
-from artemis.ended import Ended, EndedInstances
-from artemis.leases import LeaseStats, LeaseTable, LeaseTerm, term_of
-from artemis.management.model import Target
-from artemis.management.plane import FrozenManagement, Management
-from artemis.management.sweep import Sweep
-from artemis.model import Change, Compacted, Instance, InstanceKey, Member, Record, canonical
-from artemis.outcomes import Outcome
-from artemis.protection import (
+from artemis.leases.protection import (
     LeaseCounts,
     ProtectedScope,
     Protection,
@@ -30,7 +25,12 @@ from artemis.protection import (
     ProtectionState,
     ProtectionView,
 )
-from artemis.services import ServiceIndex, ServiceView
+from artemis.leases.table import LeaseStats, LeaseTable, LeaseTerm, term_of
+from artemis.management.model import Target
+from artemis.management.plane import FrozenManagement, Management
+from artemis.management.sweep import Sweep
+from artemis.model import Change, Compacted, Instance, InstanceKey, Member, Record, canonical
+from artemis.outcomes import Outcome
 from artemis.sessions import Remembered, RequestWindow, Session
 
 
@@ -76,7 +76,7 @@ class FrozenState(NamedTuple):
     log_format: int
     quota: Quota
     management: FrozenManagement | None
-    ended: list[Ended]
+    ended: list[Tombstone]
     ended_since_ms: int
     """``EndedInstances.complete_since_ms``."""
     tokens: Tokens
@@ -102,7 +102,6 @@ class RegistryState:
         "_sessions",
         "applied_index",
         "clock_ms",
-        "ended",
         "lease_stats",
         "log_format",
         "management",
@@ -111,6 +110,7 @@ class RegistryState:
         "revision",
         "sweep",
         "tokens",
+        "tombstones",
         "work",
     )
 
@@ -138,7 +138,7 @@ class RegistryState:
         """Address of the client whose command is being applied."""
         self._at_ms = 0
         """Wall clock of the entry that is being applied."""
-        self.ended = EndedInstances()
+        self.tombstones = Tombstones()
         """How instances ended that are not registered now. Since log format 4."""
         self._next_lease_id = 1
         self._index = ServiceIndex()

@@ -19,17 +19,17 @@ from artemis.api.protocols.artemis.dialects.java import Java
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.commands import (
     Command,
-    Configure,
     Proposal,
     Register,
     Registration,
     Renew,
+    SetProtection,
     decode_entry,
     encode_entry,
     encode_proposal,
 )
+from artemis.leases.protection import ProtectionSettings
 from artemis.model import Compacted, Instance, InstanceKey
-from artemis.protection import ProtectionSettings
 from artemis.registry import Registry
 from benchmarks.node_facts import memory_mb
 
@@ -111,7 +111,7 @@ def main(instances: int, rounds: int) -> None:
     """Measure the state machine with 100,000 instances."""
     gc.set_threshold(*GC_THRESHOLDS)
     log = Log()
-    log.apply(log.entry(Configure(ProtectionSettings(enabled=False))))  # otherwise it holds leases that should end
+    log.apply(log.entry(SetProtection(ProtectionSettings(enabled=False))))  # otherwise it holds leases that should end
     log.apply(log.entry(Register((Registration(instance(0), TTL_MS),))))
     gc.collect()
     before = memory_mb(os.getpid())

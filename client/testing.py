@@ -22,10 +22,10 @@ from artemis.client.sync import ArtemisClient
 from artemis.commands import (
     Announce,
     Command,
-    Configure,
     Entry,
     Proposal,
     RequestId,
+    SetProtection,
     decode_entry,
     encode_entry,
     encode_proposal,
@@ -33,9 +33,9 @@ from artemis.commands import (
 from artemis.consensus.members import Change
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus
 from artemis.errors import InvalidInput, Unavailable
+from artemis.leases.protection import ProtectionSettings
 from artemis.model import Member
 from artemis.outcomes import Outcome
-from artemis.protection import ProtectionSettings
 from artemis.registry import Registry
 
 NODE_ID = "memory"
@@ -134,7 +134,7 @@ class _Node:
         self._listeners: list[Callable[[int], None]] = []
         self._order(Announce(Member(node_id=NODE_ID, url=URL, region_id="", zone_id="")))
         # ``advance`` shall end leases, however many there are.
-        self._order(Configure(ProtectionSettings(enabled=False)))
+        self._order(SetProtection(ProtectionSettings(enabled=False)))
 
     async def advance(self, ms: int) -> None:
         self._clock_ms += ms

@@ -27,6 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from zlib import crc32
 
+from artemis.catalog.services import digest_of
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.messages import Message, StateDigest
@@ -34,7 +35,6 @@ from artemis.consensus.settings import Bounds
 from artemis.consensus.world import Clock
 from artemis.model import Record
 from artemis.registry import Registry
-from artemis.services import digest_of
 
 log = logging.getLogger("artemis.consensus")
 

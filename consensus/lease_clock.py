@@ -34,7 +34,7 @@ off the clock, one commit.
 
 from __future__ import annotations
 
-from artemis.leases import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
+from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 
 STEP_MAX_MS = 500
 

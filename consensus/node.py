@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from artemis.commands import Announce, ClusterSetting, Command, Configure, Limit, RequestId, Retain
+from artemis.commands import Announce, ClusterSetting, Command, RequestId, SetProtection, SetQuota, SetRetention
 from artemis.consensus.engine import Engine
 from artemis.consensus.links.settings import LinkCounters
 from artemis.consensus.links.tcp import TcpLinks
@@ -124,11 +124,11 @@ def _in_force(command: Announce | ClusterSetting, registry: Registry) -> bool:
     match command:
         case Announce():
             return registry.members.get(command.member.node_id) == command.member
-        case Configure():
+        case SetProtection():
             return registry.protection_settings == command.protection
-        case Limit():
+        case SetQuota():
             return registry.quota == command.quota
-        case Retain():
+        case SetRetention():
             return registry.management.log.bounds == command.bounds
 
 

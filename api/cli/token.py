@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from artemis.access import RIGHTS
 from artemis.api.cli.cluster import read, write
 from artemis.api.cli.options import Group
 from artemis.api.cli.output import show, table, time_of
+from artemis.auth.tokens import PERMISSIONS
 
 
 @click.group("token", cls=Group, short_help="Give clients rights.")
@@ -22,7 +22,7 @@ def token() -> None:
 
 @token.command()
 @click.argument("name")
-@click.option("--right", type=click.Choice(RIGHTS), required=True, help="Each right includes those before it.")
+@click.option("--right", type=click.Choice(PERMISSIONS), required=True, help="Each right includes those before it.")
 @click.option("--service", "services", multiple=True, metavar="PREFIX", help="Limit register to these services.")
 @click.option("--days", type=int, help="How long it is valid. [default: for ever]")
 @click.option("--certificate", is_flag=True, help="For clients that show a certificate for NAME. It has no secret.")

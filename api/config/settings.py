@@ -19,8 +19,8 @@ from artemis.api.server.limits import BYTES_MAX
 from artemis.commands import Quota
 from artemis.consensus.settings import Timing
 from artemis.consensus.tls.certificates import ClientCertificates
+from artemis.leases.protection import ProtectionSettings
 from artemis.management.model import LogBounds
-from artemis.protection import ProtectionSettings
 
 SERVICE_ID_CHARACTERS_MAX = 1_024
 """Maximum length of an id that a session subscribes to. The session keeps it, and a message may have a megabyte."""

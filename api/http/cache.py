@@ -12,10 +12,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from functools import lru_cache
 from typing import TypeVar
 
-from artemis.leases import NONE_HELD
+from artemis.catalog.services import ServiceView, Version
+from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
 from artemis.model import Change, Instance, Record
-from artemis.services import ServiceView, Version
 
 _Key = tuple["Form", str] | tuple["Form", str, int]
 """A form and a service id; for a part of a large service, also its number."""

@@ -15,12 +15,12 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Match, Mount, Route, Router, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from artemis.access import Right
 from artemis.api.http.rate_limits import LIMITED, RateLimit
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.sockets import SocketHandler
 from artemis.api.protocols.artemis.dialects import Spoken
+from artemis.auth.tokens import Permission
 from artemis.errors import ArtemisError
 
 Handler = Callable[[ApiRequest], Awaitable[ApiResponse]]
@@ -38,7 +38,7 @@ class ProtectedRoute(Route):
         path: str,
         endpoint: Callable[..., Any],
         *,
-        permission: Right | None,
+        permission: Permission | None,
         methods: Collection[str] | None = None,
     ) -> None:
         super().__init__(path, endpoint, methods=methods)
@@ -73,7 +73,7 @@ class ApiRoute(Route):
         endpoint: Handler,
         *,
         methods: Collection[str],
-        permission: Right | None,
+        permission: Permission | None,
         operation: str,
         dialects: Spoken,
         on_refusal: RefusalHandler,
@@ -124,7 +124,7 @@ class ApiRoute(Route):
 class SocketRoute(WebSocketRoute):
     """A WebSocket route. ``operation`` names it in the metrics. The permission is checked while the socket is open."""
 
-    def __init__(self, path: str, endpoint: SocketHandler, *, permission: Right, operation: str) -> None:
+    def __init__(self, path: str, endpoint: SocketHandler, *, permission: Permission, operation: str) -> None:
         super().__init__(path, endpoint, name=operation)
         self.permission = permission
         self.operation = operation

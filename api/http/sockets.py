@@ -16,9 +16,9 @@ from starlette.types import Message, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 from websockets.frames import CloseCode
 
-from artemis.access import Right
 from artemis.api.server.limits import Budgets, Client, LimitReached
 from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
+from artemis.auth.tokens import Permission
 
 SocketHandler = Callable[["ApiSocket"], Awaitable[None]]
 
@@ -87,10 +87,10 @@ class ApiSocket(WebSocket):
 class OpenSockets:
     """Runs, counts and limits the WebSockets of a node."""
 
-    def __init__(self, budgets: Budgets, sockets_max: int, authorize: Callable[[Scope, Right], None]) -> None:
+    def __init__(self, budgets: Budgets, sockets_max: int, authorize: Callable[[Scope, Permission], None]) -> None:
         """``authorize`` raises ``HTTPException`` if the client of a socket lacks the permission."""
         self._authorize = authorize
-        self._permissions: dict[ApiSocket, Right] = {}
+        self._permissions: dict[ApiSocket, Permission] = {}
         self._check_scheduled = False
         self._budgets = budgets
         self.budget = budgets.budget("sockets_max", sockets_max)
@@ -99,7 +99,7 @@ class OpenSockets:
         self.stalled = 0
 
     async def serve(
-        self, handler: SocketHandler, operation: str, permission: Right, scope: Scope, receive: Receive, send: Send
+        self, handler: SocketHandler, operation: str, permission: Permission, scope: Scope, receive: Receive, send: Send
     ) -> None:
         """Run ``handler`` on a new socket. Raises ``HTTPException`` or ``LimitReached`` to reject the handshake."""
         self._authorize(scope, permission)

@@ -32,13 +32,13 @@ from typing import Any, Final, Literal, NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from artemis.access import RIGHTS, Right, Token, Tokens
 from artemis.api.config.settings import AccessSettings
 from artemis.api.http.errors import shown
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.limits import address_of
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.tokens import PERMISSIONS, Permission, Token, Tokens
 from artemis.commands import UseTokens
 from artemis.errors import Unavailable
 from artemis.model import canonical
@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 CALLER: Final = "artemis.caller"
 """Key of ASGI scopes. Its value is the ``Caller``; absent if everybody may do everything."""
 
-RANKS: Final = {right: rank for rank, right in enumerate(RIGHTS)}
+RANKS: Final = {right: rank for rank, right in enumerate(PERMISSIONS)}
 NOTHING: Final = -1
 DAY_MS: Final = 86_400_000
 ADDRESSES_KEPT: Final = 4096
@@ -78,7 +78,7 @@ class Caller(NamedTuple):
 
     address: str
     rank: int
-    """Index of its right in ``RIGHTS``, or ``NOTHING``."""
+    """Index of its right in ``PERMISSIONS``, or ``NOTHING``."""
     token: Token | None = None
 
     @property
@@ -127,7 +127,7 @@ class Door:
         self._reading = tuple(map(ip_network, settings.anonymous_read))
         self._rank_at.cache_clear()
 
-    def admit(self, scope: MutableMapping[str, Any], right: Right | None) -> None:
+    def admit(self, scope: MutableMapping[str, Any], right: Permission | None) -> None:
         """Find out who asks, and check its right. None: everybody may. Again for a client that has waited since.
 
         The right ``admin`` is always needed. Otherwise strangers could make themselves tokens for the day from which

@@ -212,7 +212,7 @@ class LogBounds(
 ):
     """Bounds of the operation log. Replicated, because all nodes must drop the same rows.
 
-    Each field is a setting of the node as well, as in ``artemis.protection.ProtectionSettings``.
+    Each field is a setting of the node as well, as in ``artemis.leases.protection.ProtectionSettings``.
     """
 
     rows: Annotated[

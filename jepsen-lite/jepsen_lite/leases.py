@@ -41,7 +41,7 @@ CANARY = "canary"
 BALLAST = "ballast"
 BALLAST_PER_OWNER = 20
 """Instances that never end, so that the ends of all others together are no mass eviction, from which the registry
-protects itself (``artemis.protection``)."""
+protects itself (``artemis.leases.protection``)."""
 REGISTERED_AT_ONCE = 500
 DAY_MS = 24 * 3600 * 1000
 SHOWN_MAX = 12

@@ -27,7 +27,7 @@ from jepsen_lite.registry import (
 
 SERVICE_OWNERS = 5
 """Owners of one service. With 40 of them the lives that end within ten seconds would bring the service under protection
-against mass eviction, and the rest would rightly not end (``artemis.protection``)."""
+against mass eviction, and the rest would rightly not end (``artemis.leases.protection``)."""
 BUDGET_MS = 600
 TIMEOUT_S = 0.8
 """Of one attempt: above the budget, so that a refusal is heard, and short enough for two attempts within any TTL."""

@@ -17,13 +17,13 @@ import jinja2
 import pytest
 from starlette.types import Receive, Scope, Send
 
-from artemis.access import Right, Token
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.console import live, site
 from artemis.api.console.pages import PAGES
 from artemis.api.protocols.admin.traffic import operations
 from artemis.api.server.arrivals import CERTIFICATE
+from artemis.auth.tokens import Permission, Token
 from artemis.commands import DeleteToken, PutToken
 from tests.support.http import ADMIN, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -93,7 +93,7 @@ class Console:
     def _headers(self) -> dict[str, str]:
         return {"cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items())} if self.cookies else {}
 
-    def token(self, right: Right) -> str:
+    def token(self, right: Permission) -> str:
         token = Token(right, sha256(right.encode()).digest(), right)
         asyncio.run(self.node.propose(PutToken(token), timeout_ms=1_000))
         return right

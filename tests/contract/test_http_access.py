@@ -6,11 +6,11 @@ import re
 
 import pytest
 
-from artemis.access import RIGHTS, Right
 from artemis.api.config.addresses import Address, IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
 from artemis.api.service import auth as door
+from artemis.auth.tokens import PERMISSIONS, Permission
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
 
@@ -22,9 +22,9 @@ OPEN = {
 CONSOLE = {"/", "/ui", "/ui/{page}"}
 
 
-def needed(site: Site) -> dict[tuple[str, str], Right | None]:
+def needed(site: Site) -> dict[tuple[str, str], Permission | None]:
     """The permission that each HTTP route declares, by method and path."""
-    doors: dict[tuple[str, str], Right | None] = {}
+    doors: dict[tuple[str, str], Permission | None] = {}
     for path, route in walk(site.app.routes):
         if not isinstance(route, SocketRoute) and route.include_in_schema and path not in CONSOLE:
             doors |= {(method, re.sub("{.*?}", "x", path)): route.permission for method in route.methods - {"HEAD"}}
@@ -36,25 +36,25 @@ def test_each_door_opens_for_its_right_and_those_above_it_only() -> None:
     site = Site()
     doors = needed(site)
     assert len(doors) > 100
-    headers = {right: bearer(site.token(right)) for right in RIGHTS}
+    headers = {right: bearer(site.token(right)) for right in PERMISSIONS}
     for (method, path), right in doors.items():
         body: object = {} if method == "POST" else None
         refused = site.ask(path, body, method=method).status_code
         assert (refused == 401) == (right is not None), path
-        for held in RIGHTS:
-            opens = right is None or RIGHTS.index(held) >= RIGHTS.index(right)
+        for held in PERMISSIONS:
+            opens = right is None or PERMISSIONS.index(held) >= PERMISSIONS.index(right)
             assert (site.ask(path, body, method=method, **headers[held]).status_code != 403) == opens, (path, held)
 
 
 def test_each_socket_opens_for_its_right_and_those_above_it_only() -> None:
     site = Site()
-    headers = {right: bearer(site.token(right)) for right in RIGHTS}
+    headers = {right: bearer(site.token(right)) for right in PERMISSIONS}
     sockets = {path: route for path, route in walk(site.app.routes) if isinstance(route, SocketRoute)}
     assert len(sockets) > 10
     for path, route in sockets.items():
         assert site.shake_hands(path, {}) == 401
-        for held in RIGHTS:
-            opens = RIGHTS.index(held) >= RIGHTS.index(route.permission)
+        for held in PERMISSIONS:
+            opens = PERMISSIONS.index(held) >= PERMISSIONS.index(route.permission)
             assert site.shake_hands(path, headers[held]) == (101 if opens else 403), (path, held)
 
 

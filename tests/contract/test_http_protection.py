@@ -8,8 +8,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
-from artemis.commands import Configure
-from artemis.protection import CHECK_MS, ProtectionSettings
+from artemis.commands import SetProtection
+from artemis.leases.protection import CHECK_MS, ProtectionSettings
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -196,7 +196,7 @@ def test_the_lateness_of_an_ordinary_end_is_what_the_clock_had_passed_the_deadli
 def test_it_can_be_switched_off() -> None:
     cluster, api, _ = silent()
     node = cluster["n1"]
-    asyncio.run(node.propose(Configure(ProtectionSettings(enabled=False)), timeout_ms=1_000))
+    asyncio.run(node.propose(SetProtection(ProtectionSettings(enabled=False)), timeout_ms=1_000))
     api.post(REGISTER, {"instances": [camel_instance(instance_id=f"i{number}") for number in range(60)]})
     cluster.advance(DUE_MS)
     assert node.registry.instance_count == 0

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from artemis.commands import Limit, Quota
+from artemis.commands import Quota, SetQuota
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -17,7 +17,7 @@ def limited(quota: Quota) -> Api:
     node = LoopbackCluster()["n1"]
 
     async def limit() -> None:
-        await node.propose(Limit(quota), timeout_ms=1_000)
+        await node.propose(SetQuota(quota), timeout_ms=1_000)
 
     asyncio.run(limit())
     return Api(node)

@@ -230,7 +230,7 @@ def test_ended_leases_are_not_listed() -> None:
 
 
 def test_it_is_not_safe_while_leases_are_held() -> None:
-    """Sixty that fall silent together are more often cut off than dead: ``artemis.protection``."""
+    """Sixty that fall silent together are more often cut off than dead: ``artemis.leases.protection``."""
     cluster = LoopbackCluster()
     api = Api(cluster["n1"])
     instances = [camel_instance(instance_id=f"i{number}") for number in range(60)]

@@ -8,13 +8,13 @@ from unittest.mock import patch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis.commands import Command, Condition, Configure, Limit, Manage, Quota, Register, Registration, Renew
+from artemis.commands import Command, Condition, Manage, Quota, Register, Registration, Renew, SetProtection, SetQuota
+from artemis.leases.protection import ProtectionSettings
 from artemis.management import plane
 from artemis.management.edits import Begin, DeleteLogical, End, PutGroup, PutLink, PutLogical, PutMembers, PutRule
 from artemis.management.model import Author, GroupKey, Target
 from artemis.model import InstanceKey, encode_instance
 from artemis.outcomes import Refused
-from artemis.protection import ProtectionSettings
 from artemis.registry import Registry
 from tests.support.replica import Replica, instance, register, unregister
 
@@ -42,7 +42,7 @@ writes = st.one_of(
     ),
     st.builds(register, instances),
     st.builds(unregister, instances),
-    st.builds(Limit, quotas),
+    st.builds(SetQuota, quotas),
 )
 LARGE, SMALL = padded("a", 600), padded("a", 0)
 
@@ -56,12 +56,12 @@ def test_a_write_is_refused_exactly_if_it_would_grow_the_registry_past_its_quota
     quota: Quota, commands: list[Command]
 ) -> None:
     limited = Replica()
-    limited.propose(Limit(quota))
+    limited.propose(SetQuota(quota))
     accepted: list[Command] = []
     for command in commands:
         before, quota = sizes(limited.registry), limited.registry.quota
         outcome = limited.propose(command)
-        if isinstance(command, Limit):
+        if isinstance(command, SetQuota):
             continue
         unlimited = Replica()
         unlimited.together(*accepted, command)
@@ -122,7 +122,7 @@ def test_protection_bounds_the_loss_within_a_window_and_the_delay_of_each_lease(
 ) -> None:
     replica = Replica()
     registry = replica.registry
-    replica.propose(Configure(protection))
+    replica.propose(SetProtection(protection))
     ttl_of = {}
     for number, (service_id, ttl_ms) in enumerate(leases):
         ttl_of[replica.register(instance(service_id, str(number)), ttl_ms=ttl_ms)[0]] = ttl_ms

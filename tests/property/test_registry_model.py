@@ -11,11 +11,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis import snapshot
-from artemis.commands import Command, Condition, Configure, Entry, Proposal, Register, Renew, RequestId, Unregister
-from artemis.leases import LEASE_STAMP_ERROR_MS
+from artemis.commands import Command, Condition, Entry, Proposal, Register, Renew, RequestId, SetProtection, Unregister
+from artemis.leases.protection import ProtectionSettings
+from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.model import Change, Compacted, Instance, InstanceKey, key_of
 from artemis.outcomes import Refused, Registered, Renewed, Unregistered
-from artemis.protection import ProtectionSettings
 from artemis.registry import Registry, StateLimits
 from jepsen_lite.linearizability.spec import Specification
 from tests.support.histories import commands, logs
@@ -48,10 +48,10 @@ def rare_situations() -> Log:
     and protection is switched off."""
     instances = [instance(service_id) for service_id in ("a", "b", "c")]
     commands: list[list[Command]] = [
-        [Configure(ProtectionSettings(leases_min=2, share_percent=20)), register(*instances)],
+        [SetProtection(ProtectionSettings(leases_min=2, share_percent=20)), register(*instances)],
         [],
         [Unregister((key_of(instances[0]),), (Condition(0, revision=99),))],
-        [Configure(ProtectionSettings(enabled=False))],
+        [SetProtection(ProtectionSettings(enabled=False))],
     ]
     log, seq = [], 0
     for index, together in enumerate(commands):
@@ -139,7 +139,7 @@ def test_the_registry_does_what_the_specification_says(
         assert real.service_count == len({row.key.service_id for row in rows})
         ends = {change.instance.key: change.because for change in spec.changes if change.type == "delete"}
         gone = {key: because for key, because in ends.items() if because is not None and spec.find(key) is None}
-        assert {key: row.because for key, row in real.ended.items()} == gone
+        assert {key: row.because for key, row in real.tombstones.items()} == gone
 
 
 @settings(max_examples=100, deadline=None)

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from artemis import leases
 from artemis.commands import Entry
 from artemis.consensus import lease_clock
 from artemis.consensus.lease_clock import LeaseClock
-from artemis.leases import LeaseTable
+from artemis.leases import table
+from artemis.leases.table import LeaseTable
 from artemis.registry import Registry
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
@@ -54,7 +54,7 @@ def step_while_a_step_is_uncommitted(patch: pytest.MonkeyPatch) -> None:
     Named("unit/test_leases.py::test_a_renewal_under_an_old_stamp_is_not_cut_short"),
 )
 def deadlines_without_the_error_of_stamps(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(leases, "LEASE_STAMP_ERROR_MS", 0)
+    patch.setattr(table, "LEASE_STAMP_ERROR_MS", 0)
 
 
 @mutant("P4", "leadership.Leadership.begin", Seeds(faults("kill"), EARLY + "|" + CLOCK))
@@ -102,7 +102,7 @@ def count_the_error_of_a_stamp_at_each_failover_whatever_has_passed(patch: pytes
 
     def generous(self: LeaseClock, clock_ms: int, at: float, heard: float, now: float) -> None:
         guarded(self, clock_ms, at, heard, now)
-        self.counted_to = now - leases.LEASE_STAMP_ERROR_MS / 1000
+        self.counted_to = now - table.LEASE_STAMP_ERROR_MS / 1000
 
     patch.setattr(LeaseClock, "__init__", generous)
 

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from artemis import state
-from artemis.leases import LeaseTable
+from artemis.catalog.services import ServiceView
+from artemis.leases.table import LeaseTable
 from artemis.management.model import Target, targets_of
 from artemis.management.operations import OperationTable
 from artemis.management.plane import Management
 from artemis.management.sweep import Sweep
 from artemis.model import Instance, InstanceKey
 from artemis.registry import Registry
-from artemis.services import ServiceView
 from artemis.state import RegistryState
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 import pytest
 
 from artemis.commands import Unregister
-from artemis.leases import HeldLeases, LeaseTable
+from artemis.leases.protection import Protection, ProtectionSettings, Scope
+from artemis.leases.table import HeldLeases, LeaseTable
 from artemis.outcomes import Unregistered
-from artemis.protection import Protection, ProtectionSettings, Scope
 from artemis.registry import Registry
 from tests.simulation.mutant import Named, mutant
 

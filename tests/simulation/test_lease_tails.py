@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis import leases
-from artemis.commands import Command, Configure, Renew
+from artemis.commands import Command, Renew, SetProtection
 from artemis.consensus.settings import Timing
-from artemis.leases import LEASE_STAMP_ERROR_MS
+from artemis.leases import table
+from artemis.leases.protection import ProtectionSettings
+from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.outcomes import Renewed
-from artemis.protection import ProtectionSettings
 from jepsen_lite.tails import Ended, summary
 from tests.simulation.clients import Answer, Door, key, register
 from tests.simulation.cluster import Cluster
@@ -214,7 +214,7 @@ def test_mass_silence_is_held_over_changes_of_leader_and_ends_by_itself(back: bo
     door = Door(cluster)
     answers: list[Answer] = []
     names = tuple(f"m{number}" for number in range(60))
-    order(door, cluster.members[0], Configure(HOLD), answers)
+    order(door, cluster.members[0], SetProtection(HOLD), answers)
     order(door, cluster.members[0], register("mass", names, 2000), answers)
     assert cluster.world.run_until_true(lambda: len(answers) == 2, within=2)
     cluster.world.run_for(0.5)
@@ -258,7 +258,7 @@ def test_protection_ends_also_when_it_has_outlived_the_last_lease() -> None:
     """The lease clock must go on although nobody is left whose lease could end."""
     cluster, _ = started("the last lease", canary=False)
     door = Door(cluster)
-    order(door, cluster.members[0], Configure(HOLD), [])
+    order(door, cluster.members[0], SetProtection(HOLD), [])
     names = tuple(f"m{number}" for number in range(60))
     order(door, cluster.members[0], register("mass", names, 2000), [])
     cluster.world.run_for(0.5)
@@ -272,7 +272,7 @@ def test_protection_ends_also_when_it_has_outlived_the_last_lease() -> None:
 @pytest.mark.tools
 @pytest.mark.parametrize(("added_ms", "seen"), [(-50, "early"), (1200, "late")])
 def test_the_tails_see_wrong_deadlines(monkeypatch: pytest.MonkeyPatch, added_ms: int, seen: str) -> None:
-    monkeypatch.setattr(leases, "LEASE_STAMP_ERROR_MS", added_ms)
+    monkeypatch.setattr(table, "LEASE_STAMP_ERROR_MS", added_ms)
     cluster, tails = started("wrong", canary=True)
     for number in range(20):
         tails.hold(f"i{number}", 1000, renewals=1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.leases import LeaseTable
+from artemis.leases.table import LeaseTable
 from artemis.sessions import RequestWindow
 from tests.simulation import history as histories
 from tests.simulation.history import History, Operation

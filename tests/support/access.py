@@ -11,13 +11,13 @@ from typing import Any
 import httpx
 from starlette.types import Message, Receive, Scope, Send
 
-from artemis.access import Right, Token
 from artemis.api.app import create_app
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.socket_protocol import SOCKET
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import DAY_MS, Door
+from artemis.auth.tokens import Permission, Token
 from artemis.commands import PutToken
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster
@@ -57,7 +57,7 @@ class Site:
         door = Door(self.node, access, lambda: self.now_ms, own=own, audit=audit)
         self.app = create_app(self.node, http or HttpSettings(), now_ms=lambda: self.now_ms, door=door)
 
-    def token(self, right: Right, *services: str, token_id: str | None = None, days: int | None = None) -> str:
+    def token(self, right: Permission, *services: str, token_id: str | None = None, days: int | None = None) -> str:
         secret = f"secret-of-{token_id or right}"
         ends_at_ms = None if days is None else self.now_ms + days * DAY_MS
         token = Token(token_id or right, sha256(secret.encode()).digest(), right, services, ends_at_ms)

@@ -9,19 +9,19 @@ from artemis.commands import (
     Announce,
     Command,
     Condition,
-    Configure,
     Entry,
-    Limit,
     Proposal,
     Quota,
     Register,
     Registration,
     Renew,
     RequestId,
+    SetProtection,
+    SetQuota,
     Unregister,
 )
+from artemis.leases.protection import ProtectionSettings
 from artemis.model import Instance, InstanceKey, Member
-from artemis.protection import ProtectionSettings
 from tests.support.replica import through_bytes
 
 # Values come from small pools: one draw each, where building them field by field would cost most of a test's time.
@@ -79,8 +79,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Unregister, st.lists(st.sampled_from(_KEYS), min_size=1, max_size=3).map(tuple), _mostly_none),
     st.one_of(
         st.sampled_from(_MEMBERS).map(Announce),
-        st.sampled_from(_PROTECTIONS).map(Configure),
-        st.sampled_from(_QUOTAS).map(Limit),
+        st.sampled_from(_PROTECTIONS).map(SetProtection),
+        st.sampled_from(_QUOTAS).map(SetQuota),
     ),
 )
 # Mostly a fresh number of the present start; sometimes one that was used, left out, or of another start.
@@ -95,7 +95,7 @@ def logs(draw: st.DrawFn, size_max: int = 14) -> list[tuple[int, Entry]]:
     found: list[tuple[int, Entry]] = []
     index, clock_ms, incarnation, seq = 1, 0, 1, 1
     log_format = draw(st.sampled_from([2, 2, LOG_FORMAT]))
-    first = Proposal("n1", 1, 1, None, 0, Configure(draw(st.sampled_from(_PROTECTIONS))))
+    first = Proposal("n1", 1, 1, None, 0, SetProtection(draw(st.sampled_from(_PROTECTIONS))))
     found.append((index, through_bytes(clock_ms, first, log_format=log_format)))
     for _ in range(draw(st.integers(0, size_max) | st.just(size_max))):
         index += draw(st.sampled_from([1, 1, 5]))
@@ -103,7 +103,7 @@ def logs(draw: st.DrawFn, size_max: int = 14) -> list[tuple[int, Entry]]:
         log_format = max(log_format, draw(st.sampled_from([*[2] * 12, LOG_FORMAT])))
         proposals = []
         for command in draw(st.lists(commands, max_size=3)):
-            if isinstance(command, Limit) and log_format < LOG_FORMAT:
+            if isinstance(command, SetQuota) and log_format < LOG_FORMAT:
                 continue
             start, number = draw(_numbers)
             incarnation, seq = incarnation + max(start, 0), seq + number

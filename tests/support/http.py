@@ -9,12 +9,12 @@ from typing import Any
 import httpx
 import orjson
 
-from artemis.access import Token
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.service.auth import Door, digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.tokens import Token
 
 NOW_MS = 1_700_000_000_000
 ADMIN = {"authorization": "Bearer of the tests"}

@@ -20,7 +20,7 @@ from artemis.commands import (
     encode_entry,
     encode_proposal,
 )
-from artemis.leases import deadline_after
+from artemis.leases.table import deadline_after
 from artemis.model import Cause, Change, ChangeType, Instance, InstanceKey, Record, encode_instance, key_of
 from artemis.outcomes import Outcome, Registered
 from artemis.registry import Registry, StateLimits

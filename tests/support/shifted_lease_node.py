@@ -6,11 +6,11 @@ from __future__ import annotations
 import os
 import sys
 
-from artemis import leases
 from artemis.api.cli.node import main
+from artemis.leases import table
 
 if __name__ == "__main__":
-    if not hasattr(leases, "LEASE_STAMP_ERROR_MS"):
-        sys.exit("artemis.leases has no LEASE_STAMP_ERROR_MS")
-    leases.LEASE_STAMP_ERROR_MS = int(os.environ["LEASES_SHIFTED_MS"])
+    if not hasattr(table, "LEASE_STAMP_ERROR_MS"):
+        sys.exit("artemis.leases.table has no LEASE_STAMP_ERROR_MS")
+    table.LEASE_STAMP_ERROR_MS = int(os.environ["LEASES_SHIFTED_MS"])
     sys.exit(main())

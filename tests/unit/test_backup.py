@@ -11,18 +11,18 @@ from pathlib import Path
 import pytest
 
 from artemis import backup, snapshot
-from artemis.access import Token
 from artemis.api.cli import tools
 from artemis.api.config.settings import BackupSettings
 from artemis.api.jobs.backups import RETRY_SECONDS, BackupSchedule
+from artemis.auth.tokens import Token
 from artemis.backup import JUMP, Backup, Label
 from artemis.commands import Manage, PutToken, Renew
 from artemis.consensus.storage.restore import restore
 from artemis.errors import DataDamaged, InvalidInput
+from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Begin
 from artemis.management.model import Author, Target
 from artemis.model import Change, Compacted
-from artemis.protection import ProtectionSettings
 from artemis.registry import Registry
 from tests.simulation.disk import SimDisk
 from tests.support.http import ADMIN, NOW_MS, Api

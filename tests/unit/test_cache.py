@@ -21,10 +21,10 @@ from artemis.api.http.cache import (
 )
 from artemis.api.http.context import JAVA, RUST, SNAKE
 from artemis.api.protocols.artemis.dialects import Dialect
-from artemis.leases import NONE_HELD
+from artemis.catalog.services import ServiceView
+from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
 from artemis.model import Compacted, Record
-from artemis.services import ServiceView
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import Replica, instance, register
 

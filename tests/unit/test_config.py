@@ -16,7 +16,7 @@ from artemis.api.config.rules import read_secret, weaknesses
 from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import LiveSettings, Reloaded, load
 from artemis.api.config.table import ConfigError, settings
-from artemis.protection import ProtectionSettings
+from artemis.leases.protection import ProtectionSettings
 from tools import reference
 
 ROOT = Path(__file__).parents[2]

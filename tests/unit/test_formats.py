@@ -17,16 +17,16 @@ import msgspec
 import pytest
 
 from artemis import backup, model, snapshot
-from artemis.access import Token
+from artemis.auth.tokens import Token
 from artemis.commands import (
     LOG_FORMAT,
     Command,
     DeleteToken,
-    Limit,
     Manage,
     Proposal,
     PutToken,
-    Retain,
+    SetQuota,
+    SetRetention,
     UseTokens,
     decode_entry,
     encode_entry,
@@ -36,17 +36,19 @@ from artemis.consensus.links import handshake
 from artemis.consensus.storage import records, snapshot_file
 from artemis.consensus.storage.restore import restore
 from artemis.errors import DataDamaged
+from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Edit
 from artemis.management.model import Author
 from artemis.model import Instance, encode_instance
 from artemis.outcomes import Outcome
-from artemis.protection import ProtectionSettings
 from artemis.registry import Registry
 from tests.simulation.disk import SimDisk
 from tests.support.replica import Replica, frozen_bytes, instance, register
 
 GOLDEN = Path(__file__).with_name("formats.txt")
-SINCE_4 = {Manage, Retain, PutToken, DeleteToken, UseTokens}
+SINCE_4 = {Manage, SetRetention, PutToken, DeleteToken, UseTokens}
+FORMER_NAMES = {"Configure": "SetProtection", "Limit": "SetQuota", "Retain": "SetRetention"}
+"""Names under which the examples of older formats are stored."""
 LONG = "x" * 40 + "ü"
 
 
@@ -133,10 +135,10 @@ def test_no_bytes_change_without_a_new_number(pytestconfig: pytest.Config) -> No
     assert {name for name in golden if name[:2] in current} == new.keys()
 
 
-@pytest.mark.parametrize(("number", "later"), [(2, {Limit, *SINCE_4}), (3, SINCE_4), (4, set()), (5, set())])
+@pytest.mark.parametrize(("number", "later"), [(2, {SetQuota, *SINCE_4}), (3, SINCE_4), (4, set()), (5, set())])
 def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     older = {name: data for name, data in stored().items() if name[:2] in {("log", number), ("snapshot", number)}}
-    commands = {each.__name__ for each in get_args(Command)}
+    commands = {each.__name__ for each in get_args(Command)} | FORMER_NAMES.keys()
     entries = [decode_entry(data) for (kind, _, name), data in older.items() if kind == "log" and name in commands]
     assert {type(entry.proposals[0].command) for entry in entries} == {*get_args(Command)} - later
     assert {entry.format for entry in entries} == {number}

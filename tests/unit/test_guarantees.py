@@ -15,8 +15,8 @@ from artemis.consensus.lease_clock import STEP_MAX_MS
 from artemis.consensus.proposals import CLOCK_BEHIND_MS
 from artemis.consensus.readiness import BEHIND_SECONDS
 from artemis.consensus.settings import Timing
-from artemis.leases import LEASE_STAMP_ERROR_MS
-from artemis.protection import ProtectionSettings
+from artemis.leases.protection import ProtectionSettings
+from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.registry import StateLimits
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from artemis.consensus.lease_clock import REST_STEP_MS, STEP_MAX_MS, LeaseClock
 from artemis.consensus.settings import Timing
-from artemis.leases import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
+from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 
 
 def test_it_follows_monotonic_time_from_the_applied_stamp() -> None:

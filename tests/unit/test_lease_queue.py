@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from artemis.lease_queues import LeaseLists, LeaseQueue
+from artemis.leases.queues import LeaseLists, LeaseQueue
 
 
 def queue_of(*times: tuple[int, int]) -> LeaseQueue:

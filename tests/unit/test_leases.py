@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from artemis.commands import Renew
-from artemis.leases import DEADLINE_MS_MAX, LEASE_STAMP_ERROR_MS, HeldLeases, LeaseTable, LeaseTerm
+from artemis.leases.table import DEADLINE_MS_MAX, LEASE_STAMP_ERROR_MS, HeldLeases, LeaseTable, LeaseTerm
 from artemis.model import Record, key_of
 from artemis.outcomes import Renewed
 from tests.support.replica import Replica, instance, record, renew_keys

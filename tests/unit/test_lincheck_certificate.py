@@ -243,7 +243,7 @@ def test_a_registry_that_forgets_requests_is_found() -> None:
 
 
 def test_a_registry_whose_leases_never_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.leases.LEASE_STAMP_ERROR_MS", 10**9)
+    monkeypatch.setattr("artemis.leases.table.LEASE_STAMP_ERROR_MS", 10**9)
     assert "wrong-answer" in kinds(evidence())
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from artemis import snapshot
-from artemis.commands import Manage, Proposal, Retain, Unregister
+from artemis.commands import Manage, Proposal, SetRetention, Unregister
 from artemis.management.edits import (
     Begin,
     DeleteGroup,
@@ -224,7 +224,7 @@ def test_a_canary_group_lists_a_bounded_number_of_instances() -> None:
 
 def test_the_log_is_bounded_and_says_from_when_it_is_complete() -> None:
     replica = Replica()
-    replica.propose(Retain(LogBounds(rows=2)))
+    replica.propose(SetRetention(LogBounds(rows=2)))
     for at_ms in (10, 20, 30):
         edit = Begin(Target("instance", "lab", "orders", name="a"), f"at-{at_ms}")
         replica.propose(Manage((edit,), Author(at_ms=at_ms)))

@@ -7,12 +7,12 @@ from collections.abc import Callable
 import pytest
 
 from artemis import snapshot
-from artemis.commands import LOG_FORMAT, LOG_FORMAT_0_1, Configure, Renew
+from artemis.commands import LOG_FORMAT, LOG_FORMAT_0_1, Renew, SetProtection
 from artemis.errors import DataDamaged
-from artemis.leases import LEASE_STAMP_ERROR_MS
+from artemis.leases.protection import CHECK_MS, ProtectionSettings
+from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.model import Instance
 from artemis.outcomes import Configured, Renewed
-from artemis.protection import CHECK_MS, ProtectionSettings
 from artemis.registry import Registry, StateLimits
 from tests.support.replica import Replica, frozen_bytes, instance, register, through_bytes, unregister
 
@@ -224,7 +224,7 @@ def test_registering_anew_gives_an_ordinary_lease() -> None:
 
 def test_switched_off_it_holds_nothing_and_lets_go_what_it_held() -> None:
     replica = fallen_silent(("s", 60))
-    assert replica.propose(Configure(ProtectionSettings(enabled=False))) == Configured(60)
+    assert replica.propose(SetProtection(ProtectionSettings(enabled=False))) == Configured(60)
     assert replica.registry.instance_count == 0
     assert not replica.registry.protecting
     replica.register(*fleet("t", 60), ttl_ms=TTL_MS)
@@ -234,7 +234,7 @@ def test_switched_off_it_holds_nothing_and_lets_go_what_it_held() -> None:
 
 def test_an_entry_ends_a_bounded_number_and_the_next_goes_on_in_order() -> None:
     replica = Replica(StateLimits(evictions_max=20))
-    replica.propose(Configure(ProtectionSettings(enabled=False)))
+    replica.propose(SetProtection(ProtectionSettings(enabled=False)))
     replica.register(*fleet("s", 50), ttl_ms=TTL_MS)
     for left in (30, 10, 0):
         assert replica.registry.unfinished == (left < 30)

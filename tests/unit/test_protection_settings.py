@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from artemis.commands import Configure
+from artemis.commands import SetProtection
 from artemis.consensus.node import Node, NodeConfig
+from artemis.leases.protection import ProtectionSettings
 from artemis.model import Member
-from artemis.protection import ProtectionSettings
 
 SECONDS = 20.0
 STRICT = ProtectionSettings(share_percent=5, hold_ms=60_000)
@@ -23,7 +23,7 @@ def started(data_dir: Path, protection: ProtectionSettings) -> NodeConfig:
         raft_socket=None,
         data_dir=data_dir,
         member=member,
-        cluster_settings=(Configure(protection),),
+        cluster_settings=(SetProtection(protection),),
     )
 
 
@@ -50,7 +50,7 @@ def test_the_member_that_starts_last_sets_them_and_they_survive_its_end(tmp_path
 def test_a_member_does_not_contradict_one_that_started_later(tmp_path: Path) -> None:
     async def run() -> None:
         _, node = await settings_after_start(tmp_path, STRICT)
-        await node.propose(Configure(LAX), timeout_ms=1_000)
+        await node.propose(SetProtection(LAX), timeout_ms=1_000)
         assert node.registry.protection_settings == LAX
         assert node._announcing is not None
         assert node._announcing.done(), "nothing is left that could set them back"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from artemis import snapshot
-from artemis.commands import LOG_FORMAT_0_1, Limit, Quota, Renew
+from artemis.commands import LOG_FORMAT_0_1, Quota, Renew, SetQuota
 from artemis.model import Instance, encode_instance
 from artemis.outcomes import Configured, Refused, Registered, Renewed, Unregistered
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
@@ -22,7 +22,7 @@ def sized(instance_id: str, size: int) -> Instance:
 def full(quota: Quota) -> Replica:
     """Two instances of 500 bytes, and a quota that leaves no room."""
     replica = Replica()
-    assert replica.propose(Limit(quota)) == Configured(0)
+    assert replica.propose(SetQuota(quota)) == Configured(0)
     replica.register(sized("a", 500), sized("b", 500))
     assert replica.registry.size_bytes == 1_000
     return replica
@@ -43,7 +43,7 @@ def test_at_the_limit_only_growth_is_refused(quota: Quota) -> None:
 
 def test_a_quota_below_what_is_there_ends_nothing() -> None:
     replica = full(Quota())
-    replica.propose(Limit(Quota(instances=1, bytes=1, instance_bytes=1)))
+    replica.propose(SetQuota(Quota(instances=1, bytes=1, instance_bytes=1)))
     assert replica.registry.instance_count == 2
     assert isinstance(replica.propose(register(sized("a", 500), sized("b", 499))), Registered)
     assert replica.propose(register(sized("a", 501))) == Refused(4, "instance-size")
@@ -65,5 +65,5 @@ def test_entries_of_format_5_replay_with_the_arithmetic_of_their_release() -> No
     repeats = register(sized("a", 400), sized("a", 400), sized("a", 400), sized("b", 900))
     for log_format, size_bytes in [(5, 1_300), (6, 900)]:
         replica = Replica(log_format=log_format)
-        replica.together(Limit(Quota(bytes=1_000)), register(sized("a", 900)), repeats)
+        replica.together(SetQuota(Quota(bytes=1_000)), register(sized("a", 900)), repeats)
         assert replica.registry.size_bytes == size_bytes

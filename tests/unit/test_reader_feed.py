@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 import pytest
 
-from artemis.access import Token
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.jobs.frames import read_frame
@@ -20,6 +19,7 @@ from artemis.api.readers.feed import Feed
 from artemis.api.readers.heads import OPERATIONS, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Applied, Settings
 from artemis.api.server.arrivals import CLOCK
+from artemis.auth.tokens import Token
 from artemis.commands import PutToken, UseTokens
 from artemis.errors import Unavailable
 from tests.support.loopback import LoopbackCluster, LoopbackNode

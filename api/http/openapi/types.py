@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from artemis.access import Right
+from artemis.auth.tokens import Permission
 from artemis.model import Cause
 
 TEXT = {"type": "string"}
@@ -378,7 +378,7 @@ class CreatedToken(Done):
 
 class AccessToken(TypedDict):
     id: str
-    right: Annotated[Right, Meta(extra_json_schema=TEXT)]
+    right: Annotated[Permission, Meta(extra_json_schema=TEXT)]
     services: Annotated[
         list[str], Meta(description="The right `register` counts for services whose names begin so. Empty: for all.")
     ]

@@ -12,7 +12,6 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from starlette.exceptions import HTTPException
 
-from artemis.access import TOKENS_MAX, Right, Token
 from artemis.api.config.addresses import NAME
 from artemis.api.http.context import HandlerContext, not_acknowledged
 from artemis.api.http.errors import bad_request
@@ -20,6 +19,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.server.arrivals import budget_left
 from artemis.api.service.auth import DAY_MS, digest_of, new_secret
+from artemis.auth.tokens import TOKENS_MAX, Permission, Token
 from artemis.commands import DeleteToken, PutToken
 from artemis.errors import Unavailable
 from artemis.model import canonical
@@ -31,7 +31,7 @@ class TokenName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
-    right: Annotated[Right, Meta(extra_json_schema={"type": "string"})]
+    right: Annotated[Permission, Meta(extra_json_schema={"type": "string"})]
     services: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=1024)], ...],
         Meta(

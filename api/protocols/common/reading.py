@@ -22,10 +22,10 @@ from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import ReadOptions, option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import Batch
+from artemis.catalog.services import ServiceView
 from artemis.consensus.status import NodeStatus
 from artemis.errors import Unavailable
 from artemis.model import Instance, canonical
-from artemis.services import ServiceView
 
 _PARAMETERS = ("services", "region", "zone", "metadata", "all")
 

@@ -13,7 +13,6 @@ from typing import NamedTuple, NoReturn
 
 from starlette.routing import Mount
 
-from artemis.access import Right
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.context import JAVA, RUST, SNAKE, HandlerContext
 from artemis.api.http.rate_limits import LIMITED
@@ -21,6 +20,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.routing import ApiRoute, Handler
 from artemis.api.protocols.artemis.dialects import WRITES, Kind, Spoken
+from artemis.auth.tokens import Permission
 from artemis.errors import ArtemisError
 
 ARTEMIS, ROOT = "/artemis", ""
@@ -33,7 +33,7 @@ class Operation(NamedTuple):
     methods: Collection[str]
     path: str
     handler: Handler
-    permission: Right | None
+    permission: Permission | None
     name: str
     """The label in metrics and in the audit log."""
     kind: Kind

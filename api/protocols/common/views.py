@@ -16,8 +16,8 @@ from artemis.api.protocols import prometheus, traefik
 from artemis.api.protocols.common.lists import Batch, Found, Frame, Lists, Piece, bare, joined
 from artemis.api.protocols.common.reading import Selection, encoded, reach, read_selection
 from artemis.api.protocols.common.targets import NO_PORT, LeftOut, Reason, Target
+from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
-from artemis.services import ServiceView
 
 LINES_BYTES_MAX = 16 * 1024 * 1024
 """For the lines of services that did not change. They have a cache of their own: those of 100,000 instances would

@@ -22,8 +22,8 @@ from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.instances import STATUSES, Action, Json, describe, status_of
+from artemis.catalog.services import ServiceView
 from artemis.model import Change, ChangeType, InstanceKey, Record
-from artemis.services import ServiceView
 
 VIEW = "eureka"
 DELTA_MS = 180_000

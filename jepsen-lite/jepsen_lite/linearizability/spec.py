@@ -15,16 +15,17 @@ from artemis.commands import (
     Announce,
     Command,
     Condition,
-    Configure,
     Entry,
-    Limit,
     Proposal,
     Quota,
     Register,
     Renew,
     RequestId,
+    SetProtection,
+    SetQuota,
     Unregister,
 )
+from artemis.leases.protection import ProtectionSettings
 from artemis.model import Cause, Change, ChangeType, Instance, InstanceKey, Member, encode_instance
 from artemis.outcomes import (
     Announced,
@@ -37,7 +38,6 @@ from artemis.outcomes import (
     Renewed,
     Unregistered,
 )
-from artemis.protection import ProtectionSettings
 
 STAMP_ERROR_MS = 200
 """Added to every lease: a stamp may be older than the moment its entry was ordered, by at most this."""
@@ -241,13 +241,13 @@ class Specification:
                 return self._renew(command)
             case Unregister():
                 return self._unregister(command)
-            case Configure():
+            case SetProtection():
                 self.settings = command.protection
                 if not self.settings.enabled:
                     self.protected, self._lost = {}, []
                     self._let_go()
                 return Configured(self.revision)
-            case Limit():
+            case SetQuota():
                 self._quota = command.quota
                 return Configured(self.revision)
         assert isinstance(command, Announce)

@@ -3,7 +3,7 @@
 Three records are read together:
 
 - the changes of the registry, which soon make room for others (``artemis.changes``),
-- the last end of each instance that is not registered now (``artemis.ended``),
+- the last end of each instance that is not registered now (``artemis.catalog.tombstones``),
 - the orders of operators, which are kept for long (``artemis.management.operation_log``).
 
 ``complete_since`` is the time from which every change is known.
@@ -24,7 +24,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.traffic.operations import PULL_OUT, target_fields
 from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
-from artemis.ended import Ended
+from artemis.catalog.tombstones import Tombstone
 from artemis.management.model import GroupOperation, LogRow, Target
 from artemis.model import Change, InstanceKey, canonical
 from artemis.registry import Registry
@@ -87,7 +87,7 @@ def _read(request: ApiRequest) -> Asked:
 async def _events(asked: Asked, registry: Registry, changes: Sequence[Change], offset_ms: int) -> list[Event]:
     """The newest ``limit`` events, and at least one more if there are others."""
     # The registry changes with every turn of the loop, these copies do not.
-    ended, log = list(registry.ended.values()), registry.management.log.rows()
+    ended, log = list(registry.tombstones.values()), registry.management.log.rows()
     view = registry.whole_service(asked.service_id) if asked.service_id else None
     records = () if view is None else view.all_records
     seen: set[InstanceKey] = set()
@@ -113,7 +113,7 @@ async def _events(asked: Asked, registry: Registry, changes: Sequence[Change], o
             "inTraffic": change.type != "delete" and not change.hidden,
         }
 
-    def of_end(row: Ended) -> Event | None:
+    def of_end(row: Tombstone) -> Event | None:
         if not asked.admits(row.key.service_id, row.key.instance_id):
             return None
         ips.add(canonical(row.ip))
@@ -167,7 +167,7 @@ def _operation(row: LogRow, asked: Asked, ips: Set[str]) -> Event | None:
     }
 
 
-def end_fields(row: Ended) -> Event:
+def end_fields(row: Tombstone) -> Event:
     """The end of a registration that is known only by its row."""
     return {
         "at": row.at_ms,

@@ -22,9 +22,9 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Data
 from artemis.api.protocols.artemis.dialects.snake import camel
-from artemis.leases import NONE_HELD
+from artemis.catalog.services import ServiceView
+from artemis.leases.table import NONE_HELD
 from artemis.model import Instance, Record, canonical, is_available
-from artemis.services import ServiceView
 
 ROWS = 100
 ROWS_MAX = 1_000

@@ -27,6 +27,7 @@ from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.registry.instances import name_request
 from artemis.api.protocols.artemis.registry.writes import propose
 from artemis.api.server.arrivals import budget_left
+from artemis.catalog.services import ServiceView
 from artemis.commands import Manage
 from artemis.management.edits import Begin, Edit, End, PutGroup, ReleaseLink
 from artemis.management.model import Author, Group, GroupKey, Link, Operations, RouteRule, Target, targets_of
@@ -35,7 +36,6 @@ from artemis.management.routing import Name as RuleName
 from artemis.model import canonical
 from artemis.outcomes import Managed
 from artemis.registry import Registry
-from artemis.services import ServiceView
 
 PULL_OUT = "pull-out"
 """Name of the operation in the log, and for the paths of the earlier servers."""

@@ -77,7 +77,7 @@ def _named(key: InstanceKey | None) -> dict[str, object]:
 
 async def _unknown(registry: Registry, given: dict[str, str]) -> Reason:
     """Nothing is known of it: the name may be misspelled."""
-    since_ms = registry.ended.complete_since_ms
+    since_ms = registry.tombstones.complete_since_ms
     known = f", at least since {_shown(since_ms)}" if since_ms else ""
     if "ip" in given:
         return Reason("never-seen", f"No instance has registered with the address {given['ip']}{known}.")
@@ -243,7 +243,7 @@ class Inquiry:
                 if change.type == "delete" and change.because is None and wanted(change.key, change.instance.ip):
                     text = f"It expired or was unregistered at {self._time(change.clock_ms)}."
                     reasons[change.key] = Reason("removed", text, change.key)
-        for key, row in self._registry.ended.items():
+        for key, row in self._registry.tombstones.items():
             if not wanted(key, row.ip):
                 continue
             ended, renewed = _shown(row.at_ms), _shown(row.at_ms - row.silent_ms)

@@ -22,8 +22,8 @@ from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Code, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
+from artemis.catalog.services import ServiceView, Version
 from artemis.model import Record, canonical, is_available
-from artemis.services import ServiceView, Version
 
 ROUND_ROBIN = "round-robin"
 UP_BYTES_MAX = 1024 * 1024

@@ -10,9 +10,9 @@ import msgspec
 
 from artemis.api.http.cache import LINES_AT_ONCE, parts_of, weight_of, with_members
 from artemis.api.http.context import JAVA
+from artemis.catalog.services import ServiceView
 from artemis.model import Record, encode_instance
 from artemis.registry import Registry
-from artemis.services import ServiceView
 
 
 async def encoded_services(

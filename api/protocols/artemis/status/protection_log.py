@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.protection import ProtectedScope, ProtectionView
+from artemis.leases.protection import ProtectedScope, ProtectionView
 from artemis.state import RegistryState
 
 logger = logging.getLogger(__name__)

@@ -32,8 +32,8 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from artemis.leases import LeaseTable
-from artemis.services import ServiceIndex
+from artemis.catalog.services import ServiceIndex
+from artemis.leases.table import LeaseTable
 
 CHECK_MS = 1_000
 """Interval of lease time at which protection may end. The cost grows with the number of protected services."""
@@ -112,7 +112,7 @@ class Ended(NamedTuple):
 
 
 class ProtectionState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The replicated state of protection, without the held leases (``artemis.leases.HeldLeases``)."""
+    """The replicated state of protection, without the held leases (``artemis.leases.table.HeldLeases``)."""
 
     settings: ProtectionSettings
     whole: Scope | None

@@ -20,7 +20,7 @@ BYTES_MAX = 4 * 1024 * 1024
 _encoder = msgspec.msgpack.Encoder()
 
 
-class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """How the last registration of an instance ended."""
 
     key: InstanceKey
@@ -34,11 +34,11 @@ class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     """IP address of the client that unregistered it."""
 
 
-class EndedInstances(OrderedDict[InstanceKey, Ended]):
+class Tombstones(OrderedDict[InstanceKey, Tombstone]):
     """The last end of each instance that is not registered now, the oldest first. Change it with ``add`` and
     ``forget`` only."""
 
-    def __init__(self, complete_since_ms: int = 0, rows: Iterable[Ended] = ()) -> None:
+    def __init__(self, complete_since_ms: int = 0, rows: Iterable[Tombstone] = ()) -> None:
         super().__init__()
         self.complete_since_ms = complete_since_ms
         """Wall clock from which every end is known. 0: from the beginning."""
@@ -47,7 +47,7 @@ class EndedInstances(OrderedDict[InstanceKey, Ended]):
         for row in rows:
             self.add(row)
 
-    def add(self, row: Ended) -> None:
+    def add(self, row: Tombstone) -> None:
         """Add the end of a registration. The oldest rows make room."""
         self[row.key] = row
         self.size_bytes += len(_encoder.encode(row))

@@ -11,8 +11,8 @@ from zlib import crc32
 
 import msgspec
 
-Right = Literal["read", "register", "operate", "admin"]
-RIGHTS: tuple[Right, ...] = get_args(Right)
+Permission = Literal["read", "register", "operate", "admin"]
+PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
 """Each includes those before it."""
 
 TOKENS_MAX = 10_000
@@ -27,7 +27,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     """Its name, which is no secret."""
     digest: bytes
     """SHA-256 of the secret. Empty: without one, for clients with a certificate of this name."""
-    right: Right
+    right: Permission
     services: tuple[str, ...] = ()
     """With the right ``register``: how the canonical ids of its services begin. Empty: all services."""
     ends_at_ms: int | None = None

@@ -2,7 +2,7 @@
 
 Committed entries move the clock and nothing else does, so every node ends the same lease at the same entry. The cost of
 ``grant``, ``renew`` and ``drop`` does not depend on the number of leases. ``take_due`` pays for the leases whose queued
-time has come, each at most once per TTL. A lease that is due ends, or protection holds it (``artemis.protection``).
+time has come, each at most once per TTL. A lease that is due ends, or protection holds it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 from zlib import crc32
 
-from artemis.lease_queues import LeaseLists, LeaseQueue
+from artemis.leases.queues import LeaseLists, LeaseQueue
 from artemis.model import Record, canonical
 
 LEASE_STAMP_ERROR_MS = 200

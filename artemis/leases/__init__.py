@@ -1,0 +1,1 @@
+"""Lease deadlines, and protection against mass eviction."""
