@@ -22,7 +22,7 @@ from starlette.types import ASGIApp
 
 from artemis.api.app import create_app
 from artemis.api.config.addresses import Address
-from artemis.api.config.rules import weaknesses
+from artemis.api.config.rules import port_mapping_warning, weaknesses
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
 from artemis.api.config.tls import config_error, load_certificates
@@ -43,7 +43,7 @@ from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
 from artemis.api.protocols.common.targets import LeftOut
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.readers.lending import LendingProtocol, Readers
-from artemis.api.reload import Reload, announced, cluster_settings
+from artemis.api.reload import Reload, announced, cluster_settings, record_legacy_access
 from artemis.api.server import logs, systemd
 from artemis.api.server.http_protocol import OneWriteProtocol
 from artemis.api.server.interpreter import tune_interpreter
@@ -95,9 +95,12 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     dns_sockets = None if config.dns.listen is None else _bind_dns(config.dns.listen)
     _create_data_dir(config.data_dir)
     logs.configure(config.log_level, config.log_format)
-    if config.raft_listen is not None and config.raft_listen.port != config.peers[config.node_id].port:
-        text = "raft_listen is %s, but peers tells the others to connect to %s: this needs a port mapping"
-        logger.warning(text, config.raft_listen, config.peers[config.node_id])
+    if warning := port_mapping_warning(config):
+        logger.warning("%s", warning)
+    try:
+        record_legacy_access(live)
+    except OSError as exc:
+        raise _start_error(config, exc) from exc
     for weakness in weaknesses(config):
         logger.warning("insecure: %s", weakness)
     for problem in certificates.problems() if certificates else ():

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Collection
 
+from artemis.api.config import legacy
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings, Reloaded
@@ -65,6 +66,10 @@ class Reload:
                 reloaded = reloaded._replace(certificates=replaced, error=certificates.error)
             if reloaded.changed:
                 self._use(config, before, reloaded.changed)
+            try:
+                await asyncio.to_thread(record_legacy_access, self._live)
+            except OSError as exc:
+                logger.error("data_dir cannot be written: %s", exc)
         if reloaded.changed:
             logger.info("changed settings are in force: %s", ", ".join(reloaded.changed))
         if reloaded.waiting:
@@ -128,6 +133,13 @@ async def _log_failure(reload: Awaitable[object]) -> None:
         logger.error("the settings stay as they were: %s", outcome)
     elif isinstance(outcome, BaseException):
         logger.error("the reload failed", exc_info=outcome)
+
+
+def record_legacy_access(live: LiveSettings) -> None:
+    """Warn if ``access`` is implied by data of version 0.1.0, and note it for the next start. Raises ``OSError``."""
+    if live.uses_legacy_access:
+        logger.warning(legacy.ACCESS_WARNING)
+    legacy.record(live.config.data_dir, in_use=live.uses_legacy_access)
 
 
 def announced(config: Config) -> Member:

@@ -37,11 +37,13 @@ def check(file: Path | None) -> None:
 
     Example: artemis config check /etc/artemis/member.toml
     """
-    from artemis.api.config.rules import read_secrets, weaknesses
+    from artemis.api.config.legacy import ACCESS_WARNING
+    from artemis.api.config.rules import port_mapping_warning, read_secrets, weaknesses
+    from artemis.api.config.sources import uses_legacy_access
     from artemis.api.config.table import ConfigError
     from artemis.api.config.tls import load_certificates
 
-    found, _ = _read(file)
+    found, given = _read(file)
     try:
         read_secrets(found)
         certificates = load_certificates(found)
@@ -50,6 +52,10 @@ def check(file: Path | None) -> None:
     others = [f"{name}={address}" for name, address in found.peers.items() if name != found.node_id]
     size = f"a member of {found.cluster_name} with {', '.join(others)}" if others else "a cluster of its own"
     open_to = [*weaknesses(found), *(certificates.problems() if certificates else ())]
+    if warning := port_mapping_warning(found):
+        open_to.append(warning)
+    if uses_legacy_access(found, given):
+        open_to.append(ACCESS_WARNING)
     lines = [
         f"{found.node_id} would be {size}.",
         f"It would serve clients at {found.advertise}, and keep its data in {found.data_dir}.",

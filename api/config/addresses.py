@@ -76,7 +76,8 @@ class Url(str):
         """Where it leads, the scheme's port included."""
         parts = urlsplit(self)
         host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
-        return Address(f"{host}:{parts.port or (443 if parts.scheme == 'https' else 80)}")
+        # Not validated again: a URL allows more hosts than a listen address, such as international names.
+        return str.__new__(Address, f"{host}:{parts.port or (443 if parts.scheme == 'https' else 80)}")
 
 
 class IpAddress(str):

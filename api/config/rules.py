@@ -46,9 +46,6 @@ def _members(config: Config, given: Mapping[str, Given]) -> Iterator[Rule]:
         yield "raft_listen", "peers" in given, "needs peers, with every member"
         owner = owners.get(own.lower(), node_id)
         yield "raft_listen", owner == node_id, f"is the address of member {owner}; this node is {node_id}"
-        # Behind another host, or a wildcard, the port may be mapped, as in a container.
-        is_reached = own.host != peers[node_id].host or own.port == peers[node_id].port
-        yield "raft_listen", is_reached, f"differs from the address of {node_id} in peers, {peers[node_id]}"
 
 
 def _addresses(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
@@ -104,6 +101,14 @@ def weaknesses(config: Config) -> list[str]:
         elif tls.members != "require":
             found.append(f"traffic between members can be read on the network (tls_members = {tls.members})")
     return found
+
+
+def port_mapping_warning(config: Config) -> str | None:
+    """Return a warning if the other members connect to a port that this node does not listen on."""
+    own, published = config.raft_listen, config.peers[config.node_id]
+    if own is None or own.port == published.port:
+        return None
+    return f"raft_listen is {own}, but peers tells the others to connect to {published}: this needs a port mapping"
 
 
 def _overlap(one: Address, other: Address) -> bool:

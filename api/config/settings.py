@@ -51,7 +51,7 @@ Text = Annotated[
 ]
 HostPort = Annotated[Address, _like("HOST:PORT", "host:port, port 1 to 65535 (IPv6: [host]:port)")]
 File = Annotated[Path, _like("PATH", "a path")]
-Files = Annotated[tuple[Path, ...], _like("PATH,…", "paths separated by commas")]
+Files = Annotated[tuple[Path, ...], _like("PATH,…", "a path, or several separated by commas")]
 Peers = Annotated[
     Mapping[Name, Address], _like("ID=HOST:PORT,…", "id=host:port,id=host:port,… with every member, this node included")
 ]

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from artemis.api.config import legacy
 from artemis.api.config.addresses import Url
 from artemis.api.config.rules import check, read_secrets
 from artemis.api.config.settings import Config
@@ -53,8 +54,15 @@ def complete(given: Mapping[str, Given]) -> Config:
     chosen.setdefault("peers", {node_id: chosen["listen"]})
     chosen.setdefault("sockets_max", chosen["connections_max"] * 4 // 5)
     config = filled(Config, chosen)
+    if "access" not in given and legacy.qualifies(config):
+        config = filled(Config, chosen | {"access": "warn"})
     check(config, given)
     return config
+
+
+def uses_legacy_access(config: Config, given: Mapping[str, Given]) -> bool:
+    """Whether ``access`` got its value from the exception in ``legacy``."""
+    return "access" not in given and config.http.access.mode == "warn"
 
 
 def _read(source: str, key: str, value: object, shown: str, *, is_text: bool) -> Given:
@@ -144,6 +152,10 @@ class LiveSettings:
         self._given = read()
         self.config = complete(self._given)
         self.secrets = read_secrets(self.config)
+
+    @property
+    def uses_legacy_access(self) -> bool:
+        return uses_legacy_access(self.config, self._given)
 
     def reload(self, validate: Callable[[Config], None] = lambda _: None) -> Reloaded:
         """Apply the settings that can change while the node runs.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -89,6 +90,11 @@ class Setting(NamedTuple):
         return self.group in LIVE_GROUPS or self.key in LIVE
 
     @property
+    def is_path_list(self) -> bool:
+        item = self.kind.item_type if isinstance(self.kind, inspect.VarTupleType) else None
+        return isinstance(item, inspect.CustomType) and item.cls is Path
+
+    @property
     def flag(self) -> str:
         return "--" + self.key.replace("_", "-")
 
@@ -102,9 +108,15 @@ class Setting(NamedTuple):
         Raises ``ValueError`` with the rule; it can follow "key = value: ".
         """
         is_list = isinstance(self.kind, inspect.DictType | inspect.VarTupleType)
-        if is_list and isinstance(value, str):
+        if self.is_path_list and isinstance(value, str) and os.path.exists(os.path.expanduser(value)):
+            value = [value]  # one file, even if its name has a comma or a leading space
+        elif is_list and isinstance(value, str):
             items = [item.strip() for item in value.split(",")] if value else []
-            value, is_text = (_pairs(items) if isinstance(self.kind, inspect.DictType) else items), True
+            value, is_text = (_pairs(items, self.key) if isinstance(self.kind, inspect.DictType) else items), True
+        elif isinstance(value, list) and not self.is_path_list and all(isinstance(item, str) for item in value):
+            value = [part.strip() for item in value if item for part in item.split(",")]
+        elif is_text and isinstance(self.kind, inspect.IntType):
+            value = _without_leading_zeros(str(value))
         try:
             return msgspec.convert(value, self.type, strict=not is_text, dec_hook=_custom)
         except msgspec.ValidationError as exc:
@@ -112,15 +124,20 @@ class Setting(NamedTuple):
             raise ValueError(f"{culprit}must be {self.allowed}") from exc
 
 
-def _pairs(items: list[str]) -> dict[str, str]:
+def _pairs(items: list[str], key: str) -> dict[str, str]:
     """From ``name=value`` or ``name:value``."""
     pairs: dict[str, str] = {}
     for item in items:
         name, value = (*re.split("[=:]", item, maxsplit=1), "")[:2]
-        if name.strip() in pairs:
+        if name.strip() in pairs and key == "peers":  # in rate_limits, the last one wins
             raise ValueError(f"{name} is given twice")
-        pairs[name.strip()] = value.strip()
+        pairs[name.strip()] = _without_leading_zeros(value.strip())
     return pairs
+
+
+def _without_leading_zeros(text: str) -> str:
+    """msgspec parses numbers as JSON does, and would reject ``007``."""
+    return re.sub(r"\A0+(?=[0-9]+\Z)", "", text)
 
 
 def _custom(kind: type, value: object) -> object:

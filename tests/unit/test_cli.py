@@ -92,6 +92,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "tls_client_certificates": "required",
         "audit_file": str(tmp_path / "audit"),
         "audit_full": "refuse",
+        "fast_path": False,
         "backup_dir": str(tmp_path / "backups"),
         "backup_every_s": "60",
         "backup_keep": "3",

@@ -136,10 +136,6 @@ def test_a_node_with_a_certificate_announces_https() -> None:
         ({"node_id": "n1", "peers": PEERS}, ["raft_listen is not set", "host:port"]),
         ({"raft_listen": "127.0.0.1:9081"}, ["--raft-listen = 127.0.0.1:9081", "peers"]),
         ({**MEMBER, "raft_listen": "127.0.0.1:9082"}, ["--raft-listen = 127.0.0.1:9082", "member n2"]),
-        (
-            {**MEMBER, "raft_listen": "127.0.0.1:9091"},
-            ["--raft-listen = 127.0.0.1:9091", "n1 in peers, 127.0.0.1:9081"],
-        ),
         ({**MEMBER, "listen": "127.0.0.1:9081"}, ["--listen = 127.0.0.1:9081", "raft_listen"]),
         ({"node_id": "n1", "peers": "n1=h:1,n1=h:2"}, ["--peers = ", "n1 is given twice"]),
         ({"node_id": "n1", "peers": "n1=h:1,n2=H:1"}, ["--peers = ", "n1 and n2", "address"]),

@@ -289,3 +289,39 @@ def test_without_a_command_the_help_is_shown_as_it_is(capsys: pytest.CaptureFixt
 def test_the_command_is_installed_under_its_name() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
     assert project["project"]["scripts"]["artemis"] == f"{tools.__name__}:{tools.main.__name__}"
+
+
+@pytest.mark.parametrize(("text", "value"), [("TRUE", True), ("True", True), ("FALSE", False), ("1", False)])
+def test_booleans_are_read_as_java_reads_them(convert, text, value):
+    switches = (
+        "registry.allow-from-other-zone",
+        "discovery.allow-from-other-zone",
+        "service-heartbeat.ws-ip.black-list.enabled",
+        "cluster.rate-limiter.enabled",
+        "registry.instance.lease-manager.lease-update-safe-checker.enabled",
+    )
+    also = "".join(f"artemis.service.{key}={text}\n" for key in switches)
+    also += f"artemis.service.service-heartbeat.ws-ip.black-list=10.0.0.1,\n{NODES}zone1:http://127.0.0.1:8080"
+    config = convert(APPLICATION, also=also).config
+    assert config.http.any_zone is config.protection.enabled is value
+    assert bool(config.http.push.heartbeat_denied) is value
+    assert (not config.http.rate_limits) is value
+
+
+def test_json_has_the_fields_of_every_release(convert):
+    made = convert(APPLICATION, "--json", "--secret-file=/a,b", also=SHIPPED_JAVA)
+    report = json.loads(made.out)
+    assert report["settings"]["region"] == {"value": "lab", "origin": "region.id"}
+    assert (report["output"], report["format"]) == (str(made.path), "Java .properties")
+    assert (report["input"], report["warnings"]) == (report["source"], report["remarks"])
+    assert {"key": "app.port", "was": "8080", "setting": "listen", "value": "127.0.0.1:8080"} in report["carried"]
+    assert sum(each["setting"] == "any_zone" for each in report["carried"]) == 2
+    assert {"setting": "secret_file", "value": "/a,b", "reason": "--secret-file"} in report["decided"]
+    assert {each["key"]: each["reason"] for each in report["not_carried"]} == report["left"]
+    assert tomllib.loads(made.path.read_text())["secret_file"] == "/a,b"
+
+
+def test_a_single_rust_server_on_all_interfaces_needs_no_advertise(convert):
+    made = convert('[server]\nnode_id = "node1"\n[logging]\nformat = "JSON"\n', name="old.toml")
+    assert (made.config.node_id, made.config.log_format) == ("node1", "json")
+    assert "has the name of this machine" in made.out

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from artemis.api.cli.convert.draft import Draft
 
 _PATH = click.Path(path_type=Path)
+_FORMATS = {".properties": "Java .properties", ".toml": "Rust TOML"}
 
 
 @click.command("convert-config", cls=Command, short_help="Convert the settings of an earlier server.")
@@ -41,8 +42,6 @@ def convert_config(
     Example: artemis convert-config application.properties member.toml --also artemis.properties
     """
     # They load the table of settings.
-    import msgspec
-
     from artemis.api.cli.convert.draft import ConvertError, Draft
     from artemis.api.cli.convert.java import convert_java, read_properties
     from artemis.api.cli.convert.rust import convert_rust
@@ -53,6 +52,8 @@ def convert_config(
         url = Url(advertise) if advertise is not None else None
         files = [path.read_bytes() for path in (source, *also)]
         if source.suffix.lower() == ".toml":
+            if also:
+                raise ConvertError(f"--also {also[0]}: only .properties files can be combined")
             convert_rust(draft, files[0], url, raft_port_offset)
         elif source.suffix.lower() == ".properties":
             keys = {key: value for data in files for key, value in read_properties(data).items()}
@@ -70,11 +71,11 @@ def convert_config(
         raise ConvertError(f"{exc.filename}: {exc.strerror}") from exc
     except ValueError as exc:
         raise ConvertError(f"{source}: {exc}") from exc
-    show(msgspec.to_builtins(draft, enc_hook=str), [_summary(draft, target, text)])
+    show(draft.report(str(target), _FORMATS[source.suffix.lower()]), [_summary(draft, target, text)])
 
 
 def _summary(draft: Draft, target: Path, text: str) -> str:
-    left = [f"  {key}: {reason}" for key, reason in draft.left.items()]
+    left = [f"  {key}: {reason}" for key, reason in draft.skipped.items()]
     remarks = [f"  {remark}" for remark in draft.remarks]
     parts = [
         f"{target}:",

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+import socket
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -29,31 +30,73 @@ class ConvertError(Failure):
 
 
 class Line(msgspec.Struct):
-    """A setting of the new file."""
+    """One setting of the output file."""
 
     value: Any
     origin: str
-    """The earlier key, or the reason for the value."""
+    """The input key that it comes from, or the reason for its value."""
 
 
-class Draft(msgspec.Struct):
-    source: str
-    settings: dict[str, Line] = {}
-    left: dict[str, str] = {}
-    """Keys without a counterpart, and why."""
-    remarks: list[str] = []
-    """For the operator to look at before the first start."""
+class Draft:
+    """Collects the output file, and a record of what happened to each input key."""
 
-    def set(self, setting: str, value: object, origin: str) -> None:
-        """Raises ``ConvertError`` that names the origin as well when ``setting`` does not allow ``value``."""
+    def __init__(self, source: str) -> None:
+        self.source = source
+        self.inputs: dict[str, object] = {}
+        self.settings: dict[str, Line] = {}
+        self.skipped: dict[str, str] = {}
+        """The input keys without a counterpart, each with the reason."""
+        self.remarks: list[str] = []
+        """Things for the operator to check before the first start."""
+        self._input_keys: dict[str, list[str]] = {}
+
+    def set(self, setting: str, value: object, origin: str, keys: Iterable[str] = ()) -> None:
+        """Add a setting. ``keys`` are the input keys it is derived from, unless ``origin`` is that key.
+
+        Raises ``ConvertError`` if the value is invalid.
+        """
         text = shown(value)
         try:
-            read = settings()[setting].read(text, is_text=True)
+            parsed = settings()[setting].read(text, is_text=True)
         except ValueError as exc:
             raise ConvertError(f"{self.source}: {origin} makes {setting} = {quote(text)}: {exc}") from exc
-        self.settings[setting] = Line(read, origin)
+        self.settings[setting] = Line(parsed, origin)
+        self._input_keys[setting] = [key for key in (origin, *keys) if key in self.inputs]
 
-    def place(self, own: Url, others: Collection[Address], raft_port_offset: int) -> None:
+    def report(self, target: str, input_format: str) -> object:
+        """Return the output of ``--json``. The values of skipped keys are omitted, because they may be passwords."""
+        # Scripts may read either the first four fields (version 0.2.0) or the others (version 0.1.0).
+        values = {key: shown(line.value) if key == "secret_file" else line.value for key, line in self.settings.items()}
+        report = {
+            "source": self.source,
+            "settings": self.settings,
+            "left": self.skipped,
+            "remarks": self.remarks,
+            "input": self.source,
+            "output": target,
+            "format": input_format,
+            "carried": [
+                {"key": key, "was": str(self.inputs[key]), "setting": setting, "value": values[setting]}
+                for setting, keys in self._input_keys.items()
+                for key in keys
+            ],
+            "not_carried": [{"key": key, "reason": reason} for key, reason in self.skipped.items()],
+            "decided": [
+                {"setting": setting, "value": values[setting], "reason": self.settings[setting].origin}
+                for setting, keys in self._input_keys.items()
+                if not keys
+            ],
+            "warnings": self.remarks,
+        }
+        return json.loads(json.dumps(report, default=_to_json))
+
+    def guess_url(self, port: int | str) -> Url:
+        """Return a URL with this machine's host name, for input that does not say how clients reach the node."""
+        url = Url(f"http://{socket.gethostname()}:{port}")
+        self.remarks.append(f"advertise = {url} has the name of this machine: check that clients can reach it")
+        return url
+
+    def place(self, own: Url, others: Collection[Address], raft_port_offset: int, peers_key: str) -> None:
         """Which member this node is, and how others reach it. ``listen`` is set before.
 
         Files are converted one machine at a time, and all must name the same members. So a member's id and Raft port
@@ -67,7 +110,7 @@ class Draft(msgspec.Struct):
                 name: f"{address.rpartition(':')[0]}:{address.port + raft_port_offset}"
                 for name, address in members.items()
             }
-            self.set("peers", raft, origin)
+            self.set("peers", raft, origin, [peers_key])
             self.set("node_id", _id(own.address), "an id that follows from the address")
             self.set(
                 "raft_listen", self.settings["listen"].value.with_port(own.address.port + raft_port_offset), origin
@@ -94,9 +137,10 @@ class Draft(msgspec.Struct):
         except ConfigError as exc:
             raise ConvertError(str(exc)) from exc
         tables = {key: line for key, line in self.settings.items() if isinstance(line.value, Mapping)}
-        lines += [
-            f"{key} = {_toml(line.value)}  # {line.origin}" for key, line in self.settings.items() if key not in tables
-        ]
+        for key, line in self.settings.items():
+            if key not in tables:
+                # Only the node can tell whether a comma in the path separates two files.
+                lines.append(f"{key} = {_toml(secret_file if key == 'secret_file' else line.value)}  # {line.origin}")
         for key, line in tables.items():
             lines += ["", f"[{key}]  # {line.origin}"]
             lines += [f"{json.dumps(name)} = {_toml(value)}" for name, value in line.value.items()]
@@ -105,6 +149,10 @@ class Draft(msgspec.Struct):
 
 def _id(address: Address) -> str:
     return address.lower().replace("[", "v6-").replace("]", "").replace(":", "-")
+
+
+def _to_json(value: object) -> object:
+    return msgspec.structs.asdict(value) if isinstance(value, Line) else str(value)
 
 
 def _toml(value: object) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
@@ -24,7 +23,6 @@ SAME = {
     LEASES.format("instance") + "lease.ttl": "default_ttl_ms",
     LEASES.format("legacy-instance") + "lease.ttl": "java_registry_ttl_ms",
     SERVICE + "websocket.session.ttl": "push_session_ms",
-    SAFE_CHECK + "enabled": "protection",
     SAFE_CHECK + "time-window": "protection_window_ms",
 }
 """Keys whose value means the same here."""
@@ -69,6 +67,9 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     keys = {key: value for key, value in {**given, **own}.items() if value and not key.endswith(f".{host}")}
     if not any(key == "region.id" or key.startswith(SERVICE) for key in keys):
         raise ConvertError(f"{draft.source}: is not a file of a Java server: it has neither region.id nor {SERVICE}…")
+    draft.inputs.update(keys)
+    if SAFE_CHECK + "enabled" in keys:
+        draft.set("protection", _pop_boolean(draft, keys, SAFE_CHECK + "enabled"), SAFE_CHECK + "enabled")
     for key, setting in SAME.items():
         if key in keys:
             draft.set(setting, keys.pop(key), key)
@@ -76,19 +77,29 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     if remaining.isdecimal():
         # It was the share of renewals that must remain.
         draft.set("protection_share_percent", max(1, 100 - int(remaining)), SAFE_CHECK + "percentage-threshold")
+    elif remaining:
+        raise ConvertError(f"{draft.source}: {SAFE_CHECK}percentage-threshold = {quote(remaining)}: must be an integer")
     for key, setting in DENIED.items():
         denied = keys.pop(key, "")
-        if keys.pop(key + ".enabled", "true") == "true" and denied:
-            draft.set(setting, denied, key)
+        if _pop_boolean(draft, keys, key + ".enabled", default=True) and denied:
+            draft.set(setting, ",".join(filter(str.strip, denied.split(","))), key)
     _limits(draft, keys)
     _place(draft, keys, advertise, host, offset or RAFT_PORT_OFFSET)
-    zones = [keys.pop(key, "false") for key in OTHER_ZONES]
+    zones = [_pop_boolean(draft, keys, key) for key in OTHER_ZONES]
     if "region" in draft.settings:
         draft.set("any_region", False, "the earlier server refused other regions")
     if "zone" in draft.settings:
-        draft.set("any_zone", "true" in zones, "allow-from-other-zone")
+        draft.set("any_zone", any(zones), "allow-from-other-zone", OTHER_ZONES)
     for key in keys:
-        draft.left[key] = next((why for part, why in LEFT.items() if part in key), "there is no such setting")
+        draft.skipped[key] = next((why for part, why in LEFT.items() if part in key), "there is no such setting")
+
+
+def _pop_boolean(draft: Draft, keys: dict[str, str], key: str, *, default: bool = False) -> bool:
+    """Remove ``key`` and read it as Java's ``Boolean.parseBoolean`` does: only "true", in any case, is true."""
+    value = keys.pop(key, str(default))
+    if value.lower() not in ("true", "false"):
+        draft.remarks.append(f"{key} = {quote(value)} is neither true nor false, and was read as false")
+    return value.lower() == "true"
 
 
 def _limits(draft: Draft, keys: dict[str, str]) -> None:
@@ -103,10 +114,13 @@ def _limits(draft: Draft, keys: dict[str, str]) -> None:
             name, _, limit = item.partition(":")
             if name.strip() in operations:
                 limits[operations[name.strip()]] = limit
-        if keys.pop(prefix + "enabled", "true") == "false":
+            elif item.strip():
+                draft.remarks.append(f"{prefix}rate-limit-map: {quote(name.strip())} is not an operation with a limit")
+        if not _pop_boolean(draft, keys, prefix + "enabled", default=True):
             limits.update(dict.fromkeys(operations.values(), LIMIT_MAX))
     if limits:
-        draft.set("rate_limits", limits, SERVICE + "….rate-limiter")
+        used = [key for key in draft.inputs if ".rate-limiter." in key and key not in keys]
+        draft.set("rate_limits", limits, SERVICE + "….rate-limiter", used)
 
 
 def _place(draft: Draft, keys: dict[str, str], advertise: Url | None, host: str | None, offset: int) -> None:
@@ -129,8 +143,7 @@ def _place(draft: Draft, keys: dict[str, str], advertise: Url | None, host: str 
             )
         own = here[0]
     else:
-        own = Url(f"http://{socket.gethostname()}:{port}")
-        draft.remarks.append(f"advertise = {own} has the name of this machine: check that clients can reach it")
+        own = draft.guess_url(port)
     if own.address.is_loopback:
         draft.set("listen", f"127.0.0.1:{port}", "app.port")
     if own in listed and zone not in (None, listed[own].lower()):
@@ -139,8 +152,8 @@ def _place(draft: Draft, keys: dict[str, str], advertise: Url | None, host: str 
         draft.set("zone", listed[own], NODES)
     path = keys.pop("app.path", "").strip("/") or urlsplit(own).path.strip("/")
     if path not in ("", "artemis"):  # /artemis/api/ is always served
-        draft.set("contexts", f"/{path}", "the context path")
-    draft.place(own, [url.address for url in listed], offset)
+        draft.set("contexts", f"/{path}", "the context path", ["app.path"])
+    draft.place(own, [url.address for url in listed], offset, NODES)
 
 
 def _listed(draft: Draft, nodes: str) -> dict[Url, str]:

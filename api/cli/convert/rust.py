@@ -36,6 +36,7 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
         for section, content in document.items()
         for name, value in (content.items() if isinstance(content, dict) else [("", content)])
     }
+    draft.inputs.update(keys)
     for key, setting in (("server.region", "region"), ("server.zone", "zone")):
         if key in keys:
             draft.set(setting, keys.pop(key), key)
@@ -43,18 +44,20 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
         level = str(keys.pop("logging.level")).lower()
         draft.set("log_level", LEVELS.get(level, level), "logging.level")
     if "logging.format" in keys:
-        draft.set("log_format", "json" if keys.pop("logging.format") == "json" else "text", "logging.format")
+        draft.set(
+            "log_format", "json" if str(keys.pop("logging.format")).lower() == "json" else "text", "logging.format"
+        )
     ttl_s = keys.pop("lease.ttl_secs", None)
     if isinstance(ttl_s, int) and ttl_s > RENEWAL_S:
         for setting in ("default_ttl_ms", "snake_ttl_ms"):
             draft.set(setting, ttl_s * 1_000, "lease.ttl_secs")
     elif ttl_s is not None:
-        draft.left["lease.ttl_secs"] = (
+        draft.skipped["lease.ttl_secs"] = (
             f"leases really end here, and clients renew every {RENEWAL_S} s: the default is kept"
         )
     _place(draft, keys, advertise, offset)
     for key in keys:
-        draft.left[key] = LEFT.get(key.partition(".")[0], "there is no such setting")
+        draft.skipped[key] = LEFT.get(key.partition(".")[0], "there is no such setting")
 
 
 def _place(draft: Draft, keys: dict[str, object], advertise: Url | None, offset: int | None) -> None:
@@ -63,7 +66,11 @@ def _place(draft: Draft, keys: dict[str, object], advertise: Url | None, offset:
     peers, peer_port = keys.pop("cluster.peers", []), keys.pop("server.peer_port", None)
     if not keys.pop("cluster.enabled", False) or not isinstance(peers, list):
         peers = []
-    if advertise is None and listen.is_unspecified:
+    if not peers and "server.node_id" in keys:
+        draft.set("node_id", keys.pop("server.node_id"), "server.node_id")
+    if advertise is None and listen.is_unspecified and not peers:
+        advertise = draft.guess_url(listen.port)
+    elif advertise is None and listen.is_unspecified:
         raise ConvertError(
             f"{draft.source}: server.listen_addr = {listen}: does not show the URL of this node: add --advertise"
         )
@@ -73,7 +80,7 @@ def _place(draft: Draft, keys: dict[str, object], advertise: Url | None, offset:
         raise ConvertError(f"{draft.source}: cluster.peers: {exc}") from exc
     if offset is None and isinstance(peer_port, int):
         offset = peer_port - listen.port
-    draft.place(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET)
+    draft.place(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET, "cluster.peers")
 
 
 def _address(peer: str) -> Address:
