@@ -444,23 +444,18 @@ def test_a_service_starts_while_the_registry_is_away(caplog: pytest.LogCaptureFi
 # --- the log
 
 
-def test_the_log_has_one_line_when_an_outage_begins_and_one_when_it_ends(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_log_has_one_line_when_an_outage_begins_and_one_when_it_ends(driver, cluster, caplog) -> None:
     caplog.set_level(logging.INFO)
-    cluster = FakeCluster()
-    policy = RetryPolicy(budget_s=0.05, backoff_base_s=0.001, backoff_max_s=0.001)
-    with ArtemisClient(NODES, transport=httpx.MockTransport(cluster.handle), policy=policy) as client:
-        registrations = [
-            client.register(Instance(service_id="orders", instance_id=str(number), url="u"), ttl_ms=100)
-            for number in range(5)
-        ]
-        client.lookup("orders")
-        assert caplog.messages == []
-        cluster.down("refused")
-        until(lambda: all(registration.state == "lost" for registration in registrations))
-        with pytest.raises(Unavailable):
-            client.lookup("orders")
-        cluster.up()
-        until(lambda: all(registration.state == "active" for registration in registrations))
+    instances = [Instance(service_id="orders", instance_id=str(number), url="u") for number in range(5)]
+    registrations = [driver.register(instance, ttl_ms=3000) for instance in instances]
+    driver.lookup("orders")
+    assert caplog.messages == []
+    cluster.down("refused")
+    driver.until(lambda: all(registration.state == "lost" for registration in registrations))
+    with pytest.raises(Unavailable):
+        driver.lookup("orders")
+    cluster.up()
+    driver.until(lambda: all(registration.state == "active" for registration in registrations))
     began, ended = caplog.messages
     assert "does not answer" in began
     assert "answers again" in ended

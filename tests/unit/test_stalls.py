@@ -10,23 +10,27 @@ from artemis.api.metrics import EventLoopMetrics
 from artemis.api.server.stalls import INTERVAL_S, THRESHOLD_S, StallMonitor
 
 
+class ManualLoop:
+    """An event loop with one timer, which fires only when the test says so."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    def call_later(self, delay, callback, *arguments):
+        self._timer = delay, callback, arguments
+
+    def fire(self, late_s):
+        delay, callback, arguments = self._timer
+        self.now += delay + late_s
+        callback(*arguments)
+
+
 def test_a_late_timer_is_reported_and_an_almost_punctual_one_is_not() -> None:
-    now = 0.0
-    reported: list[float] = []
-
-    async def story() -> None:
-        nonlocal now
-        monitor = StallMonitor(reported.append, clock=lambda: now)
-        loop = asyncio.get_running_loop()
-        monitor.start(loop)
-        now += INTERVAL_S + THRESHOLD_S / 2
-        monitor._tick(loop)
-        assert reported == []
-        now += INTERVAL_S + THRESHOLD_S + 0.25
-        monitor._tick(loop)
-        monitor.stop()
-
-    asyncio.run(story())
+    loop, reported = ManualLoop(), []
+    StallMonitor(reported.append, clock=lambda: loop.now).start(loop)
+    loop.fire(late_s=THRESHOLD_S / 2)
+    assert reported == []
+    loop.fire(late_s=THRESHOLD_S + 0.25)
     assert [round(seconds, 3) for seconds in reported] == [THRESHOLD_S + 0.25]
 
 
@@ -67,26 +71,17 @@ def test_stalls_are_counted_for_the_scrape() -> None:
 
 
 def test_each_lag_is_told_with_the_part_of_it_that_the_loop_worked() -> None:
-    now = worked = 0.0
-    lags: list[tuple[float, float]] = []
-
-    async def story() -> None:
-        nonlocal now, worked
-        monitor = StallMonitor(
-            lambda seconds: None,
-            clock=lambda: now,
-            on_lag=lambda late_s, worked_s: lags.append((round(late_s, 3), round(worked_s, 3))),
-            worked=lambda: worked,
-        )
-        loop = asyncio.get_running_loop()
-        monitor.start(loop)
-        for late_s, worked_s in ((0.04, 0.01), (0.04, 0.055), (-0.001, 0.01)):
-            now += INTERVAL_S + late_s
-            worked += worked_s
-            monitor._tick(loop)
-        monitor.stop()
-
-    asyncio.run(story())
+    loop, worked, lags = ManualLoop(), 0.0, []
+    monitor = StallMonitor(
+        lambda seconds: None,
+        clock=lambda: loop.now,
+        on_lag=lambda late_s, worked_s: lags.append((round(late_s, 3), round(worked_s, 3))),
+        worked=lambda: worked,
+    )
+    monitor.start(loop)
+    for late_s, worked_s in ((0.04, 0.01), (0.04, 0.055), (-0.001, 0.01)):
+        worked += worked_s
+        loop.fire(late_s)
     assert lags == [(0.04, 0.01), (0.04, 0.04), (0.0, 0.0)]
 
 
