@@ -9,4 +9,4 @@ kind: Kustomization
 namespace: artemis
 resources: [services.yaml, members.yaml]
 images:
-  - {name: artemis, newName: registry.example/artemis, newTag: 0.1.0}
+  - {name: artemis, newName: registry.example/artemis, newTag: 0.3.0}
