@@ -18,6 +18,8 @@ from xdist.scheduler import LoadScopeScheduling
 
 from artemis.api.server.interpreter import GC_THRESHOLDS
 
+pytest_plugins = ["tests.support.skips"]
+
 # As in a node. With Python's own thresholds, collections take a tenth of the time of all tests.
 gc.set_threshold(*GC_THRESHOLDS)
 
@@ -64,7 +66,7 @@ UNHURRIED = (
 """Files with real clusters that have no tight deadlines. One of them may run beside another cluster."""
 
 
-class Scheduling(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
+class Scheduling(LoadScopeScheduling):
     """Tests that stay together on one worker: real clusters with deadlines, so that one runs at a time; the other real
     clusters; else those of a file. Simulations are long and go one by one, but for the planted bugs: their tests read
     the results of one run."""

@@ -15,7 +15,7 @@ import pytest
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from tests.support.programs import eventually, running
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 WORKERS = 4

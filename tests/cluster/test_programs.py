@@ -20,7 +20,7 @@ from tests.cluster.calls import checked
 from tests.support.hostile import hostile_instances
 from tests.support.programs import COMMANDS, Place, eventually, require_programs, running
 
-pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 REQUESTS = 6
 """Enough for each of two servers, in turn."""

@@ -14,7 +14,7 @@ CONFIGS = Path(__file__).resolve().parents[2] / "configs"
 ALERTS = CONFIGS / "alerts.yml"
 STEP_S = 5
 
-pytestmark = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, of Debian's package prometheus")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROMTOOL is None, reason="needs promtool: .ci/install")]
 
 FIRING = {
     "ArtemisNodeDown": {"up": "1 0x30"},
