@@ -45,7 +45,7 @@ from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.readers.lending import LendingProtocol, Readers
 from artemis.api.reload import Reload, announced, cluster_settings, record_legacy_access
 from artemis.api.server import logs, systemd
-from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, Listener, Parts, StartError, serve
 from artemis.api.service.audit import AuditLog
@@ -269,7 +269,7 @@ def _parts(
         in_terminal=sys.stderr.isatty(),
         reload=reload.on_hangup,
         report=partial(_while_serving, reload, config.http.request_timeout_ms),
-        plain_protocol=partial(LendingProtocol, readers) if config.readers else OneWriteProtocol,
+        plain_protocol=partial(LendingProtocol, readers) if config.readers else HttpProtocol,
     )
 
 

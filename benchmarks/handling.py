@@ -22,8 +22,8 @@ from uvicorn.server import ServerState
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
-from artemis.api.server.arrivals import Arrivals
-from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.arrivals import RequestAgeTracker
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.client.testing import _Node
@@ -138,7 +138,7 @@ class Server:
             connections_max=1000,
             keep_alive_s=60,
             shutdown_timeout_s=1,
-            arrivals=Arrivals(),
+            age_tracker=RequestAgeTracker(),
             clock=time.perf_counter,
             worked=time.thread_time,
         )
@@ -158,8 +158,8 @@ class Server:
         if self._failure:
             raise click.ClickException(f"not a success: {self._failure!r}")
 
-    def _connect(self, index: int) -> OneWriteProtocol:
-        protocol = OneWriteProtocol(config=self._config, server_state=ServerState(), app_state={})
+    def _connect(self, index: int) -> HttpProtocol:
+        protocol = HttpProtocol(config=self._config, server_state=ServerState(), app_state={})
 
         def answered(data: bytes) -> None:
             if not data.startswith(b"HTTP/1.1 200") or b'"status":"success"' not in data:

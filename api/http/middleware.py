@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.responses import Headers, header_lines
 from artemis.api.http.routing import ProtectedRoute
-from artemis.api.server.http_cycle import ANSWER
+from artemis.api.server.http_cycle import WHOLE_RESPONSE
 
 PREFLIGHT_MAX_AGE_S = 3600
 
@@ -81,7 +81,7 @@ def _with_headers(headers: Headers, send: Send) -> Send:
     async def send_with_headers(message: Message) -> None:
         if message["type"] == "http.response.start":
             message = {**message, "headers": [*message["headers"], *headers]}
-        elif message["type"] == ANSWER:
+        elif message["type"] == WHOLE_RESPONSE:
             message = {**message, "head": message["head"] + header_lines(headers)}
         await send(message)
 

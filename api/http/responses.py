@@ -17,7 +17,7 @@ from starlette.types import Receive, Scope, Send
 from artemis.api.config.settings import Consistency
 from artemis.api.http.compression import VARY
 from artemis.api.protocols.artemis.dialects import Code
-from artemis.api.server.http_cycle import ANSWER
+from artemis.api.server.http_cycle import WHOLE_RESPONSE
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import NodeStatus
 
@@ -93,8 +93,10 @@ class ApiResponse(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         head = self.node_headers + header_lines(self.raw_headers) if self.raw_headers else self.node_headers
-        if self.stream is None and ANSWER in scope.get("extensions", ()):
-            await send({"type": ANSWER, "status": self.status_code, "head": head, "body": self.body, "rest": self.rest})
+        if self.stream is None and WHOLE_RESPONSE in scope.get("extensions", ()):
+            await send(
+                {"type": WHOLE_RESPONSE, "status": self.status_code, "head": head, "body": self.body, "rest": self.rest}
+            )
             return
         await send({"type": "http.response.start", "status": int(self.status_code), "headers": split_headers(head)})
         # Not a StreamingResponse, which stops when the client disconnects: freeing everything that the remaining pieces

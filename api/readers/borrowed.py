@@ -27,12 +27,12 @@ from artemis.api.readers.copy import Copy, ForNode, read_snapshot
 from artemis.api.readers.heads import REQUEST_BYTES_MAX, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Batch, Loan, Report, Settings
 from artemis.api.server import logs
-from artemis.api.server.arrivals import CLOCK, Arrivals
-from artemis.api.server.http_cycle import ANSWER
+from artemis.api.server.arrivals import CLOCK, RequestAgeTracker
+from artemis.api.server.header_cache import Head
+from artemis.api.server.http_cycle import WHOLE_RESPONSE
 from artemis.api.server.interpreter import tune_interpreter
-from artemis.api.server.known_heads import Head
+from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.stalls import StallMonitor
-from artemis.api.server.turns import Turns
 from artemis.api.service.auth import Door, Reason
 from artemis.api.service.filters import installed
 
@@ -77,12 +77,12 @@ class Borrower:
         http = _behind_door(settings.http)
         self.app = create_app(copy, http, now_ms=_now_ms, filters=installed(), requests=self.metrics)
         self.heads = LookupHeads(self.app.api_routes)
-        self.turns = Turns(self.app.budgets, time.perf_counter, time.thread_time)
-        self.arrivals = Arrivals()
+        self.scheduler = FairScheduler(self.app.budgets, time.perf_counter, time.thread_time)
+        self.age_tracker = RequestAgeTracker()
         self.connections = set[Borrowed]()
         self._tick = 0
         self._sweep()
-        StallMonitor(_log_stall, on_lag=lambda *_: self.arrivals.tick(self.loop.call_soon)).start(self.loop)
+        StallMonitor(_log_stall, on_lag=lambda *_: self.age_tracker.tick(self.loop.call_soon)).start(self.loop)
 
     def follow(self, batch: Batch) -> bool:
         """False: everything was given back, and the node will end this process."""
@@ -100,7 +100,7 @@ class Borrower:
             self.copy.tell(Report(None, self.metrics.take()))
             return False
         # Without a report no connection is lent, and until the first mark the age of bytes is not known.
-        if batch.tick != self._tick and self.arrivals.read_to <= CLOCK():
+        if batch.tick != self._tick and self.age_tracker.read_to <= CLOCK():
             self._tick = batch.tick
             self.copy.tell(Report(batch.tick, self.metrics.take()))
             if batch.tick % SWEEP_TICKS == 0:
@@ -130,8 +130,8 @@ class Borrowed:
         except OSError:
             self.give_back(ended=True)
             return
-        self._place = {"type": "http", "client": client, "server": server, "extensions": {ANSWER: {}}}
-        self._share = owner.turns.share(client)
+        self._place = {"type": "http", "client": client, "server": server, "extensions": {WHOLE_RESPONSE: {}}}
+        self._account = owner.scheduler.account(client)
         owner.loop.add_reader(sock.fileno(), self._read)
         self._read()  # what is in the socket already may be as old as the loan
 
@@ -141,12 +141,12 @@ class Borrowed:
         owner.connections.remove(self)
         owner.loop.remove_reader(self._socket.fileno())
         self._socket.close()
-        since = self._since if self._received or self._has_more else owner.arrivals.read_to
+        since = self._since if self._received or self._has_more else owner.age_tracker.read_to
         owner.copy.tell(Loan(self._number, self._received, since, self._unsent, ended))
 
     def check(self, keep_alive_s: int) -> None:
         """Give it back if the client has been silent for too long."""
-        silent_s = self._owner.arrivals.read_to - self._since
+        silent_s = self._owner.age_tracker.read_to - self._since
         if not self._answering and silent_s > (BODY_SECONDS if self._received else keep_alive_s):
             self.give_back(ended=not self._received)
 
@@ -157,7 +157,7 @@ class Borrowed:
             owner.loop.remove_reader(self._socket.fileno())
             return
         if not self._received:
-            self._since = owner.arrivals.read_to
+            self._since = owner.age_tracker.read_to
         try:
             data = self._socket.recv(REQUEST_BYTES_MAX)
         except BlockingIOError:
@@ -171,7 +171,7 @@ class Borrowed:
             self.give_back()
         elif len(self._received) == head.end:
             self._answering = True
-            self._share.resume(self._answer(head))
+            self._account.resume(self._answer(head))
 
     async def _answer(self, head: Head) -> None:
         owner, scope = self._owner, {**head.scope, **self._place}
@@ -194,7 +194,7 @@ class Borrowed:
         return {"type": "http.request", "body": self._body}
 
     async def _send(self, message: Message) -> None:
-        if message["type"] != ANSWER or self not in self._owner.connections:
+        if message["type"] != WHOLE_RESPONSE or self not in self._owner.connections:
             return
         body, rest = message["body"], message["rest"]
         if len(body) + sum(map(len, rest)) > ANSWER_BYTES_MAX:

@@ -8,11 +8,11 @@ import httptools
 
 from artemis.api.http.cache import BoundedCache
 from artemis.api.http.routing import ApiRoute
-from artemis.api.server.known_heads import KNOWN_BYTES_MAX, Head, size_of
+from artemis.api.server.header_cache import CACHE_BYTES_MAX, Head, size_of
 
 OPERATIONS = ("lookup", "service", "services", "delta")
 """They change nothing and have no rate limit, so the node can answer one again that a reader has begun. They
-run without a task there (``Share.step``)."""
+run without a task there (``ClientAccount.step``)."""
 REQUEST_BYTES_MAX = 8 * 1024
 
 
@@ -26,7 +26,7 @@ class LookupHeads:
 
     def __init__(self, routes: Mapping[str, ApiRoute]) -> None:
         self._paths = {path.encode() for path, route in routes.items() if route.operation in OPERATIONS}
-        self._kept = BoundedCache(KNOWN_BYTES_MAX, size_of)
+        self._kept = BoundedCache(CACHE_BYTES_MAX, size_of)
 
     def find(self, data: bytes) -> Head | None:
         """The head, if ``data`` is a small, ordinary look-up and nothing more. Its body may be incomplete."""

@@ -21,8 +21,8 @@ from artemis.api.metrics import HttpMetrics, of_readers
 from artemis.api.readers.feed import TICK_SECONDS, Feed
 from artemis.api.readers.heads import LookupHeads
 from artemis.api.readers.messages import Applied, Loan, Settings
-from artemis.api.server.arrivals import Delayed
-from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.arrivals import DelayedAgeTracker
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.consensus.node import RegistryNode
 
 LOOKUPS_IN_A_ROW = 8
@@ -118,7 +118,7 @@ def _pair(kind: socket.SocketKind, own: ExitStack, given: ExitStack) -> tuple[so
     return own.enter_context(near), given.enter_context(far).fileno()
 
 
-class LendingProtocol(OneWriteProtocol):
+class LendingProtocol(HttpProtocol):
     """A connection without TLS. While it is lent, it counts as open and idle here, and is not read."""
 
     _reader: Reader | None = None
@@ -149,7 +149,7 @@ class LendingProtocol(OneWriteProtocol):
         self.flow.full = True
         self.flow.pause_reading()
         self._reader, reader.lent[number] = reader, self
-        reader.feed.tell(Loan(number, data, self.config.arrivals.read_to))
+        reader.feed.tell(Loan(number, data, self.config.age_tracker.read_to))
         return True
 
     def take_back(self, loan: Loan) -> None:
@@ -158,7 +158,7 @@ class LendingProtocol(OneWriteProtocol):
         if loan.ended or self.transport.is_closing():
             self.transport.close()
             return
-        self._arrivals = Delayed(self.config.arrivals, loan.since)
+        self._age_tracker = DelayedAgeTracker(self.config.age_tracker, loan.since)
         self.flow.full = False
         self.transport.write(loan.unsent)
         self.on_response_complete()

@@ -1,4 +1,4 @@
-"""What a node and a reader tell each other. Times are those of ``Arrivals.now``, which all processes share.
+"""What a node and a reader tell each other. Times are those of ``RequestAgeTracker.now``, which all processes share.
 
 The node sends ``Settings``, the chunks of a snapshot, an empty chunk, and then a ``Batch`` for each turn with news.
 """

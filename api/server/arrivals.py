@@ -5,7 +5,7 @@ Their clients have given up and may have written the opposite at another node. S
 budget after it was sent, or never: the budget does not begin when the node reads the request, but when the request can
 have arrived.
 
-``Arrivals`` keeps ``_read_to``: every byte that arrived earlier has been read. So what is read now arrived later.
+``RequestAgeTracker`` keeps ``_read_to``: every byte that arrived earlier has been read. So what is read now arrived later.
 Proof, for a mark at m that a later tick confirms at t:
 
 - ``tick`` runs in a timer, ``_mark`` in the turn's ready queue. The event loop polls all sockets between a mark and the
@@ -51,7 +51,7 @@ CERTIFICATE: Final = "artemis.certificate"
 """Key of ASGI scopes. Its value has the names in the client's certificate; absent without one."""
 
 
-class Arrivals:
+class RequestAgeTracker:
     """Knows how old the bytes can be that the node reads. Without ticks, they count as new."""
 
     def __init__(self, has_backlog: Callable[[], bool] = lambda: False, clock: Callable[[], float] = CLOCK) -> None:
@@ -89,7 +89,7 @@ class Arrivals:
         """The time, for ``begun``."""
         return self._clock()
 
-    def begun(self, accepted_at: float) -> float:
+    def start(self, accepted_at: float) -> float:
         """What ``elapsed`` needs to know of a request. Call this with the request's first byte.
 
         ``accepted_at``: ``now`` when the connection was accepted. The request may have waited with it in the backlog.
@@ -109,21 +109,21 @@ class Arrivals:
         return self._clock() - sent_at
 
 
-class Delayed(Arrivals):
+class DelayedAgeTracker(RequestAgeTracker):
     """The same for one connection that this process has not read from ``since`` until now."""
 
-    def __init__(self, arrivals: Arrivals, since: float) -> None:
+    def __init__(self, arrivals: RequestAgeTracker, since: float) -> None:
         super().__init__(clock=arrivals.now)
-        self._arrivals = arrivals
+        self._age_tracker = arrivals
         self._until = arrivals.now()
         self._delay = self._until - since
 
-    def begun(self, accepted_at: float) -> float:
-        has_waited = self._delay > GAP_SECONDS and self._arrivals.read_to <= self._until
-        return self._arrivals.begun(accepted_at) - (self._delay if has_waited else 0.0)
+    def start(self, accepted_at: float) -> float:
+        has_waited = self._delay > GAP_SECONDS and self._age_tracker.read_to <= self._until
+        return self._age_tracker.start(accepted_at) - (self._delay if has_waited else 0.0)
 
     def elapsed(self, begun: float) -> Callable[[], float]:
-        return self._arrivals.elapsed(begun)
+        return self._age_tracker.elapsed(begun)
 
 
 def backlog_of(listeners: Iterable[socket.socket]) -> Callable[[], bool]:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from artemis.api.server.turns import Share
+from artemis.api.server.scheduler import ClientAccount
 
 ACCEPT_SECONDS: Final = 0.005
 """Longest pause between two handshakes. The loop accepts one connection in a turn, and must reach the newest."""
@@ -30,14 +30,14 @@ class Handshakes:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Share, dict[Callable[[], None], None]] = {}
-        self._line: dict[Share, bool] = {}
+        self._waiting: dict[ClientAccount, dict[Callable[[], None], None]] = {}
+        self._line: dict[ClientAccount, bool] = {}
         """Those of them that do not wait for a turn of their own, and whether it is for their first handshake."""
         self._goes_on = self._has_grown = False
         self._accepts_until = 0.0
         self._begun = 0
 
-    def add(self, share: Share, begin: Callable[[], None]) -> Callable[[], None]:
+    def add(self, share: ClientAccount, begin: Callable[[], None]) -> Callable[[], None]:
         """Call ``begin`` in a later turn. Returns the function that cancels this."""
         if share not in self._waiting:
             self._enter(share, first=True)
@@ -45,12 +45,12 @@ class Handshakes:
         self._has_grown = True
         return partial(self._cancel, share, begin)
 
-    def _cancel(self, share: Share, begin: Callable[[], None]) -> None:
+    def _cancel(self, share: ClientAccount, begin: Callable[[], None]) -> None:
         del self._waiting[share][begin]
         if not self._waiting[share] and share in self._line:
             del self._waiting[share], self._line[share]
 
-    def _enter(self, share: Share, *, first: bool) -> None:
+    def _enter(self, share: ClientAccount, *, first: bool) -> None:
         self._line[share] = first
         if not self._goes_on:
             self._goes_on = True
@@ -66,7 +66,7 @@ class Handshakes:
                 share.run_later(partial(self._begin, share), first=first)
             self._loop.call_soon(self._next)
 
-    def _begin(self, share: Share) -> None:
+    def _begin(self, share: ClientAccount) -> None:
         waiting = self._waiting[share]
         begin = self._take(waiting)[0] if waiting else None
         if waiting:

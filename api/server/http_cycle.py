@@ -17,9 +17,9 @@ from uvicorn._types import ASGI3Application, ASGIReceiveEvent, ASGISendEvent, HT
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
-from artemis.api.server.turns import Share
+from artemis.api.server.scheduler import ClientAccount
 
-ANSWER: Final = "artemis.answer"
+WHOLE_RESPONSE: Final = "artemis.answer"
 COPIED_BYTES_MAX: Final = 64 * 1024
 """A longer body is written separately: copying it would take longer than a second write."""
 
@@ -51,16 +51,16 @@ class Flow(FlowControl):
             super().resume_reading()
 
 
-class OneWriteCycle(RequestResponseCycle):
+class RequestCycle(RequestResponseCycle):
     """One request. uvicorn creates the object and its class is changed afterwards, so there is no ``__init__``."""
 
     flow: Flow
-    share: Share
+    share: ClientAccount
     half_closed = False
     """The client sends nothing more. It may read the answer, or be gone."""
 
     async def run_asgi(self, app: ASGI3Application) -> None:
-        await self.share.steps(super().run_asgi(app))
+        await self.share.run_coroutine(super().run_asgi(app))
 
     async def receive(self) -> ASGIReceiveEvent:
         if self.half_closed and not self.more_body and not self.message_event.is_set():
@@ -69,12 +69,12 @@ class OneWriteCycle(RequestResponseCycle):
 
     async def send(self, message: ASGISendEvent | WholeAnswer) -> None:
         if self.flow.write_paused and not self.disconnected:
-            if message["type"] == ANSWER and not self.transport.is_closing():
+            if message["type"] == WHOLE_RESPONSE and not self.transport.is_closing():
                 self.flow.stalled(self.flow.answer_bytes + len(message["body"]) + sum(map(len, message["rest"])))
             await self.flow.drain()
         if self.transport.is_closing():
             self.disconnected = True  # cut by this node: uvicorn is told in the next turn only, and writing would fail
-        if message["type"] != ANSWER or self.response_started:
+        if message["type"] != WHOLE_RESPONSE or self.response_started:
             await super().send(cast(ASGISendEvent, message))
             return
         if self.disconnected:
@@ -100,7 +100,7 @@ class OneWriteCycle(RequestResponseCycle):
         self.on_response()
 
 
-class WholeRequest(OneWriteCycle):
+class WholeRequest(RequestCycle):
     """A request that was read to its end before it begins. What is the same in each belongs to the class: to set all
     of uvicorn's attributes takes as long as a look-up of a service."""
 

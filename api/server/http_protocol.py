@@ -37,11 +37,11 @@ import httptools
 from uvicorn._types import ASGI3Application, HTTPScope
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from artemis.api.server.admission import ALWAYS_SERVED, refuse
 from artemis.api.server.arrivals import CERTIFICATE, ELAPSED
-from artemis.api.server.http_cycle import ANSWER, Flow, OneWriteCycle, WholeRequest
-from artemis.api.server.known_heads import HEAD_END
-from artemis.api.server.shared import NodeApplication, ServerConfig
+from artemis.api.server.config import NodeApplication, ServerConfig
+from artemis.api.server.connection_limiter import ALWAYS_SERVED, refuse
+from artemis.api.server.header_cache import HEAD_END
+from artemis.api.server.http_cycle import WHOLE_RESPONSE, Flow, RequestCycle, WholeRequest
 from artemis.consensus.links.tls import names_of
 
 HEAD_BYTES_MAX: Final = 32 * 1024
@@ -51,9 +51,9 @@ PART_BYTES_MIN: Final = 256
 """Parsed together, even if it contains several requests: at most fourteen."""
 SMALL_BYTES: Final = 1024
 """Parsed at once, also for a greedy client: it may be a probe. Its handler waits, and then the next bytes."""
-PARTS_PER_TURN: Final = 64
+PARTS_PER_ITERATION: Final = 64
 """Parts parsed in one turn of the event loop. A part ends with a head, or after ``HEAD_BYTES_MAX``."""
-CHUNKS_PER_TURN: Final = 5_000
+CHUNKS_PER_ITERATION: Final = 5_000
 """Parts of a body after which the turn ends: each takes a microsecond, and may have a single byte."""
 KEPT_BYTES_MAX: Final = 64 * 1024
 """With more bytes waiting for an answer, nothing is read from their client."""
@@ -74,11 +74,11 @@ class Kept(NamedTuple):
     """Seconds since the client sent them."""
 
 
-class OneWriteProtocol(HttpToolsProtocol):
+class HttpProtocol(HttpToolsProtocol):
     """One HTTP connection."""
 
     config: ServerConfig
-    cycle: OneWriteCycle | None  # type: ignore[assignment]
+    cycle: RequestCycle | None  # type: ignore[assignment]
     """The last request; None before the first one."""
     scope: dict[str, Any]  # type: ignore[assignment]
     """That of the last request. uvicorn's type has no room for more."""
@@ -91,7 +91,7 @@ class OneWriteProtocol(HttpToolsProtocol):
     _is_between = True
     """The parser has read all requests to their ends."""
     _begun = 0.0
-    """``Arrivals.begun`` at the first byte of the request."""
+    """``RequestAgeTracker.begun`` at the first byte of the request."""
     _waited: Callable[[], float] | None = None
     """Seconds since the bytes were sent that are being parsed; None if they have just come."""
     _at_end = False
@@ -101,24 +101,24 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._arrivals, self._admission = self.config.arrivals, self.config.admission
-        self._turns, self._heads = self.config.turns, self.config.heads
-        self._share = self._turns.share(self.client)
-        self._accepted_at = self._arrivals.now()
+        self._age_tracker, self._limiter = self.config.age_tracker, self.config.limiter
+        self._scheduler, self._header_cache = self.config.scheduler, self.config.header_cache
+        self._account = self._scheduler.account(self.client)
+        self._accepted_at = self._age_tracker.now()
         self._place: dict[str, Any] = {}
         """What all scopes of the connection have."""
         self._kept: deque[Kept] = deque()
         self._kept_bytes = 0
-        self.flow: Flow = Flow(transport, partial(self._admission.stalled, transport, self.client))
-        self._admission.enter(transport, self.client)
-        self._brief_paths = self.config.brief_paths if self._admission.refusal(transport) is None else ()
+        self.flow: Flow = Flow(transport, partial(self._limiter.stalled, transport, self.client))
+        self._limiter.add(transport, self.client)
+        self._brief_paths = self.config.brief_paths if self._limiter.refusal(transport) is None else ()
 
     def data_received(self, data: bytes) -> None:
         self._unset_keepalive_if_required()
-        if self._kept or (len(data) > SMALL_BYTES and self._share.must_wait):
+        if self._kept or (len(data) > SMALL_BYTES and self._account.is_throttled):
             self._keep(data, 0)
         else:
-            self._share.run(self._parse, data, 0)
+            self._account.run(self._parse, data, 0)
         if self._kept:
             self._read_on_later()
 
@@ -135,8 +135,8 @@ class OneWriteProtocol(HttpToolsProtocol):
         if begins and last is not None and last.response_complete and self._serve_known(data):
             return
         self._chunks = 0
-        for _ in range(PARTS_PER_TURN):
-            if self.is_answering or self._chunks >= CHUNKS_PER_TURN:
+        for _ in range(PARTS_PER_ITERATION):
+            if self.is_answering or self._chunks >= CHUNKS_PER_ITERATION:
                 break
             end = data.find(HEAD_END, start + PART_BYTES_MIN, start + HEAD_BYTES_MAX)
             part = data[start : end + len(HEAD_END) if end >= 0 else start + HEAD_BYTES_MAX]
@@ -153,17 +153,17 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def _serve_known(self, data: bytes) -> bool:
         """Begin the request ``data`` without the parser. False if that has to read it."""
-        found = self._heads.find(data)
+        found = self._header_cache.find(data)
         if found is None:
             return False
         parsed, body = found
         self._unparsed = 0
-        self._begun = self._arrivals.begun(self._accepted_at)
+        self._begun = self._age_tracker.start(self._accepted_at)
         self.scope = {**parsed, **self._place, ELAPSED: self._elapsed()}
         self.cycle = WholeRequest(self, self.flow, cast(HTTPScope, self.scope), body)
         app = cast(ASGI3Application, self.app)
-        if parsed["path"] in self._brief_paths and not self._share.must_wait:
-            self._share.step(RequestResponseCycle.run_asgi(self.cycle, app))
+        if parsed["path"] in self._brief_paths and not self._account.is_throttled:
+            self._account.step(RequestResponseCycle.run_asgi(self.cycle, app))
         else:
             self._start_asgi_task(self.cycle, app)
         return True
@@ -173,15 +173,15 @@ class OneWriteProtocol(HttpToolsProtocol):
         cycle = self.cycle
         assert cycle is not None
         # A refused connection cannot become a WebSocket. Its handshakes were parsed without their offer.
-        refused = self._admission.refusal(self.transport) is not None
+        refused = self._limiter.refusal(self.transport) is not None
         if cycle.keep_alive and not cycle.waiting_for_100_continue and not refused:
-            self._heads.keep(data, cycle.scope, len(cycle.body))
+            self._header_cache.keep(data, cycle.scope, len(cycle.body))
 
     def _keep(self, data: bytes, start: int, *, first: bool = False) -> None:
-        kept = Kept(data, start, self._waited or self._arrivals.elapsed(self._arrivals.begun(self._accepted_at)))
+        kept = Kept(data, start, self._waited or self._age_tracker.elapsed(self._age_tracker.start(self._accepted_at)))
         (self._kept.appendleft if first else self._kept.append)(kept)
         self._kept_bytes += len(data) - start
-        if not self._admission.wait(self.transport, self.client, self._kept_bytes):
+        if not self._limiter.set_buffered(self.transport, self.client, self._kept_bytes):
             self.transport.abort()
         elif self._kept_bytes > KEPT_BYTES_MAX:
             self.flow.full = True
@@ -191,7 +191,7 @@ class OneWriteProtocol(HttpToolsProtocol):
         """Parse what was kept, unless an answer comes first."""
         if self._kept and not self._reads_on and not self.is_answering:
             self._reads_on = True
-            self._share.run_later(self._read_on)
+            self._account.run_later(self._read_on)
 
     def _read_on(self) -> None:
         self._reads_on = False
@@ -202,7 +202,7 @@ class OneWriteProtocol(HttpToolsProtocol):
         if self.flow.full and self._kept_bytes <= KEPT_BYTES_MAX:
             self.flow.full = False
             self.flow.resume_reading()
-        self._admission.wait(self.transport, self.client, self._kept_bytes)
+        self._limiter.set_buffered(self.transport, self.client, self._kept_bytes)
         self._parse(data, start)
         self._waited = None
         if self in self.connections:
@@ -238,7 +238,7 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def _should_upgrade(self) -> bool:
         """Whether the request is a handshake for a WebSocket that exists."""
-        if self._admission.refusal(self.transport) is not None:
+        if self._limiter.refusal(self.transport) is not None:
             return False
         offers = b",".join(value for name, value in self.headers if name == b"upgrade").lower().split(b",")
         if self.parser.get_method() != b"GET" or b"websocket" not in map(bytes.strip, offers):
@@ -288,16 +288,16 @@ class OneWriteProtocol(HttpToolsProtocol):
                 "server": self.server,
                 "client": self.client,
                 "scheme": self.scheme,
-                "extensions": {ANSWER: {}},
+                "extensions": {WHOLE_RESPONSE: {}},
             }
             if names := names_of(self.transport):
                 self._place[CERTIFICATE] = sorted(names)
         self.scope.update(self._place)
-        self._begun = self._arrivals.begun(self._accepted_at)
+        self._begun = self._age_tracker.start(self._accepted_at)
 
     def on_headers_complete(self) -> None:
         if self.cycle is None:
-            self._admission.spoke(self.transport)
+            self._limiter.mark_active(self.transport)
         if not self.parser.should_upgrade() or self._should_upgrade():
             super().on_headers_complete()
 
@@ -315,7 +315,7 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def _elapsed(self) -> Callable[[], float]:
         """Seconds since the request was sent whose last byte has come."""
-        elapsed = self._arrivals.elapsed(self._begun)
+        elapsed = self._age_tracker.elapsed(self._begun)
         return self._waited if self._waited is not None and self._waited() > elapsed() else elapsed
 
     @property
@@ -356,11 +356,11 @@ class OneWriteProtocol(HttpToolsProtocol):
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._admission.caught_up(self.transport)
+        self._limiter.caught_up(self.transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._admission.leave(self.transport)
+        self._limiter.remove(self.transport)
         # Requests that never began refer to this object. All would stay in memory until a full garbage collection.
         self.pipeline.clear()
         self.cycle = None
@@ -375,15 +375,17 @@ class OneWriteProtocol(HttpToolsProtocol):
         self._idle_until = None
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: ASGI3Application) -> None:
-        if not isinstance(cycle, OneWriteCycle):
-            cycle.__class__ = OneWriteCycle
+        if not isinstance(cycle, RequestCycle):
+            cycle.__class__ = RequestCycle
         if cycle.scope["path"] in self._brief_paths:
             # Not yet: the parser may have the body too.
-            self.loop.call_soon(self._share.resume, RequestResponseCycle.run_asgi(cycle, app))
+            self.loop.call_soon(self._account.resume, RequestResponseCycle.run_asgi(cycle, app))
             return
         is_probe = cycle.scope["path"] in ALWAYS_SERVED
-        cast(OneWriteCycle, cycle).share = self._turns.share(self.client, probes=True) if is_probe else self._share
-        refusal = self._admission.refusal(self.transport)
+        cast(RequestCycle, cycle).share = (
+            self._scheduler.account(self.client, probes=True) if is_probe else self._account
+        )
+        refusal = self._limiter.refusal(self.transport)
         if refusal is not None and not is_probe:
             app = cast(ASGI3Application, partial(refuse, refusal))
         super()._start_asgi_task(cycle, app)

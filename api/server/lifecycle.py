@@ -29,17 +29,17 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
-from artemis.api.server.admission import Admission
-from artemis.api.server.arrivals import Arrivals, backlog_of
+from artemis.api.server.arrivals import RequestAgeTracker, backlog_of
+from artemis.api.server.config import NodeApplication, ServerConfig
+from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.handshakes import Handshakes
-from artemis.api.server.http_protocol import OneWriteProtocol
-from artemis.api.server.known_heads import KnownHeads
+from artemis.api.server.header_cache import ParsedHeaderCache
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.limits import Budgets
-from artemis.api.server.shared import NodeApplication, ServerConfig
-from artemis.api.server.slow_clients import SlowRequests
+from artemis.api.server.scheduler import FairScheduler
+from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_SECONDS, PONG_SECONDS, SocketProtocol
 from artemis.api.server.stalls import StallMonitor
-from artemis.api.server.turns import Turns
 from artemis.consensus.status import REMOVED
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.tls.connection import TlsConnection
@@ -100,7 +100,7 @@ class Parts(Generic[N]):
     """Called on SIGHUP otherwise."""
     report: Callable[[N], Coroutine[None, None, None]]
     """Runs while clients can connect, and is cancelled when the node begins to stop."""
-    plain_protocol: Callable[..., OneWriteProtocol] = OneWriteProtocol
+    plain_protocol: Callable[..., HttpProtocol] = HttpProtocol
     """Makes the protocol of a connection without TLS."""
 
 
@@ -109,7 +109,7 @@ class _Server(uvicorn.Server):
 
     def __init__(self, config: ServerConfig, parts: Parts[N], asked_to_stop: asyncio.Event) -> None:
         super().__init__(config)
-        self._turns = config.turns
+        self._scheduler = config.scheduler
         self._listeners = parts.listeners
         self._plain_protocol = parts.plain_protocol
         self._asked_to_stop = asked_to_stop
@@ -123,13 +123,13 @@ class _Server(uvicorn.Server):
             self.servers.append(await loop.create_server(connect, sock=listener.socket, backlog=BACKLOG))
 
     def _connect(self, certificates: Certificates | None, handshakes: Handshakes) -> asyncio.Protocol:
-        protocol = self._plain_protocol if certificates is None else OneWriteProtocol
+        protocol = self._plain_protocol if certificates is None else HttpProtocol
         http = protocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
         if certificates is None:
             return http
 
         def later(begin: Callable[[], None]) -> Callable[[], None]:
-            return handshakes.add(self._turns.share(http.client), begin)
+            return handshakes.add(self._scheduler.account(http.client), begin)
 
         return TlsConnection(certificates.current.server, http, certificates.client_failed, later=later)
 
@@ -212,10 +212,10 @@ async def serve(parts: Parts[N]) -> int:
     previous_hangup = signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(stop.on_hangup))
     signal.siginterrupt(signal.SIGHUP, False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # delivers one that arrived during the imports
-    arrivals = Arrivals(backlog_of(listener.socket for listener in parts.listeners))
+    age_tracker = RequestAgeTracker(backlog_of(listener.socket for listener in parts.listeners))
 
     def on_lag(late_s: float, worked_s: float) -> None:
-        arrivals.tick(loop.call_soon)
+        age_tracker.tick(loop.call_soon)
         parts.on_lag(late_s, worked_s)
 
     stalls = StallMonitor(parts.on_stall, on_lag=on_lag)
@@ -225,7 +225,7 @@ async def serve(parts: Parts[N]) -> int:
         if node is None:
             return stop.exit_code
         try:
-            await _serve_http(parts, node, arrivals, stop)
+            await _serve_http(parts, node, age_tracker, stop)
         finally:
             if stop.fatal is None:
                 await node.close()
@@ -261,7 +261,7 @@ async def _start(parts: Parts[N], stop: _Stop) -> N | None:
         raise StartError(f"{where}{exc.strerror or exc}") from exc
 
 
-async def _serve_http(parts: Parts[N], node: N, arrivals: Arrivals, stop: _Stop) -> None:
+async def _serve_http(parts: Parts[N], node: N, age_tracker: RequestAgeTracker, stop: _Stop) -> None:
     app = parts.make_app(node)
     try:
         # Two processes can bind one address as long as neither listens, so the second one fails here. uvloop would pass
@@ -275,12 +275,12 @@ async def _serve_http(parts: Parts[N], node: N, arrivals: Arrivals, stop: _Stop)
         connections_max=parts.connections_max,
         keep_alive_s=parts.keep_alive_s,
         shutdown_timeout_s=parts.shutdown_timeout_s,
-        arrivals=arrivals,
+        age_tracker=age_tracker,
         clock=time.perf_counter,
         worked=time.thread_time,
     )
     server = _Server(config, parts, stop.asked)
-    slow = SlowRequests(lambda: server.server_state.connections)
+    slow = SlowClientMonitor(lambda: server.server_state.connections)
     slow.start(asyncio.get_running_loop())
     serving = asyncio.ensure_future(server.serve([listener.socket for listener in parts.listeners]))
     reporting = asyncio.ensure_future(parts.report(node))
@@ -300,18 +300,18 @@ def uvicorn_config(
     connections_max: int,
     keep_alive_s: int,
     shutdown_timeout_s: int,
-    arrivals: Arrivals | None = None,
+    age_tracker: RequestAgeTracker | None = None,
     clock: Callable[[], float] = lambda: 0.0,
     worked: Callable[[], float] = lambda: 0.0,
 ) -> ServerConfig:
     """The uvicorn configuration of every node. The simulator uses the same.
 
-    ``clock`` and ``worked``: see ``Turns``.
+    ``clock`` and ``worked``: see ``FairScheduler``.
     """
     config = ServerConfig(
         app,
         loop="none",
-        http=OneWriteProtocol,
+        http=HttpProtocol,
         ws=SocketProtocol,
         ws_max_size=MESSAGE_BYTES_MAX,
         ws_ping_interval=PING_SECONDS,
@@ -328,10 +328,10 @@ def uvicorn_config(
         timeout_keep_alive=keep_alive_s,
         timeout_graceful_shutdown=shutdown_timeout_s,
     )
-    config.arrivals = arrivals or Arrivals()
+    config.age_tracker = age_tracker or RequestAgeTracker()
     budgets = app.budgets if isinstance(app, NodeApplication) else Budgets()
-    config.admission = Admission(budgets, connections_max)
-    config.turns = Turns(budgets, clock, worked)
-    config.heads = KnownHeads()
+    config.limiter = ConnectionLimiter(budgets, connections_max)
+    config.scheduler = FairScheduler(budgets, clock, worked)
+    config.header_cache = ParsedHeaderCache()
     config.brief_paths = app.brief_paths if isinstance(app, NodeApplication) else frozenset()
     return config

@@ -18,19 +18,19 @@ from collections.abc import Callable, Iterable
 
 from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
-from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.http_protocol import HttpProtocol
 
 RECEIVE_SECONDS = 30.0
 
 
-class SlowRequests:
+class SlowClientMonitor:
     """Checks the HTTP connections of a server. ``connections`` returns the open ones."""
 
     def __init__(self, connections: Callable[[], Iterable[object]]) -> None:
         self._connections = connections
-        self._waiting: dict[OneWriteProtocol, RequestResponseCycle | None] = {}
+        self._waiting: dict[HttpProtocol, RequestResponseCycle | None] = {}
         """Connections that waited for bytes at the last check, and their latest request."""
-        self._unread: dict[OneWriteProtocol, int] = {}
+        self._unread: dict[HttpProtocol, int] = {}
         """Connections with unwritten bytes at the last check, and their number."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -47,7 +47,7 @@ class SlowRequests:
         before, self._waiting = self._waiting, {}
         unread_before, self._unread = self._unread, {}
         for connection in list(self._connections()):
-            if not isinstance(connection, OneWriteProtocol):
+            if not isinstance(connection, HttpProtocol):
                 continue
             unread = connection.transport.get_write_buffer_size()
             if unread and unread_before.get(connection) == unread:
@@ -64,7 +64,7 @@ class SlowRequests:
         self.start(loop)
 
 
-def _waits_for_bytes(connection: OneWriteProtocol) -> bool:
+def _waits_for_bytes(connection: HttpProtocol) -> bool:
     cycle = connection.cycle
     if cycle is None:
         return True  # nothing yet, or a part of the first head

@@ -11,7 +11,7 @@ may be never. Here it is cut after ``CLOSE_SECONDS``.
 read, its messages are not read either.
 
 *Small parts.* One read may contain a hundred thousand frames of six bytes: seconds of work, in which no other client
-and no member is heard. So only ``TURN_BYTES`` are parsed in each turn of the event loop, and the handler gets one
+and no member is heard. So only ``BYTES_PER_ITERATION`` are parsed in each turn of the event loop, and the handler gets one
 message.
 
 The scope has the extension ``artemis.socket``, which ``api/http/sockets.py`` uses.
@@ -32,7 +32,7 @@ from websockets.frames import CloseCode, Frame
 from websockets.http11 import Request
 
 from artemis.api.server.arrivals import CERTIFICATE, ELAPSED
-from artemis.api.server.shared import ServerConfig
+from artemis.api.server.config import ServerConfig
 from artemis.consensus.links.tls import names_of
 
 SOCKET: Final = "artemis.socket"
@@ -49,7 +49,7 @@ KERNEL_BUFFER_BYTES = 128 * 1024
 """The kernel's send buffer. By default it grows to megabytes for each stalled client."""
 RECEIVE_BUFFER_BYTES = 64 * 1024
 """The kernel's receive buffer. It also limits a single read."""
-TURN_BYTES = 4 * 1024
+BYTES_PER_ITERATION = 4 * 1024
 """Bytes of one socket parsed in one turn: at most 680 frames, some milliseconds."""
 REASON_BYTES_MAX = 123
 """What a close frame has room for."""
@@ -80,22 +80,22 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         """``_parse_some`` will be called."""
         self._pong: asyncio.Future[None] | None = None
         """Done when the client answers the ping of ``round_trip``."""
-        self._arrivals = self.config.arrivals
-        self._admission = self.config.admission
+        self._age_tracker = self.config.age_tracker
+        self._limiter = self.config.limiter
         self._message_bytes = 0
         """Size of the last message, while the handler may still use it."""
         self._counted_bytes = 0
         self._frame_bytes = 0
         """Size of the last frame that was sent. uvloop keeps all of it until the client has read its end."""
-        self._accepted_at = self._arrivals.now()
+        self._accepted_at = self._age_tracker.now()
         self._begun = 0.0
-        """``Arrivals.begun`` at the last byte that came when no message was waiting."""
+        """``RequestAgeTracker.begun`` at the last byte that came when no message was waiting."""
         self.stretch = 0.75 + 0.5 * (next(_phases) * _GOLDEN % 1.0)
         """A factor for intervals, 0.75 to 1.25. Sockets that opened together must not all be due in one turn."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._share = self.config.turns.share(self.client)
+        self._account = self.config.scheduler.account(self.client)
         self.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES, low=0)
         plain = transport.get_extra_info("socket")
         if plain is not None:
@@ -104,9 +104,14 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._rest and self.queue.empty():
-            self._begun = self._arrivals.begun(self._accepted_at)
-        if not self._rest and len(data) <= TURN_BYTES and not self._share.must_wait and not self._is_unanswered:
-            self._share.run(self._parse, data)
+            self._begun = self._age_tracker.start(self._accepted_at)
+        if (
+            not self._rest
+            and len(data) <= BYTES_PER_ITERATION
+            and not self._account.is_throttled
+            and not self._is_unanswered
+        ):
+            self._account.run(self._parse, data)
         elif not self.transport.is_closing():
             self._rest += data
             self._read_on()
@@ -119,7 +124,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self.transport.pause_reading()
             if not self._reads_on and self._may_read:
                 self._reads_on = True
-                self._share.run_later(self._parse_some)
+                self._account.run_later(self._parse_some)
         elif self._may_read:
             self.transport.resume_reading()
         else:
@@ -138,7 +143,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def _parse_some(self) -> None:
         self._reads_on = False
         if self._may_read:
-            part, self._rest = self._rest[:TURN_BYTES], self._rest[TURN_BYTES:]
+            part, self._rest = self._rest[:BYTES_PER_ITERATION], self._rest[BYTES_PER_ITERATION:]
             self._parse(part)
             self._read_on()
 
@@ -153,7 +158,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             size = 0
         if size != self._counted_bytes and not self.disconnected:
             self._counted_bytes = size
-            if not self._admission.wait(self.transport, self.client, size):
+            if not self._limiter.set_buffered(self.transport, self.client, size):
                 self.fail(CloseCode.TRY_AGAIN_LATER, "no memory for such a long message; see held_bytes_max")
 
     async def receive(self) -> ASGIReceiveEvent:
@@ -163,7 +168,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._message_bytes = 0
             self._count()
         message = await super().receive()
-        cast(dict[str, object], message)[ELAPSED] = self._arrivals.elapsed(self._begun)
+        cast(dict[str, object], message)[ELAPSED] = self._age_tracker.elapsed(self._begun)
         if self._rest or not self.writable.is_set():
             self._read_on()  # uvicorn has just resumed reading
         return message
@@ -210,7 +215,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._abort_timer.cancel()
             self._abort_timer = None
         super().connection_lost(exc)
-        self._admission.leave(self.transport)
+        self._limiter.remove(self.transport)
         self.conn.parser_exc = self.conn.handshake_exc = None  # their tracebacks refer to the parser
         if hasattr(self, "scope"):  # not before the handshake has had its turn
             # The scope refers to this object. Both would stay in memory until a full garbage collection.
@@ -224,13 +229,13 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._admission.stalled(self.transport, self.client, self._frame_bytes)
+        self._limiter.stalled(self.transport, self.client, self._frame_bytes)
         if not self.transport.is_closing():
             self.transport.pause_reading()
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._admission.caught_up(self.transport)
+        self._limiter.caught_up(self.transport)
         self._read_on()
 
     def schedule_ping(self) -> None:
@@ -254,7 +259,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     async def run_asgi(self) -> None:
         try:
-            await self._share.steps(super().run_asgi())
+            await self._account.run_coroutine(super().run_asgi())
         finally:
             self._abort_later()
 
@@ -275,7 +280,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def begin(self, part: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a part of the handler in a task of its own. It shares the time of the client's other work."""
-        return asyncio.ensure_future(self._share.steps(part))
+        return asyncio.ensure_future(self._account.run_coroutine(part))
 
     def write_frame(self, frame: bytes) -> None:
         """Send a whole frame. Raises ``WebSocketDisconnect`` if the socket is not open."""

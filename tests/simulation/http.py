@@ -24,10 +24,10 @@ from uvicorn.server import ServerState
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.requests import TIMEOUT_MS
-from artemis.api.server.arrivals import Arrivals
-from artemis.api.server.http_protocol import OneWriteProtocol
+from artemis.api.server.arrivals import RequestAgeTracker
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
-from artemis.api.server.slow_clients import SlowRequests
+from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.stalls import StallMonitor
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.node import RegistryNode
@@ -74,31 +74,31 @@ class Server:
         node: ReplicatedRegistry = self.node
         app = create_app(node, settings, now_ms=lambda: WALL_MS + int(world.now * 1000))
         self._numbers = 0
-        arrivals = Arrivals(clock=self.process.clock)
+        age_tracker = RequestAgeTracker(clock=self.process.clock)
         self._config = uvicorn_config(
             self._watched(app),
             connections_max=connections_max,
             keep_alive_s=KEEP_ALIVE_S,
             shutdown_timeout_s=5,
-            arrivals=arrivals,
+            age_tracker=age_tracker,
         )
         StallMonitor(
             lambda seconds: None,
             self.process.clock,
-            on_lag=lambda late_s, worked_s: arrivals.tick(self.loop.call_soon),
+            on_lag=lambda late_s, worked_s: age_tracker.tick(self.loop.call_soon),
             worked=lambda: 0.0,
         ).start(self.loop)
         self._state = ServerState()
-        SlowRequests(self._protocols).start(self.loop)
+        SlowClientMonitor(self._protocols).start(self.loop)
         member = Member(node_id=self.name, url=f"http://{self.name}:8080", region_id="", zone_id="")
         self.loop.create_task(self.node.announce(member))
 
-    def new_protocol(self) -> OneWriteProtocol:
-        protocol = OneWriteProtocol(self._config, self._state, {}, _loop=self.loop)
+    def new_protocol(self) -> HttpProtocol:
+        protocol = HttpProtocol(self._config, self._state, {}, _loop=self.loop)
         protocol.logger = _silent
         return protocol
 
-    def _protocols(self) -> list[OneWriteProtocol]:
+    def _protocols(self) -> list[HttpProtocol]:
         """In the order of their connections: uvicorn's set has none that would be the same in the next run."""
         known = self._state.connections
         return [c.protocol for c in self.connections if c.protocol is not None and c.protocol in known]
@@ -264,7 +264,7 @@ class Connection:
         self._down = Pipe(self._world, rng, frontends.latency_max)
         self._server: Server | None = None
         self._transport: Transport | None = None
-        self.protocol: OneWriteProtocol | None = None
+        self.protocol: HttpProtocol | None = None
         self._inbox: deque[bytes | Exception | None] = deque()
         """None: the client closed; an exception: it was reset."""
         self._up.push(self._arrive)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from artemis.api.server.turns import Turns
+from artemis.api.server.scheduler import FairScheduler
 
 PEER = ("127.0.0.1", 40_000)
 
@@ -61,7 +61,7 @@ class WorkClock:
     def work(self, seconds: float) -> None:
         self.now += seconds
 
-    def exhaust(self, turns: Turns) -> None:
+    def exhaust(self, scheduler: FairScheduler) -> None:
         """Let ``PEER`` take a second of the event loop, while another client wants it too."""
-        turns.share(PEER).run(self.work, 1.0)
-        turns.share(("192.0.2.1", 1)).run(self.work, 0.0)
+        scheduler.account(PEER).run(self.work, 1.0)
+        scheduler.account(("192.0.2.1", 1)).run(self.work, 0.0)

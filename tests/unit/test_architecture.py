@@ -117,7 +117,7 @@ BROAD_EXCEPTS = {
     "api/readers/borrowed.py:_answer": "the boundary of a request: it is logged, and the node answers it",
     "api/service/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
     "api/service/filters.py:kept": "a filter given by the user may raise anything, and look-ups must go on",
-    "api/server/turns.py:steps": "passes everything on to the work that it drives, as a task does",
+    "api/server/scheduler.py:run_coroutine": "passes everything on to the work that it drives, as a task does",
     "client/keeping.py:_keep_leases": "no lease may end because something failed once, such as a new thread",
     "client/keeping.py:_send_batch": "a transport given by the user may raise anything, and no lease may end for it",
     "client/keeping.py:_tell": "a callback given by the user may raise anything, and no lease may end for it",
@@ -138,7 +138,7 @@ CACHES = {
     "api/protocols/dns/clients.py:__init__": "4,096 addresses",
     "api/http/openapi/document.py:document": "one value",
     "api/http/openapi/document.py:page": "one value",
-    "api/server/turns.py:__init__": "4,096 addresses",
+    "api/server/scheduler.py:__init__": "4,096 addresses",
     "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
     "artemis/lower_case.py:_later": "one value",
 }

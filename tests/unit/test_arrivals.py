@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.server.arrivals import ELAPSED, GAP_SECONDS, Arrivals, backlog_of, budget_left
+from artemis.api.server.arrivals import ELAPSED, GAP_SECONDS, RequestAgeTracker, backlog_of, budget_left
 from artemis.api.server.stalls import INTERVAL_S
 from artemis.errors import Unavailable
 
@@ -33,10 +33,10 @@ class Loop:
     ready: list[Callable[[], None]] = field(default_factory=list)
     due: float = 0.0
     ages: list[tuple[float, float]] = field(default_factory=list)
-    """Of each request that was read: its real age, and the one that ``Arrivals`` names."""
+    """Of each request that was read: its real age, and the one that ``RequestAgeTracker`` names."""
 
     def __post_init__(self) -> None:
-        self.arrivals = Arrivals(lambda: bool(self.backlog), lambda: self.now)
+        self.age_tracker = RequestAgeTracker(lambda: bool(self.backlog), lambda: self.now)
 
     def arrive(self, connection: int) -> None:
         """A request comes, on an open connection or on a new one."""
@@ -61,12 +61,12 @@ class Loop:
         for connection in readable:
             self.now += pauses[1]
             for sent_at in connection.unread:
-                begun = self.arrivals.begun(connection.accepted_at)
-                self.ages.append((self.now - sent_at, self.arrivals.elapsed(begun)()))
+                begun = self.age_tracker.start(connection.accepted_at)
+                self.ages.append((self.now - sent_at, self.age_tracker.elapsed(begun)()))
             connection.unread = []
         self.now += pauses[2]
         if self.now >= self.due:
-            self.arrivals.tick(self.ready.append)
+            self.age_tracker.tick(self.ready.append)
             self.due = self.now + INTERVAL_S
 
 
@@ -115,7 +115,7 @@ def test_connections_that_wait_do_not_make_the_requests_on_open_ones_old() -> No
         loop.turn((0.0, 0.0, 0.001), [])
     for _ in range(3_000):
         loop.turn((0.001, 0.0, 0.001), [10_000, 10_000])
-        assert loop.arrivals.elapsed(loop.arrivals.begun(accepted_at=0.0))() == 0.0
+        assert loop.arrivals.elapsed(loop.arrivals.start(accepted_at=0.0))() == 0.0
     assert max(named for _, named in loop.ages) > 1.0, "who waited to be accepted"
 
 

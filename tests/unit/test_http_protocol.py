@@ -10,18 +10,18 @@ from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
 from artemis.api.server import slow_clients
-from artemis.api.server.admission import ALWAYS_SERVED
 from artemis.api.server.arrivals import ELAPSED
-from artemis.api.server.http_cycle import ANSWER, COPIED_BYTES_MAX, OneWriteCycle
+from artemis.api.server.connection_limiter import ALWAYS_SERVED
+from artemis.api.server.http_cycle import COPIED_BYTES_MAX, WHOLE_RESPONSE, RequestCycle
 from artemis.api.server.http_protocol import (
-    CHUNKS_PER_TURN,
+    CHUNKS_PER_ITERATION,
     HEAD_BYTES_MAX,
     PART_BYTES_MIN,
     SMALL_BYTES,
-    OneWriteProtocol,
+    HttpProtocol,
 )
 from artemis.api.server.lifecycle import uvicorn_config
-from artemis.api.server.slow_clients import SlowRequests
+from artemis.api.server.slow_clients import SlowClientMonitor
 from tests.support import sockets
 from tests.support.cycles import freed_at_once
 from tests.support.sockets import until
@@ -46,18 +46,18 @@ class Scene:
         config = uvicorn_config(self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock)
         config.load()
         self._config = config
-        self.turns = config.turns
-        self.budgets = config.turns.budgets
-        self.admission = config.admission
+        self.scheduler = config.scheduler
+        self.budgets = config.scheduler.budgets
+        self.limiter = config.limiter
         self.connect()
 
     def connect(self) -> None:
         self.transport = ToldTransport()
-        self.protocol = OneWriteProtocol(config=self._config, server_state=ServerState(), app_state={})
+        self.protocol = HttpProtocol(config=self._config, server_state=ServerState(), app_state={})
         self.protocol.connection_made(self.transport)
 
     @property
-    def cycle(self) -> OneWriteCycle:
+    def cycle(self) -> RequestCycle:
         """The last request."""
         assert self.protocol.cycle is not None
         return self.protocol.cycle
@@ -74,13 +74,13 @@ class Scene:
         self.ages_s.append(scope[ELAPSED]())
         await self.answer.wait()
         body, rest = (LONG[:9], (LONG[9:20], LONG[20:])) if scope["path"] == "/long" else (b"%d" % size, ())
-        assert ANSWER in scope["extensions"]
+        assert WHOLE_RESPONSE in scope["extensions"]
         if scope["path"] == "/plain":
             await send({"type": "http.response.start", "status": 200})
             await send({"type": "http.response.body", "body": body})
         else:
             head = b"content-length: %d\r\n" % len(body + b"".join(rest))
-            await send({"type": ANSWER, "status": 200, "head": head, "body": body, "rest": rest})
+            await send({"type": WHOLE_RESPONSE, "status": 200, "head": head, "body": body, "rest": rest})
         self.answered += 1
 
     def sent(self, data: bytes, piece: int) -> int:
@@ -104,7 +104,7 @@ def play(story: Callable[[Scene], Awaitable[None]]) -> None:
 @pytest.mark.parametrize("requests", [0, 1, 5])
 def test_a_connection_that_ends_before_its_answers_is_freed_at_once(requests: int) -> None:
     async def story(scene: Scene) -> None:
-        with freed_at_once(OneWriteProtocol):
+        with freed_at_once(HttpProtocol):
             scene.sent((b"GET / HTTP/1.1" + END) * requests, PIECE)
             scene.transport.close()
             scene.protocol.connection_lost(None)
@@ -167,10 +167,10 @@ def test_bodies_and_requests_one_after_another_are_not_taken_for_a_head(piece: i
 
 def test_a_turn_takes_a_limited_number_of_chunks() -> None:
     async def story(scene: Scene) -> None:
-        size = 10 * CHUNKS_PER_TURN
+        size = 10 * CHUNKS_PER_ITERATION
         head = b"POST /x HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n"
         scene.protocol.data_received(head + b"1\r\na\r\n" * size + b"0\r\n\r\n")
-        assert 0 < len(scene.cycle.body) < 3 * CHUNKS_PER_TURN
+        assert 0 < len(scene.cycle.body) < 3 * CHUNKS_PER_ITERATION
         await until(lambda: scene.transport.written.endswith(b"\r\n\r\n%d" % size))
 
     play(story)
@@ -192,8 +192,8 @@ def test_probes_are_answered_also_by_a_node_with_as_many_connections_as_it_may(p
     async def story(scene: Scene) -> None:
         for _ in range(10):
             transport = ToldTransport()
-            scene.admission.enter(transport, None)
-            scene.admission.spoke(transport)
+            scene.limiter.add(transport, None)
+            scene.limiter.mark_active(transport)
         scene.connect()
         scene.sent(b"GET %b HTTP/1.1\r\n\r\n" % path.encode(), PIECE)
         await until(lambda: scene.cycle.response_complete)
@@ -231,7 +231,7 @@ def test_of_thousands_of_requests_in_one_packet_few_are_begun_at_a_time(request_
         scene.protocol.data_received(request_text * number)
         assert len(scene.protocol.pipeline) <= PART_BYTES_MIN // 18
         assert not scene.transport.reading, "more would need more memory"
-        memory = scene.admission.memory
+        memory = scene.limiter.memory
         assert memory.used > 90_000
         scene.answer.set()
         await until(lambda: scene.transport.written.count(b"HTTP/1.1 200 ") == number)
@@ -302,7 +302,7 @@ def test_the_timer_of_an_earlier_answer_does_not_close_a_connection_that_is_in_u
 @pytest.mark.parametrize("size", [0, 2 * SMALL_BYTES])
 def test_requests_of_a_greedy_client_wait_for_its_turn(size: int) -> None:
     async def story(scene: Scene) -> None:
-        scene.clock.exhaust(scene.turns)
+        scene.clock.exhaust(scene.scheduler)
         scene.sent(b"GET /x HTTP/1.1\r\nx: %b\r\n\r\n" % (b"a" * size), 3 * SMALL_BYTES)
         greedy = scene.protocol
         scene.connect()
@@ -361,7 +361,7 @@ def test_an_answer_of_which_nothing_is_read_is_given_up(monkeypatch: pytest.Monk
                 scene.transport.unread -= 1
             return [scene.protocol]
 
-        slow = SlowRequests(connections)
+        slow = SlowClientMonitor(connections)
         slow.start(asyncio.get_running_loop())
         await until(lambda: scene.transport.aborted)
         slow.stop()
@@ -378,9 +378,9 @@ def test_an_answer_that_waits_behind_an_unread_one_takes_memory_too() -> None:
         scene.protocol.data_received(b"GET /long HTTP/1.1" + END)
         await until(lambda: len(scene.requests) == 2)
         assert scene.transport.resumes_at == 0
-        stalled = scene.admission.memory.used
+        stalled = scene.limiter.memory.used
         scene.protocol.resume_writing()
         await until(lambda: scene.answered == 2)
-        assert (stalled, scene.admission.memory.used) == (2 * len(LONG), 0)
+        assert (stalled, scene.limiter.memory.used) == (2 * len(LONG), 0)
 
     play(story)

@@ -52,8 +52,8 @@ class Scene:
         self.clock = WorkClock()
         config = uvicorn_config(self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock)
         config.load()
-        self.turns = config.turns
-        self.memory = config.admission.memory
+        self.scheduler = config.scheduler
+        self.memory = config.limiter.memory
         self.protocol = SocketProtocol(config=config, server_state=ServerState(), app_state={})
         self.protocol.connection_made(self.transport)
         self.protocol.data_received(first)
@@ -141,7 +141,7 @@ def test_a_client_may_leave_before_its_handshake_is_parsed() -> None:
 
 def test_messages_of_a_greedy_client_wait_for_its_turn() -> None:
     async def story(scene: Scene) -> None:
-        scene.clock.exhaust(scene.turns)
+        scene.clock.exhaust(scene.scheduler)
         scene.protocol.data_received(frame(0x81, b"hi"))
         for _ in range(9):
             await asyncio.sleep(0)
@@ -175,7 +175,7 @@ def test_reading_goes_on_whatever_has_paused_it(padding: int, steps: list[str | 
             if isinstance(step, int):
                 arrive(step)
             elif step == "greedy":
-                scene.clock.exhaust(scene.turns)
+                scene.clock.exhaust(scene.scheduler)
             elif step == "stall" and scene.transport.written:
                 scene.protocol.pause_writing()
             else:
@@ -303,7 +303,7 @@ def test_thousands_of_frames_at_once_are_parsed_in_parts_and_nothing_is_read_mea
         while done < pings:
             await asyncio.sleep(0)
             before, done = done, len(scene.transport.written) // len(PONG)
-            assert done - before <= socket_protocol.TURN_BYTES / len(PING) + 1
+            assert done - before <= socket_protocol.BYTES_PER_ITERATION / len(PING) + 1
             assert scene.transport.reading == (done == pings)
         assert scene.transport.written == PONG * pings
 
@@ -355,7 +355,7 @@ def test_fragments_of_any_size_are_one_message_and_empty_ones_cost_nothing() -> 
     async def story(scene: Scene) -> None:
         scene.protocol.data_received(frame(0x01, b"h"))
         for _ in range(5):
-            scene.protocol.data_received(frame(0x00, b"") * (socket_protocol.TURN_BYTES // 6))
+            scene.protocol.data_received(frame(0x00, b"") * (socket_protocol.BYTES_PER_ITERATION // 6))
         assert [len(kept) for kept in scene.protocol.frames] == [1]
         scene.protocol.data_received(frame(0x00, "\u00e9".encode()[:1]))
         scene.protocol.data_received(frame(0x80, "\u00e9".encode()[1:]))

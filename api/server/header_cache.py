@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 from artemis.api.http.cache import BoundedCache
 
 HEAD_END: Final = b"\r\n\r\n"
-KNOWN_HEAD_BYTES_MAX: Final = 1024
+CACHED_HEAD_BYTES_MAX: Final = 1024
 """Longer heads are parsed each time."""
-KNOWN_BYTES_MAX: Final = 4 * 1024 * 1024
+CACHE_BYTES_MAX: Final = 4 * 1024 * 1024
 """For about 2,000 heads: one for each length of a body."""
 _HEADER_BYTES: Final = 150
 """Memory of a parsed header besides its characters."""
@@ -47,15 +47,15 @@ def size_of(sent: bytes, head: Head) -> int:
     return 2 * len(sent) + _HEADER_BYTES * len(head.scope["headers"]) + _SCOPE_BYTES
 
 
-class KnownHeads:
+class ParsedHeaderCache:
     """The heads that all clients of a server sent."""
 
-    def __init__(self, bytes_max: int = KNOWN_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._kept = BoundedCache(bytes_max, size_of)
 
     def find(self, data: bytes) -> tuple[Mapping[str, Any], bytes] | None:
         """The parts of a scope, and the body, if ``data`` is one whole request with a known head."""
-        end = data.find(HEAD_END, 0, KNOWN_HEAD_BYTES_MAX) + len(HEAD_END)
+        end = data.find(HEAD_END, 0, CACHED_HEAD_BYTES_MAX) + len(HEAD_END)
         known = self._kept.get(data[:end])
         return None if known is None or len(data) != known.end else (known.scope, data[end:])
 
@@ -66,5 +66,5 @@ class KnownHeads:
         between them.
         """
         end = len(data) - body_bytes
-        if end <= KNOWN_HEAD_BYTES_MAX and data.find(HEAD_END) + len(HEAD_END) == end:
+        if end <= CACHED_HEAD_BYTES_MAX and data.find(HEAD_END) + len(HEAD_END) == end:
             self._kept.keep(data[:end], Head({name: scope[name] for name in _PARSED}, end, len(data)))

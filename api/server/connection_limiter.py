@@ -52,7 +52,7 @@ class Taken(NamedTuple):
     amount: int
 
 
-class Admission:
+class ConnectionLimiter:
     """The connections of one server, HTTP and WebSocket."""
 
     def __init__(self, budgets: Budgets, connections_max: int) -> None:
@@ -70,7 +70,7 @@ class Admission:
         self._refused: dict[Transport, str] = {}
         """The reason for each."""
 
-    def enter(self, transport: Transport, peer: Peer) -> None:
+    def add(self, transport: Transport, peer: Peer) -> None:
         """A connection was opened."""
         taken = Taken(self._budgets.client_at(peer), 1)
         reached = self._take(self._connections, taken, self._silent)
@@ -81,7 +81,7 @@ class Admission:
         if len(self._refused) > REFUSED_MAX:
             self._cut(next(iter(self._refused)))
 
-    def spoke(self, transport: Transport) -> None:
+    def mark_active(self, transport: Transport) -> None:
         """The first request has begun."""
         self._silent.pop(transport, None)
 
@@ -89,7 +89,7 @@ class Admission:
         """The reason not to serve the requests of a connection."""
         return self._refused.get(transport)
 
-    def wait(self, transport: Transport, peer: Peer, size: int) -> bool:
+    def set_buffered(self, transport: Transport, peer: Peer, size: int) -> bool:
         """``size`` bytes of the client wait for their turn, or for the rest of a message. False: there is no memory."""
         before = self._waiting.pop(transport, None)
         if before is not None:
@@ -118,7 +118,7 @@ class Admission:
         if taken is not None:
             self.memory.give(*taken)
 
-    def leave(self, transport: Transport) -> None:
+    def remove(self, transport: Transport) -> None:
         """The connection is closed. May be called again."""
         self._refused.pop(transport, None)
         self._silent.pop(transport, None)
@@ -147,5 +147,5 @@ class Admission:
                 return None
 
     def _cut(self, transport: Transport) -> None:
-        self.leave(transport)
+        self.remove(transport)
         transport.abort()

@@ -12,16 +12,16 @@ import pytest
 
 from artemis.api.server.handshakes import ACCEPT_SECONDS, Handshakes
 from artemis.api.server.limits import Budgets
-from artemis.api.server.turns import (
-    ALONE_SECONDS,
-    ALONE_TURN_SECONDS,
-    GREEDY_PART,
-    GREEDY_SECONDS,
-    LEAST_PART,
-    MODEST_SECONDS,
+from artemis.api.server.scheduler import (
+    BURST_SECONDS,
+    MINIMUM_SHARE,
     RESUMED_MAX,
-    Share,
-    Turns,
+    SLICE_SECONDS,
+    THROTTLED_SHARE,
+    UNCONTENDED_SECONDS,
+    UNCONTENDED_SLICE_SECONDS,
+    ClientAccount,
+    FairScheduler,
 )
 from tests.support.cycles import freed_at_once
 
@@ -56,10 +56,10 @@ class Loop(asyncio.SelectorEventLoop):
 class Scene:
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
-        self.turns = Turns(Budgets(exempt=("10.0.0.0/8",)), loop.time, lambda: loop.worked)
+        self.scheduler = FairScheduler(Budgets(exempt=("10.0.0.0/8",)), loop.time, lambda: loop.worked)
 
-    def share(self, host: str) -> Share:
-        return self.turns.share((host, 1))
+    def share(self, host: str) -> ClientAccount:
+        return self.scheduler.account((host, 1))
 
     def work(self, seconds: float) -> None:
         self.loop.now += seconds
@@ -71,7 +71,7 @@ class Scene:
             await asyncio.sleep(0)
 
     def task(self, host: str, seconds: float, steps: int = STEPS) -> asyncio.Task[None]:
-        return asyncio.ensure_future(self.share(host).steps(self.steps(seconds, steps)))
+        return asyncio.ensure_future(self.share(host).run_coroutine(self.steps(seconds, steps)))
 
     async def slowest(self, requests: int) -> float:
         """Seconds that the slowest of some honest requests took."""
@@ -80,7 +80,7 @@ class Scene:
             began = self.loop.now
             await self.task(HONEST, SHORT_S)
             took.append(self.loop.now - began)
-            await asyncio.sleep(ALONE_SECONDS / 4)
+            await asyncio.sleep(UNCONTENDED_SECONDS / 4)
         return max(took)
 
 
@@ -108,8 +108,8 @@ def test_a_request_waits_for_one_long_step_of_a_greedy_client_however_many_it_ha
 def test_many_short_steps_of_a_greedy_client_are_interrupted() -> None:
     async def story(scene: Scene) -> None:
         greedy = [scene.task(GREEDY, SHORT_S, 1000) for _ in range(500)]
-        assert await scene.slowest(1) <= MODEST_SECONDS + GREEDY_SECONDS + 3 * STEPS * SHORT_S
-        assert await scene.slowest(50) <= GREEDY_SECONDS + 2 * STEPS * SHORT_S
+        assert await scene.slowest(1) <= BURST_SECONDS + SLICE_SECONDS + 3 * STEPS * SHORT_S
+        assert await scene.slowest(50) <= SLICE_SECONDS + 2 * STEPS * SHORT_S
         assert not any(task.done() for task in greedy)
 
     play(story)
@@ -122,7 +122,7 @@ def test_greedy_clients_share_a_part_of_what_the_others_leave() -> None:
         while not few.done():
             await scene.slowest(1)
         taken_s = 2 * 20 * LONG_S / 2
-        assert GREEDY_PART <= taken_s / scene.loop.now <= 2 * GREEDY_PART
+        assert THROTTLED_SHARE <= taken_s / scene.loop.now <= 2 * THROTTLED_SHARE
         assert not any(task.done() for task in many)
 
     play(story)
@@ -134,7 +134,7 @@ def test_greedy_clients_get_a_little_when_the_others_leave_nothing() -> None:
         greedy = scene.task(GREEDY, LONG_S, 20)
         while not greedy.done():
             await asyncio.gather(*(scene.task(f"192.0.3.{number}", SHORT_S) for number in range(200)))
-        assert 20 * LONG_S / scene.loop.now == pytest.approx(LEAST_PART, rel=0.3)
+        assert 20 * LONG_S / scene.loop.now == pytest.approx(MINIMUM_SHARE, rel=0.3)
 
     play(story)
 
@@ -143,7 +143,7 @@ def test_greedy_clients_get_a_little_when_the_others_leave_nothing() -> None:
 def test_a_client_that_is_alone_loses_no_time(seconds: float) -> None:
     async def story(scene: Scene) -> None:
         await asyncio.gather(*(scene.task(GREEDY, seconds, 50) for _ in range(40)))
-        assert scene.loop.now == pytest.approx(40 * 50 * seconds, abs=3 * ALONE_SECONDS)
+        assert scene.loop.now == pytest.approx(40 * 50 * seconds, abs=3 * UNCONTENDED_SECONDS)
 
     play(story)
 
@@ -156,7 +156,7 @@ def test_a_client_that_is_alone_is_interrupted_only_in_long_turns(connections: i
         await asyncio.sleep(1.0)
         await asyncio.gather(*(scene.task(GREEDY, SHORT_S, 50) for _ in range(connections)))
         assert scene.loop.now == pytest.approx(1.0 + scene.loop.worked)
-        assert bool(scene.turns.budgets.waits) == (connections * SHORT_S > ALONE_TURN_SECONDS)
+        assert bool(scene.scheduler.budgets.waits) == (connections * SHORT_S > UNCONTENDED_SLICE_SECONDS)
 
     play(story)
 
@@ -168,8 +168,8 @@ def test_a_newcomer_waits_for_one_turn_of_a_client_that_was_alone(connections: i
         await asyncio.sleep(1.0)
         greedy = [scene.task(GREEDY, SHORT_S, 1000) for _ in range(connections)]
         await asyncio.sleep(after_s)
-        assert await scene.slowest(1) <= ALONE_TURN_SECONDS + GREEDY_SECONDS + 2 * STEPS * SHORT_S
-        assert await scene.slowest(50) <= GREEDY_SECONDS + 2 * STEPS * SHORT_S
+        assert await scene.slowest(1) <= UNCONTENDED_SLICE_SECONDS + SLICE_SECONDS + 2 * STEPS * SHORT_S
+        assert await scene.slowest(50) <= SLICE_SECONDS + 2 * STEPS * SHORT_S
         assert not any(task.done() for task in greedy)
 
     play(story)
@@ -189,12 +189,12 @@ def test_work_without_a_task_takes_turns_too() -> None:
 def test_a_client_that_was_greedy_is_forgiven() -> None:
     async def story(scene: Scene) -> None:
         scene.share(GREEDY).run(scene.work, LONG_S)
-        assert scene.share(GREEDY).must_wait
+        assert scene.share(GREEDY).is_throttled
         await asyncio.sleep(1.0)
         others = [scene.task("192.0.2.3", LONG_S, 100) for _ in range(10)]
         await asyncio.sleep(0)
-        assert scene.share("192.0.2.3").must_wait
-        assert not scene.share(GREEDY).must_wait
+        assert scene.share("192.0.2.3").is_throttled
+        assert not scene.share(GREEDY).is_throttled
         assert not any(task.done() for task in others)
 
     play(story)
@@ -210,7 +210,7 @@ def test_parsing_waits_and_counts_as_well() -> None:
 
         share = scene.share(GREEDY)
         share.run(parse)
-        assert share.must_wait
+        assert share.is_throttled
         for _ in range(3):
             share.run_later(parse)
         assert await scene.slowest(1) <= STEPS * SHORT_S * 2
@@ -251,9 +251,9 @@ def test_results_errors_and_cancellation_pass_through() -> None:
                 raise ValueError("late") from None
 
         with pytest.raises(ValueError, match="late"):
-            await share.steps(failing())
+            await share.run_coroutine(failing())
         never = asyncio.get_running_loop().create_future()
-        task = asyncio.ensure_future(share.steps(waiting()))
+        task = asyncio.ensure_future(share.run_coroutine(waiting()))
         await asyncio.sleep(0)
         task.cancel()
         assert await task == "cancelled"
@@ -271,7 +271,7 @@ def test_work_that_is_cancelled_while_it_waits_for_its_turn_is_told() -> None:
             finally:
                 told.set()
 
-        task = asyncio.ensure_future(scene.share(GREEDY).steps(waiting()))
+        task = asyncio.ensure_future(scene.share(GREEDY).run_coroutine(waiting()))
         await asyncio.sleep(0)
         scene.share(GREEDY).run(scene.work, LONG_S)
         await scene.task(HONEST, SHORT_S)
@@ -302,14 +302,14 @@ def test_nothing_of_a_request_that_failed_waits_for_a_garbage_collection() -> No
             await asyncio.get_running_loop().create_future()
 
         async def run(work: Coroutine[Any, Any, None]) -> None:
-            task = asyncio.ensure_future(scene.share(HONEST).steps(work))
+            task = asyncio.ensure_future(scene.share(HONEST).run_coroutine(work))
             await asyncio.sleep(0)
             task.cancel()
             await asyncio.wait((task,))
 
         await run(failing(Body()))
         await run(cancelled(Body()))
-        await asyncio.gather(scene.share(HONEST).steps(disappointed(Body())), return_exceptions=True)
+        await asyncio.gather(scene.share(HONEST).run_coroutine(disappointed(Body())), return_exceptions=True)
 
     with freed_at_once(Body):
         play(story)
@@ -320,7 +320,7 @@ def test_connections_of_one_address_share_and_those_of_a_balancer_do_not() -> No
         assert scene.share(GREEDY) is scene.share(GREEDY)
         assert scene.share(GREEDY) is not scene.share(HONEST)
         assert scene.share(BALANCER) is not scene.share(BALANCER)
-        assert scene.turns.share((GREEDY, 1), probes=True) is not scene.share(GREEDY)
+        assert scene.scheduler.account((GREEDY, 1), probes=True) is not scene.share(GREEDY)
 
     play(story)
 
@@ -358,7 +358,7 @@ def test_handshakes_count_as_the_time_of_their_client_and_hold_up_no_other(conne
 
         flood = [asyncio.ensure_future(shake_hands(GREEDY, 1000)) for _ in range(connections)]
         await scene.slowest(200)
-        assert scene.loop.worked <= 3 * GREEDY_PART * scene.loop.now
+        assert scene.loop.worked <= 3 * THROTTLED_SHARE * scene.loop.now
         began = scene.loop.now
         await shake_hands(HONEST, 1)
         assert scene.loop.now - began <= LONG_S

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from artemis.api.server.admission import REFUSED_MAX, Admission
+from artemis.api.server.connection_limiter import REFUSED_MAX, ConnectionLimiter
 from artemis.api.server.limits import Budgets
 from tests.support.transports import ToldTransport
 
@@ -13,24 +13,24 @@ MOST = 10
 class Scene:
     def __init__(self, bytes_max: int = 1_000) -> None:
         self.budgets = Budgets(bytes_max, client_percent=50)
-        self.admission = Admission(self.budgets, MOST)
+        self.limiter = ConnectionLimiter(self.budgets, MOST)
 
     def connect(self, peer: tuple[str, int], *, speaks: bool = True) -> ToldTransport:
         transport = ToldTransport()
-        self.admission.enter(transport, peer)
+        self.limiter.add(transport, peer)
         if speaks:
-            self.admission.spoke(transport)
+            self.limiter.mark_active(transport)
         return transport
 
     def is_served(self, transport: ToldTransport) -> bool:
-        return not transport.aborted and self.admission.refusal(transport) is None
+        return not transport.aborted and self.limiter.refusal(transport) is None
 
 
 def test_a_client_with_its_part_of_the_connections_is_refused_and_others_are_served() -> None:
     scene = Scene()
     own = [scene.connect(A) for _ in range(MOST)]
     assert [scene.is_served(each) for each in own] == [True] * 5 + [False] * 5
-    refusal = scene.admission.refusal(own[-1])
+    refusal = scene.limiter.refusal(own[-1])
     assert refusal is not None
     assert "5 of connections_max = 10" in refusal
     assert all(scene.is_served(scene.connect(B)) for _ in range(5))
@@ -52,8 +52,8 @@ def test_silent_connections_give_way_to_new_ones_the_oldest_first() -> None:
 def test_a_connection_keeps_its_place_until_it_is_closed() -> None:
     scene = Scene()
     own = [scene.connect(A) for _ in range(6)]
-    scene.admission.leave(own[0])
-    scene.admission.leave(own[0])
+    scene.limiter.remove(own[0])
+    scene.limiter.remove(own[0])
     assert not scene.is_served(own[5])
     assert scene.is_served(scene.connect(A))
     assert not scene.is_served(scene.connect(A))
@@ -70,13 +70,13 @@ def test_the_oldest_unread_answer_is_given_up_when_memory_is_short() -> None:
     a, b, c = scene.connect(A), scene.connect(B), scene.connect(C)
     for transport, peer in ((a, A), (b, B)):
         transport.unread = 5_000  # more than a client may have: for a single answer it is enough
-        scene.admission.stalled(transport, peer)
+        scene.limiter.stalled(transport, peer)
     assert [a.aborted, b.aborted] == [False, False]
     c.unread = 10
-    scene.admission.stalled(c, C)
+    scene.limiter.stalled(c, C)
     assert (a.aborted, b.aborted, c.aborted) == (True, False, False)
-    scene.admission.caught_up(c)
-    scene.admission.leave(b)
+    scene.limiter.caught_up(c)
+    scene.limiter.remove(b)
     assert scene.budgets.memory.used == 0
 
 
@@ -84,16 +84,16 @@ def test_an_unread_answer_counts_also_for_what_the_kernel_has_taken() -> None:
     scene = Scene(bytes_max=1_000)
     a = scene.connect(A)
     a.unread = 10
-    scene.admission.stalled(a, A, 400)
+    scene.limiter.stalled(a, A, 400)
     assert scene.budgets.memory.used == 400
 
 
 def test_what_waits_for_its_turn_takes_memory() -> None:
     scene = Scene(bytes_max=1_000)
     a = scene.connect(A)
-    assert scene.admission.wait(a, A, 500)
-    assert scene.admission.wait(a, A, 400)
+    assert scene.limiter.set_buffered(a, A, 500)
+    assert scene.limiter.set_buffered(a, A, 400)
     assert scene.budgets.memory.used == 400
-    assert not scene.admission.wait(a, A, 501)
-    scene.admission.leave(a)
+    assert not scene.limiter.set_buffered(a, A, 501)
+    scene.limiter.remove(a)
     assert scene.budgets.memory.used == 0

@@ -14,8 +14,8 @@ from uvicorn.server import ServerState
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
-from artemis.api.server.http_protocol import OneWriteProtocol
-from artemis.api.server.known_heads import KNOWN_HEAD_BYTES_MAX, KnownHeads
+from artemis.api.server.header_cache import CACHED_HEAD_BYTES_MAX, ParsedHeaderCache
+from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from tests.support.http import NOW_MS, camel_instance
 from tests.support.loopback import LoopbackCluster
@@ -100,13 +100,13 @@ class Server:
         app = create_app(LoopbackCluster("n1")["n1"], HttpSettings(), now_ms=lambda: NOW_MS, metrics=self.metrics)
         self._config = uvicorn_config(app, connections_max=CONNECTIONS_MAX, keep_alive_s=5, shutdown_timeout_s=1)
         self._config.load()
-        self._config.heads = KnownHeads(known_bytes)
+        self._config.header_cache = ParsedHeaderCache(known_bytes)
         if not known_bytes:
             self._config.brief_paths = frozenset()
 
-    def connect(self) -> tuple[ToldTransport, OneWriteProtocol]:
+    def connect(self) -> tuple[ToldTransport, HttpProtocol]:
         transport = ToldTransport()
-        protocol = OneWriteProtocol(config=self._config, server_state=ServerState(), app_state={})
+        protocol = HttpProtocol(config=self._config, server_state=ServerState(), app_state={})
         protocol.connection_made(transport)
         return transport, protocol
 
@@ -180,20 +180,20 @@ def test_the_handshake_of_a_refused_connection_is_read_again() -> None:
             served.data_received(REQUESTS[-2])  # a silent one would give way
         written, _ = await server.answers([Packet(handshake, True)])
         assert written.startswith(b"HTTP/1.1 503")
-        assert served._heads.find(REQUESTS[-2]) is not None
-        assert served._heads.find(handshake) is None
+        assert served._header_cache.find(REQUESTS[-2]) is not None
+        assert served._header_cache.find(handshake) is None
 
     asyncio.run(story())
 
 
 def test_the_memory_for_heads_is_bounded() -> None:
-    heads = KnownHeads(100_000)
+    heads = ParsedHeaderCache(100_000)
     scope = dict.fromkeys(("type", "asgi", "http_version", "root_path", "method", "path", "raw_path"), "")
     scope |= {"query_string": "", "extensions": "", "headers": [(b"a", b"b")]}  # type: ignore[dict-item]
     requests = [b"GET /%d HTTP/1.1\r\na: b\r\n\r\n" % number for number in range(1_000)]
     for data in requests:
         heads.keep(data, scope, 0)
     assert 50 <= sum(heads.find(data) is not None for data in requests) <= 100
-    long = b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * KNOWN_HEAD_BYTES_MAX)
+    long = b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * CACHED_HEAD_BYTES_MAX)
     heads.keep(long, scope, 0)
     assert heads.find(long) is None

@@ -6,11 +6,11 @@ from typing import Protocol, runtime_checkable
 
 import uvicorn
 
-from artemis.api.server.admission import Admission
-from artemis.api.server.arrivals import Arrivals
-from artemis.api.server.known_heads import KnownHeads
+from artemis.api.server.arrivals import RequestAgeTracker
+from artemis.api.server.connection_limiter import ConnectionLimiter
+from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.limits import Budgets
-from artemis.api.server.turns import Turns
+from artemis.api.server.scheduler import FairScheduler
 
 
 @runtime_checkable
@@ -19,7 +19,7 @@ class NodeApplication(Protocol):
 
     budgets: Budgets
     brief_paths: frozenset[str]
-    """Their handlers end within a time budget, and need no task (``Share.step``)."""
+    """Their handlers end within a time budget, and need no task (``ClientAccount.step``)."""
 
     def has_socket(self, path: str) -> bool:
         """True if a WebSocket is served at ``path``, which is as it was sent."""
@@ -31,8 +31,8 @@ class NodeApplication(Protocol):
 class ServerConfig(uvicorn.Config):
     """uvicorn's configuration, and what the protocols of all connections share."""
 
-    arrivals: Arrivals
-    admission: Admission
-    turns: Turns
-    heads: KnownHeads
+    age_tracker: RequestAgeTracker
+    limiter: ConnectionLimiter
+    scheduler: FairScheduler
+    header_cache: ParsedHeaderCache
     brief_paths: frozenset[str]
