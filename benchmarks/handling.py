@@ -4,6 +4,9 @@ The server's protocol gets the bytes of requests, and its answers go nowhere. Be
 registry in memory, whose barriers and proposals are answered in the next turn of the loop, as those of a cluster are
 answered later. Each figure is the least of several rounds, in microseconds of processor time per request.
 
+``--against COMMIT`` measures that commit of this repository too. Each version runs in a process of its own, and their
+rounds alternate, so that both meet the same load on the machine. The ratio is the median over the pairs of rounds.
+
 Instructions are free of noise: ``valgrind --tool=callgrind python -m benchmarks handling --only heartbeat --rounds 1``.
 """
 
@@ -11,8 +14,15 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import io
+import statistics
+import subprocess
+import sys
+import tarfile
+import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import click
@@ -33,6 +43,20 @@ from artemis.outcomes import Outcome
 CONNECTIONS = 32
 INSTANCES = 10
 PORT = 8080
+ROOT = Path(__file__).resolve().parents[1]
+
+WORKER = """
+import asyncio, gc, os, sys, uvloop
+import artemis
+from benchmarks import handling
+assert artemis.__file__.startswith(os.getcwd()), artemis.__file__
+gc.set_threshold(*handling.GC_THRESHOLDS)
+for line in sys.stdin:
+    name, number = line.split()
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        print(runner.run(handling.measure(name, int(number), 1)), flush=True)
+"""
+"""Measures one round for each line of input, with the ``handling`` of the commit in its working directory."""
 
 
 class LaterNode(_Node):
@@ -191,13 +215,56 @@ async def measure(name: str, number: int, rounds: int) -> float:
     return min(found) / number * 1e6
 
 
+def start_worker(directory: Path | str) -> subprocess.Popen[str]:
+    """Start a ``WORKER`` on the source tree in ``directory``."""
+    command = (sys.executable, "-c", WORKER)
+    return subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+
+def measure_in(worker: subprocess.Popen[str], name: str, number: int) -> float:
+    """Microseconds for one request, in one round of ``worker``."""
+    assert worker.stdout is not None
+    print(name, number, file=worker.stdin, flush=True)
+    line = worker.stdout.readline()
+    if not line:
+        raise click.ClickException("a measuring process has failed; its error is above")
+    return float(line)
+
+
+def compare(commit: str, names: list[str], number: int, rounds: int) -> dict[str, float]:
+    """Print the cost of each request in ``commit`` and in the working tree. Returns the ratios."""
+    archive = subprocess.run(("git", "archive", commit), cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        raise click.BadParameter(archive.stderr.decode().strip(), param_hint="--against")
+    ratios = {}
+    with tempfile.TemporaryDirectory() as directory:
+        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+            files.extractall(directory, filter="data")
+        with start_worker(directory) as theirs, start_worker(ROOT) as ours:
+            print(f"{'':15} {commit:>9} {'this tree':>9} ratio")
+            for name in names:
+                pairs = [(measure_in(theirs, name, number), measure_in(ours, name, number)) for _ in range(rounds)]
+                before, after = map(min, zip(*pairs, strict=True))
+                ratios[name] = statistics.median(new / old for old, new in pairs)
+                print(f"{name:15} {before:6.1f} µs {after:6.1f} µs {ratios[name]:5.2f}", flush=True)
+    return ratios
+
+
 @click.command()
 @click.option("--only", type=click.Choice(list(REQUESTS)), help="One kind of request.")
 @click.option("--requests", "number", type=click.IntRange(CONNECTIONS), default=5_000, show_default=True)
 @click.option("--rounds", type=click.IntRange(1), default=15, show_default=True)
-def main(only: str | None, number: int, rounds: int) -> None:
+@click.option("--against", metavar="COMMIT", help="Measure this commit too, and print the ratios.")
+@click.option("--ratio-max", type=float, default=1.1, show_default=True, help="With --against: fail above this ratio.")
+def main(only: str | None, number: int, rounds: int, against: str | None, ratio_max: float) -> None:
     """Measure what a request costs the event loop."""
+    names = [only] if only else list(REQUESTS)
+    if against is not None:
+        slower = [name for name, ratio in compare(against, names, number, rounds).items() if ratio > ratio_max]
+        if slower:
+            raise click.ClickException(f"more than {ratio_max:g} times the cost of {against}: {', '.join(slower)}")
+        return
     gc.set_threshold(*GC_THRESHOLDS)
-    for name in [only] if only else REQUESTS:
+    for name in names:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             print(f"{name:15} {runner.run(measure(name, number, rounds)):6.1f} µs")

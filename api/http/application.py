@@ -66,7 +66,6 @@ class Application(Starlette):
         self._fast_routes = {
             path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
         }
-        self.brief_paths = frozenset(self._fast_routes)
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
         sockets.open |= {route.operation: 0 for route in self._socket_routes.values()}
 

@@ -17,7 +17,6 @@ from email.utils import formatdate
 import uvloop
 from msgspec.structs import replace
 from starlette.types import Message
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import AccessSettings, HttpSettings
@@ -28,8 +27,8 @@ from artemis.api.readers.heads import REQUEST_BYTES_MAX, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Batch, Loan, Report, Settings
 from artemis.api.server import logs
 from artemis.api.server.arrivals import CLOCK, RequestAgeTracker
-from artemis.api.server.header_cache import Head
-from artemis.api.server.http_cycle import WHOLE_RESPONSE
+from artemis.api.server.header_cache import ParsedHead
+from artemis.api.server.http_cycle import WHOLE_RESPONSE, status_line
 from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.stalls import StallMonitor
@@ -171,9 +170,9 @@ class Borrowed:
             self.give_back()
         elif len(self._received) == head.end:
             self._answering = True
-            self._account.resume(self._answer(head))
+            self._task = owner.loop.create_task(self._account.run_coroutine(self._answer(head)))
 
-    async def _answer(self, head: Head) -> None:
+    async def _answer(self, head: ParsedHead) -> None:
         owner, scope = self._owner, {**head.scope, **self._place}
         self._body = self._received[head.start :]
         try:
@@ -199,7 +198,7 @@ class Borrowed:
         body, rest = message["body"], message["rest"]
         if len(body) + sum(map(len, rest)) > ANSWER_BYTES_MAX:
             return
-        data = b"".join((STATUS_LINE[message["status"]], self._owner.date, message["head"], b"\r\n", body, *rest))
+        data = b"".join((status_line(message["status"]), self._owner.date, message["head"], b"\r\n", body, *rest))
         try:
             self._unsent = data[self._socket.send(data) :]
         except OSError:  # full or broken: the node finds out which

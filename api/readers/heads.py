@@ -8,11 +8,10 @@ import httptools
 
 from artemis.api.http.cache import BoundedCache
 from artemis.api.http.routing import ApiRoute
-from artemis.api.server.header_cache import CACHE_BYTES_MAX, Head, size_of
+from artemis.api.server.header_cache import CACHE_BYTES_MAX, ParsedHead, size_of
 
 OPERATIONS = ("lookup", "service", "services", "delta")
-"""They change nothing and have no rate limit, so the node can answer one again that a reader has begun. They
-run without a task there (``ClientAccount.step``)."""
+"""They change nothing and have no rate limit, so the node can answer one again that a reader has begun."""
 REQUEST_BYTES_MAX = 8 * 1024
 
 
@@ -28,13 +27,13 @@ class LookupHeads:
         self._paths = {path.encode() for path, route in routes.items() if route.operation in OPERATIONS}
         self._kept = BoundedCache(CACHE_BYTES_MAX, size_of)
 
-    def find(self, data: bytes) -> Head | None:
+    def find(self, data: bytes) -> ParsedHead | None:
         """The head, if ``data`` is a small, ordinary look-up and nothing more. Its body may be incomplete."""
         sent = data[: data.find(b"\r\n\r\n", 0, REQUEST_BYTES_MAX) + 4]
         head = self._kept.get(sent) or self._parse(sent)
         return head if head is not None and len(data) <= head.end < REQUEST_BYTES_MAX else None
 
-    def _parse(self, sent: bytes) -> Head | None:
+    def _parse(self, sent: bytes) -> ParsedHead | None:
         method, _, rest = sent.partition(b" ")
         url, _, rest = rest.partition(b" ")
         path = url.partition(b"?")[0]
@@ -54,6 +53,6 @@ class LookupHeads:
         if not length.isdigit() or len(length) > 9:
             return None
         scope = {"method": method.decode(), "path": path.decode(), "query_string": query, "headers": headers}
-        head = Head(scope, len(sent), len(sent) + int(length))
+        head = ParsedHead(scope, len(sent), len(sent) + int(length))
         self._kept.keep(sent, head)
         return head

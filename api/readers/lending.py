@@ -130,7 +130,7 @@ class LendingProtocol(HttpProtocol):
         self._readers = readers
 
     def data_received(self, data: bytes) -> None:
-        if self.idle and self._is_between:
+        if self.idle and self._between_requests:
             self._lookups = self._lookups + 1 if self._readers.heads.find(data) else 0
             if self._lookups >= LOOKUPS_IN_A_ROW and not self.transport.get_write_buffer_size() and self._lend(data):
                 return

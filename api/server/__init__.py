@@ -1,1 +1,1 @@
-"""uvicorn with limits: protocols, slow clients, signals, logs and stalls of the event loop."""
+"""The HTTP server: uvicorn with limits, fair scheduling and request ages. No other package imports uvicorn."""

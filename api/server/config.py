@@ -1,4 +1,4 @@
-"""What all connections of a server share, and what they ask of its application."""
+"""The objects that all connections of a server share, and what the server needs from its application."""
 
 from __future__ import annotations
 
@@ -15,24 +15,21 @@ from artemis.api.server.scheduler import FairScheduler
 
 @runtime_checkable
 class NodeApplication(Protocol):
-    """What the server asks of the application of a node. Others are served without."""
+    """Hooks of a node's application. The server also runs plain ASGI applications that lack them."""
 
     budgets: Budgets
-    brief_paths: frozenset[str]
-    """Their handlers end within a time budget, and need no task (``ClientAccount.step``)."""
 
     def has_socket(self, path: str) -> bool:
-        """True if a WebSocket is served at ``path``, which is as it was sent."""
+        """Whether a WebSocket is served at ``path``, which is given as it was sent."""
 
     def drain(self) -> None:
-        """Answer requests that wait for something to happen: the server closes."""
+        """Complete requests that wait for an event, because the server is about to close."""
 
 
 class ServerConfig(uvicorn.Config):
-    """uvicorn's configuration, and what the protocols of all connections share."""
+    """uvicorn's configuration, which is the only object it passes to every connection, with our shared objects."""
 
     age_tracker: RequestAgeTracker
     limiter: ConnectionLimiter
     scheduler: FairScheduler
     header_cache: ParsedHeaderCache
-    brief_paths: frozenset[str]

@@ -1,16 +1,16 @@
-"""Which connections are served, and which are cut when there are too many or too much waits in them.
+"""Limits the number of connections, and the memory that is buffered for them.
 
-Whether a connection is served is decided when it opens, and holds until it closes. So clients that are connected keep
-their place, among them the members and the probes of a platform.
+Whether a connection is served is decided when it opens and never changes. So connected clients keep their place.
 
-*Silent connections give way.* At a limit, a new connection takes the place of the oldest one that has sent no request.
-So connections that only wait keep nobody out.
+*Silent connections are evicted.* At the limit, a new connection replaces the oldest one that has sent no request, so
+connections that only wait lock nobody out.
 
-*Refusals.* Without such a connection, the new one is refused: its request gets HTTP 503 with the limit and its setting.
-``REFUSED_MAX`` refused connections stay open to hear this. Then the oldest of them is cut, so a probe always gets in.
+*Refusals.* If there is no silent connection, the new one is refused: its request gets HTTP 503 with the name of the
+setting. Up to ``REFUSED_MAX`` refused connections stay open for that. Then the oldest is aborted, so that a probe
+always gets in.
 
-*Unread answers* and requests that wait take memory. At its limit, the oldest unread answer is given up, and a client
-that sends ahead is cut.
+*Memory.* Unread responses and unparsed requests count towards ``held_bytes_max``. At that limit the oldest unread
+response is dropped, and a client that pipelines further requests is disconnected.
 """
 
 from __future__ import annotations
@@ -19,133 +19,122 @@ from asyncio import Transport
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
-from uvicorn._types import ASGIReceiveCallable, ASGISendCallable, Scope
+from starlette.responses import PlainTextResponse
 
 from artemis.api.server.limits import Budget, Budgets, Client, LimitReached
 
 REFUSED_MAX: Final = 100
-"""More would use up the files that the journal and the links need."""
+"""More would use up the file descriptors that the journal and the connections between members need."""
 ALWAYS_SERVED: Final = frozenset(("/livez", "/health", "/readyz", "/metrics", "/artemis/api/status/node.json"))
-"""Probes. The last one is asked by clients, and by members of version 0.1.0."""
+"""Paths of probes. Clients and members of version 0.1.0 call the last one."""
 
 Peer = tuple[str, int] | None
-"""Address and port of the other end."""
+"""Address and port of the other end of a connection."""
 
 
-async def refuse(reason: str, _scope: Scope, _receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
-    """The application of refused connections: HTTP 503, nothing applied."""
-    body = reason.encode()
-    headers = [
-        (b"content-type", b"text/plain; charset=utf-8"),
-        (b"content-length", b"%d" % len(body)),
-        (b"connection", b"close"),
-        (b"x-artemis-outcome", b"not-applied"),
-    ]
-    await send({"type": "http.response.start", "status": HTTPStatus.SERVICE_UNAVAILABLE, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
+def refusal_response(reason: str) -> PlainTextResponse:
+    """The response to every request on a refused connection."""
+    headers = {"connection": "close", "x-artemis-outcome": "not-applied"}
+    return PlainTextResponse(reason, HTTPStatus.SERVICE_UNAVAILABLE, headers)
 
 
-class Taken(NamedTuple):
-    """What a connection has of a budget."""
+class Allocation(NamedTuple):
+    """What one connection has acquired of a resource limit."""
 
     client: Client
     amount: int
 
 
 class ConnectionLimiter:
-    """The connections of one server, HTTP and WebSocket."""
+    """Tracks the HTTP and WebSocket connections of one server."""
 
     def __init__(self, budgets: Budgets, connections_max: int) -> None:
         self._budgets = budgets
         self.memory = budgets.memory
         self._connections = budgets.budget("connections_max", connections_max)
-        self._served: dict[Transport, Taken] = {}
-        self._waiting: dict[Transport, Taken] = {}
-        """Bytes that were read and not used yet."""
-        # In these, the oldest connection is first.
-        self._silent: dict[Transport, Taken] = {}
-        """Those of ``_served`` that have sent no request."""
-        self._unread: dict[Transport, Taken] = {}
+        self._served: dict[Transport, Allocation] = {}
+        self._buffered: dict[Transport, Allocation] = {}
+        """Bytes that were received and not yet processed."""
+        # The remaining dictionaries are eviction queues: the oldest connection is first.
+        self._silent: dict[Transport, Allocation] = {}
+        """Served connections that have sent no request."""
+        self._unread: dict[Transport, Allocation] = {}
         """Bytes that the client has not read."""
-        self._refused: dict[Transport, str] = {}
-        """The reason for each."""
+        self._refused: dict[Transport, None] = {}
 
-    def add(self, transport: Transport, peer: Peer) -> None:
-        """A connection was opened."""
-        taken = Taken(self._budgets.client_at(peer), 1)
-        reached = self._take(self._connections, taken, self._silent)
-        if reached is None:
-            self._served[transport] = self._silent[transport] = taken
-            return
-        self._refused[transport] = str(reached)
+    def add(self, transport: Transport, peer: Peer) -> str | None:
+        """Admit a new connection. Returns the reason if it is refused."""
+        allocation = Allocation(self._budgets.client_at(peer), 1)
+        reason = self._acquire(self._connections, allocation, self._silent)
+        if reason is None:
+            self._served[transport] = self._silent[transport] = allocation
+            return None
+        self._refused[transport] = None
         if len(self._refused) > REFUSED_MAX:
-            self._cut(next(iter(self._refused)))
+            self._abort(next(iter(self._refused)))
+        return reason
 
     def mark_active(self, transport: Transport) -> None:
-        """The first request has begun."""
+        """Protect a connection from eviction, because its first request has arrived."""
         self._silent.pop(transport, None)
 
-    def refusal(self, transport: Transport) -> str | None:
-        """The reason not to serve the requests of a connection."""
-        return self._refused.get(transport)
-
     def set_buffered(self, transport: Transport, peer: Peer, size: int) -> bool:
-        """``size`` bytes of the client wait for their turn, or for the rest of a message. False: there is no memory."""
-        before = self._waiting.pop(transport, None)
+        """Record that ``size`` received bytes wait to be processed. Returns False if there is no memory for them."""
+        before = self._buffered.pop(transport, None)
         if before is not None:
             self.memory.give(*before)
         if size:
-            taken = Taken(self._budgets.client_at(peer), size)
-            if self._take(self.memory, taken, {}) is not None:
+            allocation = Allocation(self._budgets.client_at(peer), size)
+            if self._acquire(self.memory, allocation, {}) is not None:
                 return False
-            self._waiting[transport] = taken
+            self._buffered[transport] = allocation
         return True
 
-    def stalled(self, transport: Transport, peer: Peer, kept_bytes: int = 0) -> None:
-        """The client does not read as fast as it gets bytes. ``kept_bytes``: its answers, all still in memory."""
+    def stalled(self, transport: Transport, peer: Peer, response_bytes: int = 0) -> None:
+        """Record that a client reads too slowly. ``response_bytes``: the size of its responses still in memory."""
         self.caught_up(transport)
-        # A single answer may be larger than the limit, for a client that has no other.
-        size = min(max(transport.get_write_buffer_size(), kept_bytes), self.memory.client_most)
-        taken = Taken(self._budgets.client_at(peer), size)
-        if self._take(self.memory, taken, self._unread) is None:
-            self._unread[transport] = taken
+        # Capped, so that a client may still receive a single response that is larger than its limit.
+        size = min(max(transport.get_write_buffer_size(), response_bytes), self.memory.client_most)
+        allocation = Allocation(self._budgets.client_at(peer), size)
+        if self._acquire(self.memory, allocation, self._unread) is None:
+            self._unread[transport] = allocation
         else:
             transport.abort()
 
     def caught_up(self, transport: Transport) -> None:
-        """The client has read everything."""
-        taken = self._unread.pop(transport, None)
-        if taken is not None:
-            self.memory.give(*taken)
+        """Record that a client has read everything."""
+        allocation = self._unread.pop(transport, None)
+        if allocation is not None:
+            self.memory.give(*allocation)
 
     def remove(self, transport: Transport) -> None:
-        """The connection is closed. May be called again."""
+        """Release everything that a closed connection holds. Idempotent."""
         self._refused.pop(transport, None)
         self._silent.pop(transport, None)
-        for budget, held in (
-            (self._connections, self._served),
-            (self.memory, self._waiting),
-            (self.memory, self._unread),
-        ):
-            taken = held.pop(transport, None)
-            if taken is not None:
-                budget.give(*taken)
+        self.set_buffered(transport, None, 0)
+        self.caught_up(transport)
+        allocation = self._served.pop(transport, None)
+        if allocation is not None:
+            self._connections.give(*allocation)
 
-    def _take(self, budget: Budget, taken: Taken, others: dict[Transport, Taken]) -> LimitReached | None:
-        """Take something. At a limit, cut the oldest of ``others`` first: of the same client, if the limit is its."""
+    def _acquire(self, limit: Budget, wanted: Allocation, evictable: dict[Transport, Allocation]) -> str | None:
+        """Acquire ``wanted``, evicting the oldest connections as needed. Returns the reason if that is not enough.
+
+        A client that is at its own limit evicts only its own connections.
+        """
         while True:
             try:
-                budget.take(*taken)
+                limit.take(*wanted)
             except LimitReached as reached:
-                for transport, of_other in others.items():
-                    if of_other.client == taken.client or not reached.by_client:
-                        self._cut(transport)
+                for transport, allocation in evictable.items():
+                    if allocation.client == wanted.client or not reached.by_client:
+                        self._abort(transport)
                         break
                 else:
-                    return reached
+                    return reached.message
             else:
                 return None
 
-    def _cut(self, transport: Transport) -> None:
+    def _abort(self, transport: Transport) -> None:
         self.remove(transport)
         transport.abort()

@@ -1,8 +1,7 @@
-"""Heads of requests that were parsed before.
+"""A cache of parsed request heads.
 
-A client sends the same head again and again. Finding its bytes in a dictionary takes a tenth of the time that the
-parser takes with its calls for each header. Everything after the parser is the same for both: nothing is remembered
-but what the parser made of these bytes.
+Clients send the same head again and again. Looking its bytes up takes a tenth of the time that the parser needs with
+its callback for each header. Only the parser's output is cached, so everything after it is the same on a hit or a miss.
 """
 
 from __future__ import annotations
@@ -16,11 +15,10 @@ HEAD_END: Final = b"\r\n\r\n"
 CACHED_HEAD_BYTES_MAX: Final = 1024
 """Longer heads are parsed each time."""
 CACHE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""For about 2,000 heads: one for each length of a body."""
-_HEADER_BYTES: Final = 150
-"""Memory of a parsed header besides its characters."""
-_SCOPE_BYTES: Final = 1000
-_PARSED: Final = (
+"""Room for about 2,000 heads. Each content length makes a different one."""
+_HEADER_OVERHEAD_BYTES: Final = 150
+_SCOPE_OVERHEAD_BYTES: Final = 1000
+_HEAD_KEYS: Final = (
     "type",
     "asgi",
     "http_version",
@@ -31,40 +29,39 @@ _PARSED: Final = (
     "raw_path",
     "query_string",
 )
-"""Keys of a scope that depend on nothing but the head."""
+"""The keys of a scope that depend only on the head."""
 
 
-class Head(NamedTuple):
-    """The part of an ASGI scope that a head gives, and where the body begins and ends."""
+class ParsedHead(NamedTuple):
+    """The part of an ASGI scope that comes from the head, and the offsets at which the body starts and ends."""
 
     scope: Mapping[str, Any]
     start: int
     end: int
 
 
-def size_of(sent: bytes, head: Head) -> int:
-    """The memory that a kept head takes."""
-    return 2 * len(sent) + _HEADER_BYTES * len(head.scope["headers"]) + _SCOPE_BYTES
+def size_of(sent: bytes, head: ParsedHead) -> int:
+    """Estimate the memory of one cache entry."""
+    return 2 * len(sent) + _HEADER_OVERHEAD_BYTES * len(head.scope["headers"]) + _SCOPE_OVERHEAD_BYTES
 
 
 class ParsedHeaderCache:
-    """The heads that all clients of a server sent."""
+    """Parsed heads by their bytes, shared by all connections of a server."""
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
-        self._kept = BoundedCache(bytes_max, size_of)
+        self._entries = BoundedCache(bytes_max, size_of)
 
-    def find(self, data: bytes) -> tuple[Mapping[str, Any], bytes] | None:
-        """The parts of a scope, and the body, if ``data`` is one whole request with a known head."""
-        end = data.find(HEAD_END, 0, CACHED_HEAD_BYTES_MAX) + len(HEAD_END)
-        known = self._kept.get(data[:end])
-        return None if known is None or len(data) != known.end else (known.scope, data[end:])
+    def find(self, data: bytes) -> ParsedHead | None:
+        """Return the parsed head if ``data`` is exactly one request and its head is cached."""
+        head = self._entries.get(data[: data.find(HEAD_END, 0, CACHED_HEAD_BYTES_MAX) + len(HEAD_END)])
+        return head if head is not None and len(data) == head.end else None
 
-    def keep(self, data: bytes, scope: Mapping[str, Any], body_bytes: int) -> None:
-        """Remember a request that the parser took: ``data`` and nothing else.
+    def put(self, data: bytes, scope: Mapping[str, Any], body_bytes: int) -> None:
+        """Cache the head of ``data``, which the parser has accepted as exactly one request.
 
-        The head alone must tell where the body ends. That is so if all after the head is body: chunks have lengths
-        between them.
+        The head alone must determine where the body ends. That holds if everything after the head is body, which
+        excludes chunked encoding.
         """
         end = len(data) - body_bytes
         if end <= CACHED_HEAD_BYTES_MAX and data.find(HEAD_END) + len(HEAD_END) == end:
-            self._kept.keep(data[:end], Head({name: scope[name] for name in _PARSED}, end, len(data)))
+            self._entries.keep(data[:end], ParsedHead({key: scope[key] for key in _HEAD_KEYS}, end, len(data)))

@@ -1,10 +1,8 @@
-"""One HTTP request of a connection, and its answer.
+"""One HTTP request on a connection, and its response.
 
-*Answers in one write.* uvicorn checks each header with two regular expressions and writes head and body separately.
-That costs two system calls and ten microseconds, although most headers are constants here. A scope of this server has
-the extension ``artemis.answer``: an application may send one message of this type with ``status``, ``head`` (header
-lines, each ended by CRLF, with content-length), ``body``, and ``rest`` with the further pieces of a long body. Other
-messages are handled by uvicorn.
+uvicorn validates each header with two regular expressions and writes head and body separately: two system calls and
+ten microseconds, although most of our headers are constants. So scopes have the ASGI extension ``WHOLE_RESPONSE``, with
+which an application may send a complete, already encoded response in one message. uvicorn handles all other messages.
 """
 
 from __future__ import annotations
@@ -13,36 +11,41 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, TypedDict, cast
 
-from uvicorn._types import ASGI3Application, ASGIReceiveEvent, ASGISendEvent, HTTPScope
+from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
 from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
-from artemis.api.server.scheduler import ClientAccount
-
-WHOLE_RESPONSE: Final = "artemis.answer"
+WHOLE_RESPONSE: Final = "artemis.response"
 COPIED_BYTES_MAX: Final = 64 * 1024
 """A longer body is written separately: copying it would take longer than a second write."""
 
 
-class WholeAnswer(TypedDict):
-    """An ASGI message with a complete answer."""
+class WholeResponse(TypedDict):
+    """An ASGI message with a complete response."""
 
-    type: Literal["artemis.answer"]
+    type: Literal["artemis.response"]
     status: int
     head: bytes
+    """Header lines, each ended by CRLF, including content-length."""
     body: bytes
     rest: Sequence[bytes]
+    """Further pieces of a long body."""
 
 
-class Flow(FlowControl):
-    """Does not read while ``full``, whoever wants more."""
+def status_line(status: int) -> bytes:
+    """The first line of an HTTP/1.1 response, with its CRLF."""
+    return STATUS_LINE[status]
+
+
+class BoundedFlowControl(FlowControl):
+    """Flow control that keeps reading paused while the input buffer is ``full``."""
 
     full = False
-    answer_bytes = 0
-    """Length of the last long answer. uvloop keeps all of it until the client has read its end."""
+    response_bytes = 0
+    """Length of the last long response. uvloop keeps all of it in memory until the client has read its end."""
 
     def __init__(self, transport: asyncio.Transport, stalled: Callable[[int], None]) -> None:
-        """``stalled`` counts the bytes that wait for a client which does not read."""
+        """``stalled`` accounts for the bytes that wait for a client which does not read."""
         super().__init__(transport)
         self.stalled = stalled
 
@@ -52,83 +55,50 @@ class Flow(FlowControl):
 
 
 class RequestCycle(RequestResponseCycle):
-    """One request. uvicorn creates the object and its class is changed afterwards, so there is no ``__init__``."""
+    """uvicorn's state of one request, extended for ``WHOLE_RESPONSE`` and half-closed connections."""
 
-    flow: Flow
-    share: ClientAccount
+    flow: BoundedFlowControl
+    whole_body: bytes | None = None
+    """The body of a request that arrived in one piece, until the application reads it."""
     half_closed = False
-    """The client sends nothing more. It may read the answer, or be gone."""
-
-    async def run_asgi(self, app: ASGI3Application) -> None:
-        await self.share.run_coroutine(super().run_asgi(app))
+    """The client has closed its sending side. It may still read the response, or be gone."""
 
     async def receive(self) -> ASGIReceiveEvent:
+        if self.whole_body is not None and not self.disconnected:
+            body, self.whole_body = self.whole_body, None
+            self.message_event.clear()
+            return {"type": "http.request", "body": body, "more_body": False}
         if self.half_closed and not self.more_body and not self.message_event.is_set():
-            return {"type": "http.disconnect"}  # the request was read: whoever waits here wants to know
+            return {"type": "http.disconnect"}  # the body was read, so the caller is waiting for a disconnect
         return await super().receive()
 
-    async def send(self, message: ASGISendEvent | WholeAnswer) -> None:
+    async def send(self, message: ASGISendEvent | WholeResponse) -> None:
         if self.flow.write_paused and not self.disconnected:
             if message["type"] == WHOLE_RESPONSE and not self.transport.is_closing():
-                self.flow.stalled(self.flow.answer_bytes + len(message["body"]) + sum(map(len, message["rest"])))
+                self.flow.stalled(self.flow.response_bytes + len(message["body"]) + sum(map(len, message["rest"])))
             await self.flow.drain()
         if self.transport.is_closing():
-            self.disconnected = True  # cut by this node: uvicorn is told in the next turn only, and writing would fail
+            self.disconnected = True  # aborted by this node: uvicorn learns that one iteration later
         if message["type"] != WHOLE_RESPONSE or self.response_started:
             await super().send(cast(ASGISendEvent, message))
             return
         if self.disconnected:
             return
         self.response_started = True
-        body, rest = message["body"], message["rest"]
+        body, rest = (b"", ()) if self.scope["method"] == "HEAD" else (message["body"], message["rest"])
         parts = [STATUS_LINE[message["status"]]]
         for name, value in self.default_headers:
             parts += (name, b": ", value, b"\r\n")
-        parts.append(message["head"])
-        parts.append(b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n")
-        apart = bool(rest) or len(body) > COPIED_BYTES_MAX
-        if not apart and self.scope["method"] != "HEAD":
-            parts.append(body)
-        self.transport.write(b"".join(parts))
-        if apart and self.scope["method"] != "HEAD":
-            self.flow.answer_bytes = len(body) + sum(map(len, rest))
+        parts += (message["head"], b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n")
+        if rest or len(body) > COPIED_BYTES_MAX:
+            self.transport.write(b"".join(parts))
+            self.flow.response_bytes = len(body) + sum(map(len, rest))
             self.transport.writelines((body, *rest))
+        else:
+            parts.append(body)
+            self.transport.write(b"".join(parts))
         self.response_complete = True
         self.message_event.set()
         if not self.keep_alive:
             self.transport.close()
         self.on_response()
-
-
-class WholeRequest(RequestCycle):
-    """A request that was read to its end before it begins. What is the same in each belongs to the class: to set all
-    of uvicorn's attributes takes as long as a look-up of a service."""
-
-    access_log = False
-    disconnected = False
-    keep_alive = True
-    waiting_for_100_continue = False
-    more_body = False
-    response_started = False
-    response_complete = False
-    chunked_encoding: bool | None = None
-    expected_content_length = 0
-    message_event = asyncio.Event()
-    """Nobody waits for this one. ``receive`` replaces it."""
-
-    def __init__(self, connection: HttpToolsProtocol, flow: Flow, scope: HTTPScope, body: bytes) -> None:
-        self.scope = scope
-        self.transport = connection.transport
-        self.flow = flow
-        self.logger = connection.logger
-        self.default_headers = connection.server_state.default_headers
-        self.on_response = connection.on_response_complete
-        self._unread: bytes | None = body
-
-    async def receive(self) -> ASGIReceiveEvent:
-        if self._unread is not None and not self.disconnected:
-            body, self._unread = self._unread, None
-            return {"type": "http.request", "body": body, "more_body": False}
-        if self.message_event is WholeRequest.message_event:
-            self.message_event, self.body = asyncio.Event(), bytearray()
-        return await super().receive()

@@ -1,4 +1,4 @@
-"""Settings of Python for a process that holds the registry."""
+"""Interpreter settings for a process that holds the registry."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ DIGITS_MAX = 640
 
 
 def tune_interpreter() -> None:
-    """Call it once, after the imports."""
+    """Apply the settings. Call this once, after all imports."""
     # The disk thread needs the interpreter for a moment after each fsync. By default a busy loop gives it up only
     # every 5 ms, and each commit waits for that.
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Converting a number takes time quadratic in its digits: 2 MB of numbers with 4,300 digits each cost 0.1 s.
     sys.set_int_max_str_digits(DIGITS_MAX)
     # The registry is large and has no cycles: a full collection would walk 100,000 instances (50 ms) to find nothing.
-    # The first number is above what the open requests of many connections hold, so that their objects, which no cycle
-    # keeps, are gone before anybody looks: with 10,000 heartbeats of 100 at 128 connections cost 1.4 x the work.
+    # The first threshold exceeds the objects of all requests in flight, so reference counting frees them before a
+    # collection walks them. With 10,000, heartbeats of 100 instances on 128 connections cost 1.4 times as much.
     gc.set_threshold(*GC_THRESHOLDS)
     gc.freeze()

@@ -1,4 +1,4 @@
-"""The life of one node in one event loop: start the node, serve HTTP, stop.
+"""The lifecycle of one node in one event loop: start the node, serve HTTP, stop.
 
 ::
 
@@ -51,7 +51,7 @@ EXIT_CLEAN = 0
 EXIT_START = 1
 EXIT_USAGE = 2
 EXIT_REMOVED = 3
-"""The node is no member of its cluster any more. A restart does not help."""
+"""The node was removed from its cluster. A restart does not help."""
 EXIT_FATAL = 70
 """EX_SOFTWARE of sysexits.h: the node stopped itself."""
 
@@ -81,7 +81,7 @@ class Listener(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts(Generic[N]):
-    """The parts of a node process."""
+    """Everything that ``serve`` needs to run a node."""
 
     listeners: Sequence[Listener]
     start_node: Callable[[Callable[[str], None]], Awaitable[N]]
@@ -97,11 +97,11 @@ class Parts(Generic[N]):
     in_terminal: bool
     """The log goes to a terminal. SIGHUP then means that the terminal was closed."""
     reload: Callable[[], None]
-    """Called on SIGHUP otherwise."""
+    """Called on SIGHUP unless ``in_terminal``."""
     report: Callable[[N], Coroutine[None, None, None]]
     """Runs while clients can connect, and is cancelled when the node begins to stop."""
     plain_protocol: Callable[..., HttpProtocol] = HttpProtocol
-    """Makes the protocol of a connection without TLS."""
+    """Creates the protocol of a connection without TLS."""
 
 
 class _Server(uvicorn.Server):
@@ -134,7 +134,7 @@ class _Server(uvicorn.Server):
         return TlsConnection(certificates.current.server, http, certificates.client_failed, later=later)
 
     async def main_loop(self) -> None:
-        """Renew the date in answers until the node stops. uvicorn's own loop wakes ten times per second."""
+        """Refresh the ``Date`` header until the node stops. uvicorn's own loop wakes ten times per second."""
         while not self._asked_to_stop.is_set():
             await self.on_tick(0)
             with contextlib.suppress(TimeoutError):
@@ -145,15 +145,15 @@ class _Server(uvicorn.Server):
         if isinstance(app, NodeApplication):
             app.drain()
         await super().shutdown(sockets)
-        await asyncio.sleep(0)  # cancelled tasks answer now
-        self.abort()  # requests without a task end with their connections
+        await asyncio.sleep(0)  # lets the cancelled requests respond
+        self.abort()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
         yield
 
     def abort(self) -> None:
-        """Close the listeners and cut all connections, also those with open requests."""
+        """Close the listeners and abort all connections, also those with open requests."""
         self.force_exit = True
         for server in self.servers if self.started else ():
             server.close()
@@ -304,7 +304,7 @@ def uvicorn_config(
     clock: Callable[[], float] = lambda: 0.0,
     worked: Callable[[], float] = lambda: 0.0,
 ) -> ServerConfig:
-    """The uvicorn configuration of every node. The simulator uses the same.
+    """The uvicorn configuration of every node. The simulator uses it too.
 
     ``clock`` and ``worked``: see ``FairScheduler``.
     """
@@ -333,5 +333,4 @@ def uvicorn_config(
     config.limiter = ConnectionLimiter(budgets, connections_max)
     config.scheduler = FairScheduler(budgets, clock, worked)
     config.header_cache = ParsedHeaderCache()
-    config.brief_paths = app.brief_paths if isinstance(app, NodeApplication) else frozenset()
     return config

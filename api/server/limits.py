@@ -79,7 +79,7 @@ class Budgets:
         self.all: list[Budget] = []
         self.memory = self.budget("held_bytes_max", bytes_max)
         self.waits = 0
-        """How often work for a greedy client waited for that of others (``server/scheduler.py``)."""
+        """How often a step of a heavy client was throttled (``server/scheduler.py``)."""
         self._exempt = tuple(map(ip_network, exempt))
         self._client_at = lru_cache(maxsize=CLIENTS_KEPT)(self._find)
 

@@ -11,7 +11,7 @@ import orjson
 
 RECENT_LINES = 500
 RECENT_CHARACTERS = 2_000
-"""Of each record that is kept: 1 MB in all."""
+"""Length limit for each record in the in-memory tail of the log, which takes 1 MB in total."""
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", "color_message"}
 """Attributes of every record. All others were added with ``extra=``."""
@@ -74,6 +74,6 @@ def configure(level: str, style: str) -> None:
     kept.setFormatter(TextFormatter())
     root.addHandler(kept)
     root.setLevel(level.upper())
-    # uvicorn warns of each malformed request, so a stranger could fill the disk.
+    # uvicorn warns of each malformed request, so any client could fill the disk.
     logging.getLogger("uvicorn.error").setLevel(max(logging.ERROR, root.level))
     logging.getLogger("asyncio").setLevel(max(logging.WARNING, root.level))

@@ -1,14 +1,14 @@
-"""Cuts slow HTTP clients: those that stop in the middle of a request, or do not read an answer.
+"""Disconnects HTTP clients that stop in the middle of a request, or do not read their response.
 
-uvicorn waits for ever for the rest of a request. A client whose machine vanished sends no end; ``connections_max`` such
-clients would block a node. So a request must arrive within one to two times ``RECEIVE_SECONDS``, however steadily its
-bytes trickle. The same holds for the first request of a new connection. All connections are checked at intervals, which
-costs requests nothing.
+uvicorn waits forever for the rest of a request, and a client whose machine has vanished never closes its connection:
+``connections_max`` such clients would block a node. So a request must arrive within one to two times
+``RECEIVE_SECONDS``, however steadily its bytes trickle in. That includes the first request of a new connection. All
+connections are checked periodically, so requests need no timer.
 
-An unread answer keeps its bytes in memory, and a transport that is told to close waits until they are written. It is
-cut when the client has read nothing for as long.
+An unread response stays in memory, and a closing transport waits until it is written. Such a connection is aborted when
+the client has read nothing for the same time.
 
-Slow WebSockets are cut in ``api/http/sockets.py``.
+``api/http/sockets.py`` disconnects slow WebSocket clients.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ class SlowClientMonitor:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check the connections every ``RECEIVE_SECONDS``."""
-        self._timer = loop.call_later(RECEIVE_SECONDS, self._look, loop)
+        self._timer = loop.call_later(RECEIVE_SECONDS, self._check, loop)
 
     def stop(self) -> None:
         """Stop checking."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _check(self, loop: asyncio.AbstractEventLoop) -> None:
         before, self._waiting = self._waiting, {}
         unread_before, self._unread = self._unread, {}
         for connection in list(self._connections()):
@@ -68,7 +68,7 @@ def _waits_for_bytes(connection: HttpProtocol) -> bool:
     cycle = connection.cycle
     if cycle is None:
         return True  # nothing yet, or a part of the first head
-    if connection.is_answering:
+    if connection.is_responding:
         return False
     if cycle.response_complete:
         # Between two requests the keep-alive timeout applies, until the next head begins.

@@ -1,20 +1,19 @@
-"""uvicorn's WebSocket protocol, prepared for thousands of sockets.
+"""uvicorn's WebSocket protocol, adapted to thousands of sockets and untrusted clients.
 
-*Shared frames.* Frames of a server are not masked. So a message to five thousand sockets is encoded once.
+*Shared frames.* A server does not mask its frames, so a message to 5,000 sockets is encoded once.
 
-*An end for clients that do not read.* A transport that is told to close first waits until its buffer is written, which
-may be never. Here it is cut after ``CLOSE_SECONDS``.
+*Bounded closing.* A transport that is told to close first waits until its buffer is written, which may be never. Here
+it is aborted after ``CLOSE_SECONDS``.
 
-*Counted memory.* What a client has not read, and the messages it has not finished, count towards ``held_bytes_max``.
+*Bounded memory.* Unread output and unfinished messages of a client count towards ``held_bytes_max``.
 
-*Limited pongs.* A client that sends pings and reads nothing would fill the buffer with pongs. While a client does not
-read, its messages are not read either.
+*Bounded pongs.* A client that sends pings and reads nothing would fill the buffer with pongs. So reading from a client
+pauses while it does not read.
 
-*Small parts.* One read may contain a hundred thousand frames of six bytes: seconds of work, in which no other client
-and no member is heard. So only ``BYTES_PER_ITERATION`` are parsed in each turn of the event loop, and the handler gets one
-message.
+*Bounded parsing.* One read may contain 100,000 frames of six bytes: seconds of work, during which no other client and
+no member is heard. So each event-loop iteration parses ``BYTES_PER_ITERATION`` and gives the handler one message.
 
-The scope has the extension ``artemis.socket``, which ``api/http/sockets.py`` uses.
+The scope has the ASGI extension ``SOCKET``, through which ``api/http/sockets.py`` reaches the protocol object.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ MESSAGE_BYTES_MAX = 1024 * 1024
 PING_SECONDS = 30.0
 PONG_SECONDS = 30.0
 CLOSE_SECONDS = 2.0
-"""Time for a client to read the rest and answer a close frame. Then the connection is cut."""
+"""Time for a client to read the rest and respond to a close frame before it is disconnected."""
 WRITE_BUFFER_BYTES = 64 * 1024
 """Unsent bytes of a socket beyond which senders wait."""
 KERNEL_BUFFER_BYTES = 128 * 1024
@@ -50,9 +49,9 @@ KERNEL_BUFFER_BYTES = 128 * 1024
 RECEIVE_BUFFER_BYTES = 64 * 1024
 """The kernel's receive buffer. It also limits a single read."""
 BYTES_PER_ITERATION = 4 * 1024
-"""Bytes of one socket parsed in one turn: at most 680 frames, some milliseconds."""
+"""Bytes of one socket parsed in one iteration: at most 680 frames, a few milliseconds."""
 REASON_BYTES_MAX = 123
-"""What a close frame has room for."""
+"""The longest reason that fits into a close frame."""
 
 ROUND_TRIP = b"artemis"
 """Payload of the pings of ``round_trip``. Keep-alive pings of uvicorn have four random bytes."""
@@ -74,24 +73,23 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         super().__init__(*args, **kwargs)
         self.close_timeout = CLOSE_SECONDS
         self._abort_timer: asyncio.TimerHandle | None = None
-        self._rest = b""
+        self._unparsed = b""
         """Bytes read but not parsed. While there are any, reading is paused."""
-        self._reads_on = False
-        """``_parse_some`` will be called."""
+        self._parse_scheduled = False
         self._pong: asyncio.Future[None] | None = None
-        """Done when the client answers the ping of ``round_trip``."""
+        """Done when the client responds to the ping of ``round_trip``."""
         self._age_tracker = self.config.age_tracker
         self._limiter = self.config.limiter
         self._message_bytes = 0
         """Size of the last message, while the handler may still use it."""
-        self._counted_bytes = 0
+        self._charged_bytes = 0
         self._frame_bytes = 0
         """Size of the last frame that was sent. uvloop keeps all of it until the client has read its end."""
         self._accepted_at = self._age_tracker.now()
-        self._begun = 0.0
-        """``RequestAgeTracker.begun`` at the last byte that came when no message was waiting."""
+        self._age_token = 0.0
+        """The result of ``RequestAgeTracker.start`` when data last arrived while no message was waiting."""
         self.stretch = 0.75 + 0.5 * (next(_phases) * _GOLDEN % 1.0)
-        """A factor for intervals, 0.75 to 1.25. Sockets that opened together must not all be due in one turn."""
+        """Jitter for intervals, 0.75 to 1.25, so that sockets opened together are not all due in one iteration."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -103,27 +101,27 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
-        if not self._rest and self.queue.empty():
-            self._begun = self._age_tracker.start(self._accepted_at)
+        if not self._unparsed and self.queue.empty():
+            self._age_token = self._age_tracker.start(self._accepted_at)
         if (
-            not self._rest
+            not self._unparsed
             and len(data) <= BYTES_PER_ITERATION
             and not self._account.is_throttled
-            and not self._is_unanswered
+            and not self._is_handshake_pending
         ):
             self._account.run(self._parse, data)
         elif not self.transport.is_closing():
-            self._rest += data
-            self._read_on()
+            self._unparsed += data
+            self._continue_reading()
 
-    def _read_on(self) -> None:
-        """Parse bytes that were read already. Read more when there are none and nobody has to catch up."""
+    def _continue_reading(self) -> None:
+        """Parse buffered bytes, or resume reading if there are none and neither side is behind."""
         if self.transport.is_closing():
-            self._rest = b""
-        elif self._rest:
+            self._unparsed = b""
+        elif self._unparsed:
             self.transport.pause_reading()
-            if not self._reads_on and self._may_read:
-                self._reads_on = True
+            if not self._parse_scheduled and self._may_read:
+                self._parse_scheduled = True
                 self._account.run_later(self._parse_some)
         elif self._may_read:
             self.transport.resume_reading()
@@ -132,45 +130,45 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     @property
     def _may_read(self) -> bool:
-        """The handler has taken every message, and the client what was written."""
-        return not self.read_paused and self.writable.is_set() and not self._is_unanswered
+        """Whether the handler has consumed every message, and the client has read what was written."""
+        return not self.read_paused and self.writable.is_set() and not self._is_handshake_pending
 
     @property
-    def _is_unanswered(self) -> bool:
-        """The handshake has no answer yet. Frames wait for it: until then the parser can neither answer nor close."""
+    def _is_handshake_pending(self) -> bool:
+        """Whether the handshake lacks its response. Frames wait: until then the parser can neither reply nor close."""
         return self.handshake_initiated and not self.handshake_complete
 
     def _parse_some(self) -> None:
-        self._reads_on = False
+        self._parse_scheduled = False
         if self._may_read:
-            part, self._rest = self._rest[:BYTES_PER_ITERATION], self._rest[BYTES_PER_ITERATION:]
+            part, self._unparsed = self._unparsed[:BYTES_PER_ITERATION], self._unparsed[BYTES_PER_ITERATION:]
             self._parse(part)
-            self._read_on()
+            self._continue_reading()
 
     def _parse(self, data: bytes) -> None:
         super().data_received(data)
-        self._count()
+        self._charge_memory()
 
-    def _count(self) -> None:
-        """Count the memory for messages. Close if there is none left."""
-        size = len(self._rest) + len(self.conn.reader.buffer) + sum(map(len, self.frames)) + self._message_bytes
+    def _charge_memory(self) -> None:
+        """Charge the memory of incoming messages to the client. Close the socket if it is over the limit."""
+        size = len(self._unparsed) + len(self.conn.reader.buffer) + sum(map(len, self.frames)) + self._message_bytes
         if size < COUNTED_BYTES_MIN:
             size = 0
-        if size != self._counted_bytes and not self.disconnected:
-            self._counted_bytes = size
+        if size != self._charged_bytes and not self.disconnected:
+            self._charged_bytes = size
             if not self._limiter.set_buffered(self.transport, self.client, size):
                 self.fail(CloseCode.TRY_AGAIN_LATER, "no memory for such a long message; see held_bytes_max")
 
     async def receive(self) -> ASGIReceiveEvent:
         if not self.queue.empty():
-            await asyncio.sleep(0)  # before the message is taken: whoever is cancelled here leaves it to the next
+            await asyncio.sleep(0)  # before the message is dequeued, so that a cancellation does not lose it
         if self.queue.empty() and self._message_bytes:
             self._message_bytes = 0
-            self._count()
+            self._charge_memory()
         message = await super().receive()
-        cast(dict[str, object], message)[ELAPSED] = self._age_tracker.elapsed(self._begun)
-        if self._rest or not self.writable.is_set():
-            self._read_on()  # uvicorn has just resumed reading
+        cast(dict[str, object], message)[ELAPSED] = self._age_tracker.elapsed(self._age_token)
+        if self._unparsed or not self.writable.is_set():
+            self._continue_reading()  # uvicorn has just resumed reading
         return message
 
     def handle_events(self) -> None:
@@ -208,7 +206,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             super().handle_parser_exception()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._rest = b""
+        self._unparsed = b""
         if self._pong is not None and not self._pong.done():
             self._pong.set_exception(WebSocketDisconnect(CloseCode.ABNORMAL_CLOSURE))
         if self._abort_timer is not None:
@@ -217,13 +215,13 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         super().connection_lost(exc)
         self._limiter.remove(self.transport)
         self.conn.parser_exc = self.conn.handshake_exc = None  # their tracebacks refer to the parser
-        if hasattr(self, "scope"):  # not before the handshake has had its turn
+        if hasattr(self, "scope"):  # absent while the handshake is throttled
             # The scope refers to this object. Both would stay in memory until a full garbage collection.
             self.scope["extensions"].pop(SOCKET, None)
 
     def handle_connect(self, event: Request) -> None:
         super().handle_connect(event)
-        if not self.handshake_complete:  # else it was refused: there is no scope
+        if not self.handshake_complete:  # otherwise it was rejected and has no scope
             self.scope["extensions"][SOCKET] = self  # type: ignore[assignment]
             cast(dict[str, object], self.scope)[CERTIFICATE] = sorted(names_of(self.transport) or ())
 
@@ -236,7 +234,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def resume_writing(self) -> None:
         super().resume_writing()
         self._limiter.caught_up(self.transport)
-        self._read_on()
+        self._continue_reading()
 
     def schedule_ping(self) -> None:
         assert self.ping_interval is not None
@@ -265,10 +263,10 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     async def send(self, message: ASGISendEvent) -> None:
         await super().send(message)
-        if self._rest or message["type"] == "websocket.accept":
-            self._read_on()  # a close has made uvicorn read again, or reading was paused for the handshake
+        if self._unparsed or message["type"] == "websocket.accept":
+            self._continue_reading()  # a close has made uvicorn read again, or reading was paused for the handshake
         if message["type"] == "websocket.http.response.body" and self.close_sent:
-            # Refused. uvicorn would log an error for each.
+            # Otherwise uvicorn logs an error for each rejected handshake.
             self.handshake_complete = True
 
     def _abort_later(self) -> None:
@@ -276,10 +274,10 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             # Later than the timer that uvicorn starts when it closes by itself.
             self._abort_timer = self.loop.call_later(CLOSE_SECONDS + 0.5, self.transport.abort)
 
-    # For ``api.sockets``
+    # The interface of the ``SOCKET`` extension
 
     def begin(self, part: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a part of the handler in a task of its own. It shares the time of the client's other work."""
+        """Run a part of the handler in a task of its own. Its time is charged to the client."""
         return asyncio.ensure_future(self._account.run_coroutine(part))
 
     def write_frame(self, frame: bytes) -> None:
@@ -290,9 +288,9 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         self.transport.write(frame)
 
     async def round_trip(self) -> None:
-        """Return when the client has answered a ping, and so has received all earlier messages.
+        """Return when the client has responded to a ping, and so has received all earlier messages.
 
-        Raises ``WebSocketDisconnect``. Who never answers loses its socket to the keep-alive. One caller at a time.
+        Raises ``WebSocketDisconnect``. The keep-alive closes a client that never responds. One caller at a time.
         """
         self.write_frame(b"\x89" + len(ROUND_TRIP).to_bytes(1) + ROUND_TRIP)
         self._pong = self.loop.create_future()
@@ -302,7 +300,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self._pong = None
 
     def fail(self, code: int, reason: str) -> None:
-        """Close with ``code``, which the client receives if it reads again soon. Then the connection is cut."""
+        """Close with ``code``, which the client receives if it reads again soon. Then abort the connection."""
         reason = reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore")
         self.stop_keepalive()
         if not (self.disconnected or self.close_sent or self.transport.is_closing()):

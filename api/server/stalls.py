@@ -11,7 +11,7 @@ INTERVAL_S = 0.03
 THRESHOLD_S = 0.1
 
 
-def _nobody(_late_s: float, _worked_s: float) -> None:
+def _ignore(_late_s: float, _worked_s: float) -> None:
     """The default ``on_lag``."""
 
 
@@ -27,7 +27,7 @@ class StallMonitor:
         report: Callable[[float], None],
         clock: Callable[[], float] = time.monotonic,
         *,
-        on_lag: Callable[[float, float], None] = _nobody,
+        on_lag: Callable[[float, float], None] = _ignore,
         worked: Callable[[], float] = time.thread_time,
     ) -> None:
         self._report = report
@@ -39,7 +39,7 @@ class StallMonitor:
         self._handle: asyncio.TimerHandle | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin to measure ``loop``."""
+        """Start measuring ``loop``."""
         self._due = self._clock() + INTERVAL_S
         self._worked_s = self._worked()
         self._handle = loop.call_later(INTERVAL_S, self._tick, loop)

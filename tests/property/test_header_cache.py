@@ -93,7 +93,7 @@ def streams(draw: st.DrawFn) -> list[Packet]:
 
 
 class Server:
-    """The HTTP side of a node that remembers heads of ``known_bytes`` together. 0: each request has a task too."""
+    """The HTTP side of a node that remembers heads of ``known_bytes`` together."""
 
     def __init__(self, known_bytes: int) -> None:
         self.metrics = CollectorRegistry()
@@ -101,8 +101,6 @@ class Server:
         self._config = uvicorn_config(app, connections_max=CONNECTIONS_MAX, keep_alive_s=5, shutdown_timeout_s=1)
         self._config.load()
         self._config.header_cache = ParsedHeaderCache(known_bytes)
-        if not known_bytes:
-            self._config.brief_paths = frozenset()
 
     def connect(self) -> tuple[ToldTransport, HttpProtocol]:
         transport = ToldTransport()
@@ -158,14 +156,13 @@ def test_the_second_request_with_a_head_needs_no_parser(lines: tuple[str, ...]) 
     asyncio.run(story())
 
 
-def test_heartbeats_that_share_a_command_are_all_answered_without_tasks() -> None:
+def test_heartbeats_that_share_a_command_are_all_answered() -> None:
     async def story() -> None:
         server = Server(1_000_000)
         await server.answers([Packet(post(REGISTER, WRITE), True)])
         clients = [server.connect() for _ in range(2)]
         for _, protocol in clients:
             protocol.data_received(post(HEARTBEAT, WRITE))
-            assert not protocol.tasks
         await until(lambda: all(b'"status":"success"' in transport.written for transport, _ in clients))
 
     asyncio.run(story())
@@ -192,8 +189,8 @@ def test_the_memory_for_heads_is_bounded() -> None:
     scope |= {"query_string": "", "extensions": "", "headers": [(b"a", b"b")]}  # type: ignore[dict-item]
     requests = [b"GET /%d HTTP/1.1\r\na: b\r\n\r\n" % number for number in range(1_000)]
     for data in requests:
-        heads.keep(data, scope, 0)
+        heads.put(data, scope, 0)
     assert 50 <= sum(heads.find(data) is not None for data in requests) <= 100
     long = b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * CACHED_HEAD_BYTES_MAX)
-    heads.keep(long, scope, 0)
+    heads.put(long, scope, 0)
     assert heads.find(long) is None

@@ -117,7 +117,7 @@ BROAD_EXCEPTS = {
     "api/readers/borrowed.py:_answer": "the boundary of a request: it is logged, and the node answers it",
     "api/service/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
     "api/service/filters.py:kept": "a filter given by the user may raise anything, and look-ups must go on",
-    "api/server/scheduler.py:run_coroutine": "passes everything on to the work that it drives, as a task does",
+    "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "client/keeping.py:_keep_leases": "no lease may end because something failed once, such as a new thread",
     "client/keeping.py:_send_batch": "a transport given by the user may raise anything, and no lease may end for it",
     "client/keeping.py:_tell": "a callback given by the user may raise anything, and no lease may end for it",

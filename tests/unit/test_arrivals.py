@@ -115,7 +115,7 @@ def test_connections_that_wait_do_not_make_the_requests_on_open_ones_old() -> No
         loop.turn((0.0, 0.0, 0.001), [])
     for _ in range(3_000):
         loop.turn((0.001, 0.0, 0.001), [10_000, 10_000])
-        assert loop.arrivals.elapsed(loop.arrivals.start(accepted_at=0.0))() == 0.0
+        assert loop.age_tracker.elapsed(loop.age_tracker.start(accepted_at=0.0))() == 0.0
     assert max(named for _, named in loop.ages) > 1.0, "who waited to be accepted"
 
 
@@ -123,12 +123,12 @@ def test_a_request_that_began_before_a_stall_is_as_old_as_the_stall() -> None:
     loop = Loop()
     for _ in range(100):
         loop.turn((0.0, 0.0, 0.001), [])
-    gaps = loop.arrivals.gaps
+    gaps = loop.age_tracker.gaps
     loop.turn((20.0, 0.0, 0.001), [])
     for _ in range(200):
         loop.turn((0.0, 0.0, 0.001), [])
-    assert loop.arrivals.elapsed(gaps)() == pytest.approx(20.0, abs=GAP_SECONDS)
-    assert loop.arrivals.elapsed(loop.arrivals.gaps)() == 0.0
+    assert loop.age_tracker.elapsed(gaps)() == pytest.approx(20.0, abs=GAP_SECONDS)
+    assert loop.age_tracker.elapsed(loop.age_tracker.gaps)() == 0.0
 
 
 def test_a_budget_is_what_the_age_leaves() -> None:

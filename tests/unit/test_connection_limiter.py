@@ -14,23 +14,24 @@ class Scene:
     def __init__(self, bytes_max: int = 1_000) -> None:
         self.budgets = Budgets(bytes_max, client_percent=50)
         self.limiter = ConnectionLimiter(self.budgets, MOST)
+        self.refusals = {}
 
     def connect(self, peer: tuple[str, int], *, speaks: bool = True) -> ToldTransport:
         transport = ToldTransport()
-        self.limiter.add(transport, peer)
+        self.refusals[transport] = self.limiter.add(transport, peer)
         if speaks:
             self.limiter.mark_active(transport)
         return transport
 
     def is_served(self, transport: ToldTransport) -> bool:
-        return not transport.aborted and self.limiter.refusal(transport) is None
+        return not transport.aborted and self.refusals[transport] is None
 
 
 def test_a_client_with_its_part_of_the_connections_is_refused_and_others_are_served() -> None:
     scene = Scene()
     own = [scene.connect(A) for _ in range(MOST)]
     assert [scene.is_served(each) for each in own] == [True] * 5 + [False] * 5
-    refusal = scene.limiter.refusal(own[-1])
+    refusal = scene.refusals[own[-1]]
     assert refusal is not None
     assert "5 of connections_max = 10" in refusal
     assert all(scene.is_served(scene.connect(B)) for _ in range(5))

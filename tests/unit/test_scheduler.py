@@ -175,17 +175,6 @@ def test_a_newcomer_waits_for_one_turn_of_a_client_that_was_alone(connections: i
     play(story)
 
 
-def test_work_without_a_task_takes_turns_too() -> None:
-    async def story(scene: Scene) -> None:
-        await scene.task(HONEST, SHORT_S)
-        for _ in range(10):
-            scene.share(GREEDY).resume(scene.steps(LONG_S, 3))
-        while scene.loop.worked < 40 * LONG_S:
-            assert await scene.slowest(1) <= LONG_S + 2 * STEPS * SHORT_S
-
-    play(story)
-
-
 def test_a_client_that_was_greedy_is_forgiven() -> None:
     async def story(scene: Scene) -> None:
         scene.share(GREEDY).run(scene.work, LONG_S)

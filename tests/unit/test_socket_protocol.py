@@ -83,7 +83,7 @@ def test_an_unfinished_message_takes_memory_until_the_handler_is_done_with_it() 
     async def story(scene: Scene) -> None:
         size = 60_000
         scene.protocol.data_received(b"\x81\xfe" + size.to_bytes(2) + b"\0\0\0\0" + b"a" * 40_000)
-        await until(lambda: scene.protocol._rest == b"")
+        await until(lambda: scene.protocol._unparsed == b"")
         assert scene.memory.used >= 40_000
         scene.protocol.data_received(b"a" * 20_000)
         await until(lambda: len(scene.heard) == 1)
