@@ -68,7 +68,7 @@ def create_app(
     """
     metrics, requests = metrics or CollectorRegistry(), requests or HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
-    context = HandlerContext(node, settings, now_ms, DiscoveryFilters(filters).kept if filters else None, door)
+    context = HandlerContext(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, door)
     sockets = OpenSockets(context.budgets, settings.sockets_max, context.door.admit)
     components = Components(
         context,

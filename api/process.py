@@ -181,8 +181,7 @@ def _door(config: Config, node: Node, audit: AuditLog | None) -> Door:
 def _dns(
     config: Config, node: Node, sockets: DnsSockets, left_out: LeftOut, filters: Mapping[str, Filter]
 ) -> DnsProcess:
-    shown = DiscoveryFilters(filters).kept if filters else None
-    return DnsProcess(node, left_out, sockets, config.dns, config.http, shown)
+    return DnsProcess(node, left_out, sockets, config.dns, config.http, DiscoveryFilters(filters))
 
 
 def _beside_requests(

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Sequence, Set
 from functools import lru_cache
 from typing import TypeVar
 
-from artemis.catalog.services import ServiceView, Version
+from artemis.api.service.filters import DiscoveryFilters
+from artemis.catalog.services import ServiceView
 from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
 from artemis.model import Change, Instance, Record
@@ -40,7 +41,6 @@ EncodeRows = Callable[[Iterable[Record], Set[int]], bytes]
 """(instances, held leases) -> the bytes of these instances."""
 Frame = Callable[[str, bytes, Routes | None], bytes]
 """(service id, bytes of its instances, routes) -> the bytes of the service."""
-ShownRecords = Callable[[str, tuple[Record, ...]], Awaitable[tuple[Record, ...]]]
 Wanted = Callable[[Instance], bool]
 EncodeChange = Callable[[Change], bytes]
 """Its identity names the form of the change: keep one object per form."""
@@ -162,13 +162,12 @@ class Form:
 class EncodedServices:
     """Fragments of answers by form and service. Large services are encoded in several turns of the event loop."""
 
-    def __init__(self, bytes_max: int, shown: ShownRecords | None = None) -> None:
-        """``shown`` chooses the records of a service that look-ups show. None: all."""
-        self._shown = shown
-        self._kept: BoundedCache[_Key, tuple[Version, bytes]] = BoundedCache(
+    def __init__(self, bytes_max: int, filters: DiscoveryFilters | None = None) -> None:
+        self._filters = filters
+        self._kept: BoundedCache[_Key, tuple[Hashable, bytes]] = BoundedCache(
             bytes_max, lambda _, entry: len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
-        self._making: dict[tuple[_Key, Version], asyncio.Task[bytes]] = {}
+        self._making: dict[tuple[_Key, Hashable], asyncio.Task[bytes]] = {}
 
     @property
     def size_bytes(self) -> int:
@@ -212,6 +211,7 @@ class EncodedServices:
 
         For forms of plain lines. The view must be frozen.
         """
+        version = self.version(service)
         records = await self.chosen(service, wanted)
         for number, some in enumerate(cut(records, ENCODED_AT_ONCE)):
             key = (form, service.service_id, number)
@@ -219,36 +219,40 @@ class EncodedServices:
             if fragment is None:
                 fragment = await form.in_turns(service.service_id, some, service.held)
                 if wanted is None:
-                    self._kept.keep(key, (service.version, fragment))
+                    self._kept.keep(key, (version, fragment))
             yield fragment
 
     async def chosen(self, service: ServiceView, wanted: Wanted | None) -> Sequence[Record]:
         """The instances of a service that look-ups show, or those of them that are ``wanted``. There are too many such
         filters to keep their answers."""
         records = service.records
-        if self._shown is not None:
-            records = await self._shown(service.service_id, records)
+        if self._filters is not None:
+            records = await self._filters.apply(service.service_id, records)
         if wanted is None:
             return records
         return [each async for some in parts_of(records) for each in some if wanted(each.instance)]
 
+    def version(self, service: ServiceView) -> Hashable:
+        """Return a value that changes whenever lookups may show ``service`` differently."""
+        return service.version if self._filters is None else (service.version, self._filters.generation)
+
     def _found(self, key: _Key, service: ServiceView) -> bytes | None:
         entry = self._kept.get(key)
-        return entry[1] if entry is not None and entry[0] == service.version else None
+        return entry[1] if entry is not None and entry[0] == self.version(service) else None
 
     async def _make(self, form: Form, service: ServiceView) -> bytes:
-        service_id, version, routes = service.service_id, service.version, service.routes
+        service_id, version, held, routes = service.service_id, self.version(service), service.held, service.routes
         listed = () if routes is None else service.records
         records = await self.chosen(service, None)
         key = (form, service_id)
         if weight_of(records) <= form.at_once:
-            fragment = form(service_id, records, version[1], await with_members(routes, listed))
+            fragment = form(service_id, records, held, await with_members(routes, listed))
             self._kept.keep(key, (version, fragment))
             return fragment
 
         async def make_large() -> bytes:
             try:
-                fragment = await form.in_turns(service_id, records, version[1], await with_members(routes, listed))
+                fragment = await form.in_turns(service_id, records, held, await with_members(routes, listed))
                 self._kept.keep(key, (version, fragment))
                 return fragment
             finally:

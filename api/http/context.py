@@ -10,7 +10,7 @@ import msgspec
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import Consistency, HttpSettings
-from artemis.api.http.cache import EncodedChanges, EncodedServices, ShownRecords
+from artemis.api.http.cache import EncodedChanges, EncodedServices
 from artemis.api.http.errors import bad_request, shown
 from artemis.api.http.options import OptionReader
 from artemis.api.http.rate_limits import RateLimits
@@ -26,6 +26,7 @@ from artemis.api.server.limits import Budgets
 from artemis.api.service.auth import Door
 from artemis.api.service.consistency import ReadConsistency, is_current
 from artemis.api.service.feed import ChangeFeed
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError, RequestIdReused, Unavailable
 
@@ -45,11 +46,10 @@ class HandlerContext:
         node: ReplicatedRegistry,
         settings: HttpSettings,
         now_ms: Callable[[], int],
-        shown: ShownRecords | None = None,
+        filters: DiscoveryFilters | None = None,
         door: Door | None = None,
     ) -> None:
-        """``now_ms``: the wall clock, used only to date what is shown to people. ``shown``: the records of a service
-        that look-ups show; None: all."""
+        """``now_ms``: the wall clock, used only to date what is shown to people."""
         self.node = node
         self.settings = settings
         self.now_ms = now_ms
@@ -62,8 +62,8 @@ class HandlerContext:
         self.limits = RateLimits(settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent)
         self.budgets = Budgets(settings.held_bytes_max, percent, settings.client_percent_exempt)
         self.feed = ChangeFeed(node, self.budgets.memory)
-        self.services = EncodedServices(settings.cache_bytes_max, shown)
-        self.shown = shown
+        self.services = EncodedServices(settings.cache_bytes_max, filters)
+        self.filters = filters
         self.changes = EncodedChanges(settings.change_cache_bytes_max)
 
     def dialect(self, naming: Naming | None, request: ApiRequest) -> Dialect:

@@ -18,20 +18,24 @@ async def report(address: str, status: Callable[[], str]) -> None:
 
     Runs until it is cancelled, and then reports that the node is stopping.
     """
-    last_sent = ""
+    target = "\0" + address[1:] if address.startswith("@") else address
+    reported, failing = "", False
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.setblocking(False)
         try:
-            manager.connect("\0" + address[1:] if address.startswith("@") else address)
             while True:
                 text = status()
-                news = "" if text == last_sent else f"READY=1\nSTATUS={text}\n"
-                with suppress(BlockingIOError):  # its queue is full: the next message says it again
-                    manager.send(f"{news}WATCHDOG=1".encode())
-                    last_sent = text
+                news = "" if text == reported else f"READY=1\nSTATUS={text}\n"
+                # Addressed anew each time and never given up: without these messages the watchdog kills the node.
+                try:
+                    manager.sendto(f"{news}WATCHDOG=1".encode(), target)
+                except OSError as exc:
+                    if not failing:
+                        logger.warning("cannot notify systemd: NOTIFY_SOCKET = %s: %s", address, exc.strerror)
+                    failing = True
+                else:
+                    reported, failing = text, False
                 await asyncio.sleep(INTERVAL_S)
-        except OSError as exc:
-            logger.warning("cannot notify systemd: NOTIFY_SOCKET = %s: %s", address, exc.strerror)
         finally:
             with suppress(OSError):
-                manager.send(b"STOPPING=1")
+                manager.sendto(b"STOPPING=1", target)

@@ -1,8 +1,8 @@
-"""Functions of a deployment that leave instances out of look-ups (``docs/traffic.md``).
+"""Discovery filters: user-supplied functions that hide instances from lookups (``docs/traffic.md``).
 
-An installed package names them in the entry point group ``artemis.discovery_filters``. Each gets a service id and all
-its instances, which it cannot change, and returns those to show. It runs in a thread when the service has changed, and
-the result is kept until the next change. Watches, deltas and pushes are not filtered.
+An installed package declares them in the entry point group ``artemis.discovery_filters``. Each gets a service id and
+the service's instances, which it cannot modify, and returns those to show. It runs in a thread after the service has
+changed, and the result is cached. Watches, deltas and pushes are not filtered.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import entry_points
+from math import inf
+from time import monotonic
 from types import MappingProxyType
 
 from artemis.model import Instance, Record, key_of
@@ -19,13 +22,16 @@ logger = logging.getLogger(__name__)
 
 GROUP = "artemis.discovery_filters"
 SECONDS_MAX = 0.2
-"""Time for one service. Look-ups wait for it."""
+"""Timeout of one filter for one service. Lookups wait for it."""
+BACKOFF_SECONDS_MIN = 1.0
+BACKOFF_SECONDS_MAX = 60.0
+THREADS_PER_FILTER = 8
 
 Filter = Callable[[str, tuple[Instance, ...]], Iterable[Instance]]
 
 
 def installed() -> dict[str, Filter]:
-    """The filters of this Python environment by name. One that cannot be loaded is logged and left out."""
+    """Return the installed filters by name. One that cannot be loaded is logged and omitted."""
     found: dict[str, Filter] = {}
     for entry in entry_points(group=GROUP):
         try:
@@ -36,34 +42,74 @@ def installed() -> dict[str, Filter]:
 
 
 class DiscoveryFilters:
-    """Applies all filters, one after the other."""
+    """Applies the filters in order, skipping any that fails or has recently timed out."""
 
     def __init__(self, filters: Mapping[str, Filter]) -> None:
-        self._filters = dict(filters)
+        self._runners = [_FilterRunner(name, function) for name, function in filters.items()]
 
-    async def kept(self, service_id: str, records: tuple[Record, ...]) -> tuple[Record, ...]:
-        """The records that all filters show. A filter that fails is logged and skipped; one that takes too long is
-        switched off, because its thread may never end."""
-        for name, chosen in list(self._filters.items()):
-            try:
-                # A timeout needs a task, and look-ups have none.
-                work = asyncio.to_thread(_keys, chosen, service_id, records)
-                keys = await asyncio.create_task(asyncio.wait_for(work, SECONDS_MAX))
-            except TimeoutError:
-                self._filters.pop(name, None)
-                text = "the discovery filter %s took more than %g s for %s; it is off until the node restarts"
-                logger.error(text, name, SECONDS_MAX, service_id)
-            except Exception:
-                logger.exception("the discovery filter %s failed for %s and was skipped", name, service_id)
-            else:
-                records = tuple(record for record in records if key_of(record.instance) in keys)
+    @property
+    def generation(self) -> int:
+        """A number that grows whenever a suspended filter becomes due for a retry.
+
+        A cache must read it before calling ``apply`` and store it with the result. Otherwise a result computed without
+        the filter would be served until the service changes.
+        """
+        return sum(runner.suspensions - runner.is_suspended for runner in self._runners)
+
+    async def apply(self, service_id: str, records: tuple[Record, ...]) -> tuple[Record, ...]:
+        """Return the records that no filter hides."""
+        for runner in self._runners:
+            if not runner.is_suspended:
+                records = await runner.apply(service_id, records)
         return records
 
 
-def _keys(chosen: Filter, service_id: str, records: tuple[Record, ...]) -> set[object]:
-    return {key_of(each) for each in chosen(service_id, tuple(_unchangeable(record.instance) for record in records))}
+class _FilterRunner:
+    """Runs one filter with a timeout, and suspends it with exponential backoff when it exceeds that."""
+
+    def __init__(self, name: str, function: Filter) -> None:
+        self._name = name
+        self._function = function
+        # A thread cannot be interrupted. With a pool of its own, a filter that hangs cannot starve other work.
+        self._threads = ThreadPoolExecutor(THREADS_PER_FILTER, "filter")
+        self._retry_at = -inf
+        self._backoff_s = BACKOFF_SECONDS_MIN
+        self.suspensions = 0
+
+    @property
+    def is_suspended(self) -> bool:
+        return monotonic() < self._retry_at
+
+    async def apply(self, service_id: str, records: tuple[Record, ...]) -> tuple[Record, ...]:
+        call = asyncio.get_running_loop().run_in_executor(self._threads, self._visible_keys, service_id, records)
+        await asyncio.wait([call], timeout=SECONDS_MAX)
+        if call.cancel():
+            self._suspend(service_id)
+        elif (error := call.exception()) is not None:
+            text = "the discovery filter %s failed for %s and was skipped"
+            logger.error(text, self._name, service_id, exc_info=error)
+        else:
+            keys = call.result()
+            return tuple(record for record in records if key_of(record.instance) in keys)
+        return records
+
+    def _suspend(self, service_id: str) -> None:
+        if self.is_suspended:
+            return  # concurrent lookups time out together, and count as one failure
+        now = monotonic()
+        # Reset by time and not by a successful call: a filter may be slow for only one of the services.
+        recovered = now - self._retry_at > BACKOFF_SECONDS_MAX
+        self._backoff_s = BACKOFF_SECONDS_MIN if recovered else min(2 * self._backoff_s, BACKOFF_SECONDS_MAX)
+        self._retry_at = now + self._backoff_s
+        self.suspensions += 1
+        text = "the discovery filter %s took more than %g s for %s; it is skipped for %g s"
+        logger.error(text, self._name, SECONDS_MAX, service_id, self._backoff_s)
+
+    def _visible_keys(self, service_id: str, records: tuple[Record, ...]) -> set[object]:
+        instances = tuple(_read_only(record.instance) for record in records)
+        return {key_of(instance) for instance in self._function(service_id, instances)}
 
 
-def _unchangeable(instance: Instance) -> Instance:
-    """Instances are immutable but for their metadata, which belongs to the replicated state."""
+def _read_only(instance: Instance) -> Instance:
+    """Protect the metadata, which is the only mutable part of an instance and belongs to the replicated state."""
     return instance if instance.metadata is None else instance.replace(metadata=MappingProxyType(instance.metadata))

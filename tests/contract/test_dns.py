@@ -24,17 +24,17 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
-from artemis.api.http.cache import ShownRecords
 from artemis.api.protocols.common.targets import LeftOut
 from artemis.api.protocols.dns.lookups import Lookups
 from artemis.api.protocols.dns.messages import Questions
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.dns.server import serve
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.commands import Announce, Manage, Register, Registration
 from artemis.management.edits import Begin
 from artemis.management.model import Author, Target
-from artemis.model import Instance, Member, Record
+from artemis.model import Instance, Member
 from tests.support.loopback import LoopbackCluster
 
 HOST = "127.0.0.1"
@@ -60,10 +60,10 @@ def bound() -> DnsSockets:
 
 
 @contextlib.asynccontextmanager
-async def name_server(node: ReplicatedRegistry, shown: ShownRecords | None = None) -> AsyncIterator[Server]:
+async def name_server(node: ReplicatedRegistry, filters: DiscoveryFilters | None = None) -> AsyncIterator[Server]:
     """Both sides in this process. Only ``test_a_new_process_takes_over`` starts a real one."""
     sockets = bound()
-    process = DnsProcess(node, LeftOut(), sockets, DnsSettings(), HttpSettings(region_id="lab"), shown)
+    process = DnsProcess(node, LeftOut(), sockets, DnsSettings(), HttpSettings(region_id="lab"), filters)
     near, far = socket.socketpair()
     setup = process.setup(far.detach())
     setup = replace(setup, udp_fd=os.dup(setup.udp_fd), tcp_fd=os.dup(setup.tcp_fd))
@@ -198,13 +198,12 @@ def test_an_instance_out_of_traffic_leaves_soon() -> None:
 
 
 def test_filters_of_a_deployment_count_here_too() -> None:
-    async def shown(_service_id: str, records: tuple[Record, ...]) -> tuple[Record, ...]:
-        return records[:1]
+    filters = DiscoveryFilters({"first": lambda _, instances: instances[:1]})
 
     async def run() -> None:
         node = LoopbackCluster()["n1"]
         await register(node, instance("orders", "o1", "10.0.0.1"), instance("orders", "o2", "10.0.0.2"))
-        async with name_server(node, shown) as server:
+        async with name_server(node, filters) as server:
             assert len((await server.ask("orders.service.artemis.")).answer[0]) == 1
 
     asyncio.run(run())

@@ -73,25 +73,53 @@ def test_a_filter_that_fails_is_named_and_skipped(caplog: pytest.LogCaptureFixtu
     assert "the discovery filter spoiling failed for orders and was skipped" in caplog.text
 
 
-def test_a_filter_that_takes_too_long_is_switched_off(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def clock(monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(filters, "monotonic", lambda: now[0])
+    return now
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "api/discovery/service?service_id=orders",
+        "api/discovery/services",
+        "api/discovery/prometheus",
+        "eureka/apps",
+        "v1/health/service/orders",
+    ],
+)
+def test_a_filter_that_timed_out_is_tried_again_although_the_service_is_unchanged(path, clock, monkeypatch):
+    released = threading.Event()
+
+    def slow_at_first(service_id, instances):
+        released.wait(30)
+        return hide(service_id, instances)
+
+    monkeypatch.setattr(filters, "SECONDS_MAX", 0.01)
+    api = filtered(slow=slow_at_first)
+    assert "draining" in api.get(f"/{path}").text
+    released.set()
+    monkeypatch.setattr(filters, "SECONDS_MAX", 30)
+    assert "draining" in api.get(f"/{path}").text
+    clock[0] += filters.BACKOFF_SECONDS_MIN
+    assert "draining" not in api.get(f"/{path}").text
+
+
+def test_a_filter_that_hangs_is_retried_with_backoff_on_a_bounded_number_of_threads(clock, monkeypatch, caplog):
     monkeypatch.setattr(filters, "SECONDS_MAX", 0.01)
     released, calls = threading.Event(), []
-
-    def wait(_: str, instances: tuple[Instance, ...]) -> Iterable[Instance]:
-        calls.append(instances)
-        # The event loop of the test waits for its threads when it ends.
-        threading.Timer(0.1, released.set).start()
-        released.wait()
-        return ()
-
-    api = filtered(waiting=wait)
-    for instance_id in "cd":
-        assert len(api.get("/api/discovery/service?service_id=orders").json()["service"]["instances"]) >= 2
-        api.post("/api/registry/register", {"instances": [snake_instance("orders", instance_id)]})
-    assert len(calls) == 1
-    assert "the discovery filter waiting took more than 0.01 s for orders; it is off" in caplog.text
+    api = filtered(hanging=lambda *_: calls.append(None) or released.wait(30))
+    try:
+        for pause in (0, 1, 2, 4, 8, 16, 32, 60, 60, 60, 200):
+            clock[0] += pause
+            for _ in range(2):
+                assert api.get("/api/discovery/service?service_id=orders").json()["service"]["instances"]
+        assert [record.args[-1] for record in caplog.records] == [1, 2, 4, 8, 16, 32, 60, 60, 60, 60, 1]
+        assert len(calls) <= filters.THREADS_PER_FILTER
+    finally:
+        released.set()
 
 
 def test_filters_are_found_among_the_installed_packages(

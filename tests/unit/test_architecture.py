@@ -103,7 +103,8 @@ LAYERS = {
         "http.compression",
         "http.rate_limits server",
         "server.limits",
-        "config.addresses http.cache http.errors jobs.frames service",
+        "http.cache",
+        "config.addresses http.errors jobs.frames service",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above."""
@@ -116,7 +117,6 @@ BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/readers/borrowed.py:_answer": "the boundary of a request: it is logged, and the node answers it",
     "api/service/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
-    "api/service/filters.py:kept": "a filter given by the user may raise anything, and look-ups must go on",
     "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "client/keeping.py:_keep_leases": "no lease may end because something failed once, such as a new thread",
     "client/keeping.py:_send_batch": "a transport given by the user may raise anything, and no lease may end for it",

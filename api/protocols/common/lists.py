@@ -20,6 +20,7 @@ from artemis.api.http.compression import GZIP_HEADERS, Packer, accepts_gzip, unp
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import Headers
 from artemis.api.protocols.common.targets import SEPARATOR
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 KEPT_BYTES_MAX = 32 * 1024 * 1024
@@ -96,7 +97,8 @@ class _Making(NamedTuple):
 class Lists:
     """The lists of one node by name."""
 
-    def __init__(self, node: ReplicatedRegistry) -> None:
+    def __init__(self, node: ReplicatedRegistry, filters: DiscoveryFilters | None = None) -> None:
+        self._filters = filters
         self._node = node
         self._kept: BoundedCache[Hashable, _Kept] = BoundedCache(KEPT_BYTES_MAX, lambda _, kept: len(kept.packed) + 500)
         self._making: dict[Hashable, _Making] = {}
@@ -123,7 +125,7 @@ class Lists:
         if name is None:
             revision = self._node.registry.revision
             return Found(b"", [bytes(piece) async for piece in make()], [], revision)
-        kept = await self._of_name(name, make, of_any_age=of_any_age, seconds=seconds)
+        kept = await self._of_name(self._key(name), make, of_any_age=of_any_age, seconds=seconds)
         if accepts_gzip(request.raw_headers.get(b"accept-encoding", b"")):
             return Found(kept.packed, (), GZIP_HEADERS, kept.revision)
         return Found(b"", [piece async for piece in unpacked(kept.packed)], [], kept.revision)
@@ -131,9 +133,12 @@ class Lists:
     async def rest(self, name: Hashable) -> None:
         """Wait while readers that accept any age still get the present list. For those who wait for changes: in a large
         registry, each change would cost as much as all services."""
-        kept = self._kept.get(name)
+        kept = self._kept.get(self._key(name))
         if kept is not None and self._node.registry.instance_count > LARGE:
             await asyncio.sleep(kept.until - asyncio.get_running_loop().time())
+
+    def _key(self, name: Hashable) -> Hashable:
+        return name if self._filters is None else (name, self._filters.generation)
 
     async def _of_name(
         self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], *, of_any_age: bool, seconds: float | None

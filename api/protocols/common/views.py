@@ -51,8 +51,8 @@ class Views:
 
     def __init__(self, context: HandlerContext, left_out: LeftOut) -> None:
         self.left_out = left_out
-        self.lists = Lists(context.node)
-        self.kept = EncodedServices(LINES_BYTES_MAX, context.shown)
+        self.lists = Lists(context.node, context.filters)
+        self.kept = EncodedServices(LINES_BYTES_MAX, context.filters)
         self._node = context.node
         self._forms: dict[tuple[View, bool | None], Form] = {}
 

@@ -19,9 +19,10 @@ from ipaddress import ip_address
 import msgspec
 
 from artemis.api.config.addresses import Url
-from artemis.api.http.cache import ShownRecords, parts_of
+from artemis.api.http.cache import parts_of
 from artemis.api.protocols.common.targets import LeftOut, Target
 from artemis.api.protocols.dns.messages import Found, Host, Lookup
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.model import Member, Record, canonical, is_available
 
@@ -39,13 +40,10 @@ TEXT_BYTES_MAX = 255
 class Directory:
     """Answers the look-ups of the DNS process from the applied state, also without a majority."""
 
-    def __init__(
-        self, node: ReplicatedRegistry, left_out: LeftOut, region: str, shown: ShownRecords | None = None
-    ) -> None:
-        """``region``: the label for this cluster in longer names, in lower case. ``shown``: as in
-        ``HandlerContext``."""
+    def __init__(self, node: ReplicatedRegistry, left_out: LeftOut, region: str, filters: DiscoveryFilters) -> None:
+        """``region``: the label for this cluster in longer names, in lower case."""
         self._node = node
-        self._shown = shown
+        self._filters = filters
         self._left_out = left_out
         self._of_service = (".service", f".service.{region}")
         self._of_node = f".node.{region}"
@@ -62,12 +60,10 @@ class Directory:
         for service_id, tag in self._services(name):
             service = registry.service(service_id)
             if service is not None:
-                version = hash((service_id, tag, service.version))
+                version = hash((service_id, tag, service.version, self._filters.generation))
                 if version == lookup.version:
                     return None
-                records = service.records
-                if self._shown is not None:
-                    records = await self._shown(service.service_id, records)
+                records = await self._filters.apply(service.service_id, service.records)
                 fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
                 hosts = await self._hosts(records, tag, with_text=lookup.with_text)
                 return Found("present" if hosts else "missing", revision, version, fresh_ms, _encoded(hosts))

@@ -9,13 +9,13 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
-from artemis.api.http.cache import ShownRecords
 from artemis.api.http.rate_limits import DEFAULT_LIMITS
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.targets import REGION, LeftOut
 from artemis.api.protocols.dns.directory import Directory
 from artemis.api.protocols.dns.messages import Questions, Setup
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 TICK_SECONDS = 1.0
@@ -45,7 +45,7 @@ class DnsProcess:
         sockets: DnsSockets,
         dns: DnsSettings,
         http: HttpSettings,
-        shown: ShownRecords | None = None,
+        filters: DiscoveryFilters | None = None,
     ) -> None:
         region = http.region_id.lower() or REGION
         limits = {**DEFAULT_LIMITS, **http.rate_limits}
@@ -62,7 +62,7 @@ class DnsProcess:
             client_percent=http.client_percent_max,
             exempt=tuple(map(str, http.client_percent_exempt)),
         )
-        self._directory = Directory(node, left_out, region, shown)
+        self._directory = Directory(node, left_out, region, filters or DiscoveryFilters({}))
         self.child = ChildProcess("dns", "artemis.api.protocols.dns.server", required=True)
         self.report = Questions()
         """The latest message from the DNS process, with its counters."""

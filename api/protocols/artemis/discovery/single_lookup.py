@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Sequence, Set
+from collections.abc import Hashable, Sequence, Set
 from http import HTTPStatus
 from types import MappingProxyType
 
@@ -22,7 +22,7 @@ from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Code, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
-from artemis.catalog.services import ServiceView, Version
+from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical, is_available
 
 ROUND_ROBIN = "round-robin"
@@ -56,7 +56,7 @@ class SingleLookup:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._turn = itertools.count()
-        self._up: BoundedCache[str, tuple[Version, Sequence[Record]]] = BoundedCache(
+        self._up: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
             UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
         """The instances of a service that are up, because it takes 1 µs to decode each."""
@@ -78,7 +78,7 @@ class SingleLookup:
         return ApiResponse(form.picked(picked, held), "success", status, revision, level)
 
     async def _up_in(self, service: ServiceView) -> Sequence[Record]:
-        version, kept = service.version, self._up.get(service.service_id)
+        version, kept = self._context.services.version(service), self._up.get(service.service_id)
         if kept is not None and kept[0] == version:
             return kept[1]
         up = await self._context.services.chosen(service, is_available)
