@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.process_collector import ProcessCollector
@@ -12,7 +13,8 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.console import urls as console
 from artemis.api.console.site import Site
 from artemis.api.http.application import Application
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.auth import authorize
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.openapi.document import openapi_routes
 from artemis.api.http.origins import OriginPolicy
@@ -24,13 +26,12 @@ from artemis.api.protocols.artemis import urls as artemis
 from artemis.api.protocols.artemis.push.sessions import Sessions
 from artemis.api.protocols.artemis.status.deployment import Deployment, of_http_settings
 from artemis.api.protocols.artemis.status.probes import operation_routes
-from artemis.api.protocols.artemis.watch.shared import Watches
 from artemis.api.protocols.common.targets import LeftOut
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul import urls as consul
 from artemis.api.protocols.eureka import urls as eureka
-from artemis.api.service.auth import Door
+from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import DiscoveryFilters, Filter
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -53,7 +54,7 @@ def create_app(
     deployment: Deployment | None = None,
     left_out: LeftOut | None = None,
     filters: Mapping[str, Filter] | None = None,
-    door: Door | None = None,
+    authorizer: Authorizer | None = None,
     requests: HttpMetrics | None = None,
 ) -> Application:
     """Create the application for ``node``.
@@ -63,47 +64,46 @@ def create_app(
     ``deployment``: the settings and location of the node, for the status routes.
     ``left_out``: counts the instances that a view cannot represent.
     ``filters``: discovery filters by name.
-    ``door``: checks permissions. The default has no node token and no audit log.
+    ``authorizer``: checks permissions. The default has no node token and no audit log.
     ``requests``: counts and times requests.
     """
     metrics, requests = metrics or CollectorRegistry(), requests or HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
-    context = HandlerContext(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, door)
-    sockets = OpenSockets(context.budgets, settings.sockets_max, context.door.admit)
+    deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer)
+    sockets = OpenSockets(deps.budgets, settings.sockets_max, partial(authorize, deps.layer.authorizer))
     components = Components(
-        context,
+        deps,
         deployment,
         sockets,
-        Watches(context),
         Sessions(node, settings.push),
-        Views(context, left_out or LeftOut()),
+        Views(deps, left_out or LeftOut()),
     )
     _register_collectors(metrics, components, requests)
     routes = [route for protocol in PROTOCOLS for route in protocol(components)]
     routes += openapi_routes()
-    site = Site(context, sockets.budget) if settings.console else None
+    site = Site(deps, sockets.budget) if settings.console else None
     if site is not None:
         routes += console.routes(site)
     app = Application(
         routes,
         operation_routes(node, metrics, settings.request_timeout_ms, deployment),
         settings,
-        dispatcher=Dispatcher(node, context.door, context.budgets, now_ms, requests.observe),
+        dispatcher=Dispatcher(node, deps.layer.authorizer, deps.budgets, now_ms, requests.observe),
         sockets=sockets,
         origins=OriginPolicy(settings, lambda: (member.url for member in node.registry.members.values())),
-        budgets=context.budgets,
+        budgets=deps.budgets,
     )
-    app.state.context = context
-    app.on_reload.append(lambda reloaded: context.door.use(reloaded.access))
-    app.on_drain.append(context.feed.drain)
+    app.state.deps = deps
+    app.on_reload.append(lambda reloaded: deps.layer.authorizer.use(reloaded.access))
+    app.on_drain.append(deps.layer.feed.drain)
     if site is not None:
         app.on_drain.append(site.live.end)
     return app
 
 
 def _register_collectors(metrics: CollectorRegistry, components: Components, requests: HttpMetrics) -> None:
-    context, deployment, sockets, watches, sessions, views = components
-    metrics.register(Scraped(of_node, context, sessions, watches, sockets, views))
+    deps, deployment, sockets, sessions, views = components
+    metrics.register(Scraped(of_node, deps, sessions, sockets, views))
     ProcessCollector(registry=metrics)
     text = "What other machines can do because of the settings; /readyz?verbose names it."
     Gauge("artemis_weaknesses", text, registry=metrics).set_function(lambda: len(deployment.weaknesses))

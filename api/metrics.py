@@ -24,16 +24,16 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.artemis.push.sessions import KINDS, Sessions
-from artemis.api.protocols.artemis.watch.shared import Watches
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.server.limits import Budget
 from artemis.api.server.stalls import THRESHOLD_S
+from artemis.api.service.watches import WatchService
 from artemis.consensus.links.settings import LinkCounters
 from artemis.consensus.status import UNKNOWN_MS, Durations, NodeStatus
 from artemis.consensus.tls.certificates import Certificates
@@ -265,29 +265,27 @@ def of_certificates(found: Certificates | None) -> Iterator[Metric]:
     )
 
 
-def of_node(
-    context: HandlerContext, sessions: Sessions, watches: Watches, sockets: OpenSockets, views: Views
-) -> Iterator[Metric]:
+def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
     """State of the node, read at each scrape."""
     build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
     yield _with(build, [((VERSION, python_version()), 1)])
-    registry, status = context.node.registry, context.node.status()
+    registry, status = deps.node.registry, deps.node.status()
     yield from _registry(registry)
     yield from _gauges(
         (
             "artemis_http_cache_bytes",
             "Size of the caches of encoded answers.",
-            context.services.size_bytes + views.size_bytes,
+            deps.service_cache.size_bytes + views.size_bytes,
         ),
-        ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", context.budgets.memory.used),
+        ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.budgets.memory.used),
     )
-    yield from _budgets(context.budgets.all)
+    yield from _budgets(deps.budgets.all)
     waits = "Steps of busy clients that waited for other clients."
-    yield from _counters(("artemis_client_waits", waits, context.budgets.waits))
+    yield from _counters(("artemis_client_waits", waits, deps.budgets.waits))
     text = "Requests and instances refused for a missing right, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
-    yield _with(refused, context.door.refused.items())
-    audit = context.door.audit
+    yield _with(refused, deps.layer.authorizer.refused.items())
+    audit = deps.layer.authorizer.audit
     text = "Lines of the audit log that were not written."
     yield from _counters(("artemis_audit_lost", text, None if audit is None else audit.lost))
     yield from _leases(registry, status)
@@ -295,8 +293,8 @@ def of_node(
     yield from _sessions(sessions)
     yield from _sockets(sockets)
     readers = "Subscriptions to the change feed: watches and pushes."
-    yield from _gauges(("artemis_watch_subscriptions", readers, context.feed.subscriptions))
-    yield from _watches(watches)
+    yield from _gauges(("artemis_watch_subscriptions", readers, deps.layer.feed.subscriptions))
+    yield from _watches(deps.layer.watches)
     text = "Instances that a view cannot show, by view and reason. The log names them."
     left_out = CounterMetricFamily("artemis_view_left_out_instances", text, labels=("view", "reason"))
     yield _with(left_out, views.left_out.counts.items())
@@ -422,7 +420,7 @@ def _sockets(sockets: OpenSockets) -> Iterator[Metric]:
     )
 
 
-def _watches(watches: Watches) -> Iterator[Metric]:
+def _watches(watches: WatchService) -> Iterator[Metric]:
     lag = "Revisions that the slowest watch is behind."
     yield from _gauges(("artemis_watch_lag_revisions", lag, watches.lag_revisions))
     counters = watches.counters

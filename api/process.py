@@ -49,7 +49,7 @@ from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, Listener, Parts, StartError, serve
 from artemis.api.service.audit import AuditLog
-from artemis.api.service.auth import Door, own_token
+from artemis.api.service.auth import Authorizer, own_token
 from artemis.api.service.filters import DiscoveryFilters, Filter, installed
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node, NodeConfig
@@ -170,12 +170,12 @@ def _audit(config: Config) -> AuditLog | None:
         raise StartError(f"audit_file = {config.audit.file}: {exc.strerror}") from exc
 
 
-def _door(config: Config, node: Node, audit: AuditLog | None) -> Door:
+def _authorizer(config: Config, node: Node, audit: AuditLog | None) -> Authorizer:
     try:
         own = own_token(config.data_dir, config.node_id)
     except OSError as exc:
         raise _start_error(config, exc) from exc
-    return Door(node, config.http.access, _now_ms, own=own, audit=audit)
+    return Authorizer(node, config.http.access, _now_ms, own=own, audit=audit)
 
 
 def _dns(
@@ -243,7 +243,7 @@ def _parts(
             deployment=reload.deployment,
             left_out=left_out,
             filters=filters,
-            door=_door(config, node, audit),
+            authorizer=_authorizer(config, node, audit),
             requests=requests,
         )
         metrics.register(Scraped(readers.metrics))

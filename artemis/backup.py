@@ -34,7 +34,8 @@ from artemis.commands import LOG_FORMAT
 from artemis.errors import DataDamaged
 from artemis.leases.protection import ProtectionState
 from artemis.leases.table import deadline_after
-from artemis.registry import RESTORE_GAP, FrozenState, Registry
+from artemis.registry import RESTORE_GAP, Registry
+from artemis.state import FrozenState
 
 MAGIC = b"ARTEMISB"
 """Followed by one byte with the format."""

@@ -41,8 +41,9 @@ from artemis.model import (
     decode_instance,
 )
 from artemis.outcomes import Outcome
-from artemis.registry import FrozenState, Registry, StateLimits
+from artemis.registry import Registry
 from artemis.sessions import Remembered, Session
+from artemis.state import FrozenState, StateLimits
 
 MAGIC = b"artemis"
 """Followed by one byte with the format."""

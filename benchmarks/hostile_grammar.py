@@ -18,6 +18,7 @@ import msgspec
 
 from artemis.api.http.requests import OPTION_HEADERS
 from artemis.api.protocols.artemis.dialects import shapes
+from artemis.api.service.validation import InstanceSpec
 
 BYTES_MAX = 2_200_000
 """A little more than a node takes."""
@@ -114,7 +115,7 @@ def _names(*structs: type[msgspec.Struct]) -> list[str]:
     return sorted({field.encode_name for struct in structs for field in msgspec.structs.fields(struct)})
 
 
-NAMES = _names(shapes.SentInstance, shapes.CamelInstance, shapes.Config, shapes.CamelConfig)
+NAMES = _names(InstanceSpec, shapes.CamelInstance, shapes.Config, shapes.CamelConfig)
 OUTER_NAMES = [
     *_names(shapes.Write, shapes.CamelWrite, shapes.Lookup, shapes.CamelLookup, shapes.Service, shapes.CamelService),
     *("type", "since", "services", "version", "serviceId", "service_id", "serviceIds", "service_ids", "strategy"),

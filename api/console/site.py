@@ -21,7 +21,7 @@ from artemis.api.console.live import Live
 from artemis.api.console.orders import ORDERS, ask_order, carry_out
 from artemis.api.console.pages import EVENTS_CALLED, HEIGHT, PAGES, WIDTH, Shown, path_of, state_of
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.limits import Budget, LimitReached
 
@@ -66,11 +66,11 @@ HEADERS: Final = {
 class Site:
     """Serves everything below ``/ui/``."""
 
-    def __init__(self, context: HandlerContext, streams: Budget) -> None:
+    def __init__(self, deps: Dependencies, streams: Budget) -> None:
         """``streams``: how many clients may listen for changes."""
-        self.live = Live(context.node)
-        self._now_ms = context.now_ms
-        self._client_of = context.budgets.client_of
+        self.live = Live(deps.node)
+        self._now_ms = deps.layer.clock.now_ms
+        self._client_of = deps.budgets.client_of
         self._streams = streams
         self._compressor = Compressor()
         self._shared: dict[tuple[object, ...], asyncio.Future[bytes]] = {}

@@ -7,12 +7,12 @@ content on every node and after every restart. An entry is replaced when its ver
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence, Set
 from functools import lru_cache
-from typing import TypeVar
 
+from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.filters import DiscoveryFilters
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, chunks, slices, total_weight
 from artemis.catalog.services import ServiceView
 from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
@@ -20,18 +20,6 @@ from artemis.model import Change, Instance, Record
 
 _Key = tuple["Form", str] | tuple["Form", str, int]
 """A form and a service id; for a part of a large service, also its number."""
-K = TypeVar("K")
-V = TypeVar("V")
-
-ENTRY_OVERHEAD_BYTES = 300
-"""Cost of an entry in addition to its bytes: key, tuple and its share of the table."""
-ENCODED_AT_ONCE = 2_000
-"""Instances encoded before other work gets its turn: about 4 ms."""
-
-LINES_AT_ONCE = 100
-"""The same where each is written anew, as in plain lines (``integrations/``): that costs up to ten times as much."""
-INSTANCE_BYTES = 256
-"""An instance counts once more for each so many bytes: one with 5,000 entries of metadata costs as much as hundreds."""
 
 HEADERS_KEPT = 256
 HEADER_BYTES_MAX = 256
@@ -56,72 +44,16 @@ def reads_header(read: Callable[[bytes], bool]) -> Callable[[bytes], bool]:
     return cached
 
 
-class BoundedCache(OrderedDict[K, V]):
-    """A dictionary of at most ``bytes_max`` bytes. Entries are added with ``keep``; the oldest one goes first.
-
-    Reading does not make an entry younger. That would cost every look-up a second search, and an entry that went too
-    early is encoded once more.
-    """
-
-    def __init__(self, bytes_max: int, size_of: Callable[[K, V], int]) -> None:
-        super().__init__()
-        self._bytes_max = bytes_max
-        self._size_of = size_of
-        self.size_bytes = 0
-
-    def keep(self, key: K, value: V) -> None:
-        """Add or replace an entry. One that is larger than the whole cache is not kept."""
-        if key in self:
-            self.size_bytes -= self._size_of(key, self.pop(key))
-        size = self._size_of(key, value)
-        if size > self._bytes_max:
-            return
-        self[key] = value
-        self.size_bytes += size
-        while self.size_bytes > self._bytes_max:
-            self.size_bytes -= self._size_of(*self.popitem(last=False))
-
-
 def trimmed(encoded: bytes) -> bytes:
     """A copy that takes no more memory than its length. What orjson returns takes 4 KiB or up to 16 times as much."""
     return bytes(memoryview(encoded))
-
-
-def weight(row: object) -> int:
-    """The work that a row makes, in usual instances."""
-    return 1 + len(row.encoded) // INSTANCE_BYTES if isinstance(row, (Record, Change)) else 1
-
-
-def cut(rows: Sequence[V], at_once: int) -> Iterator[Sequence[V]]:
-    """``rows`` in parts, each of which ends as soon as its ``weight`` is ``at_once``."""
-    start = work = 0
-    for position, row in enumerate(rows):
-        if work >= at_once:
-            yield rows[start:position]
-            start, work = position, 0
-        work += weight(row)
-    if rows:
-        yield rows[start:]
-
-
-async def parts_of(rows: Sequence[V], at_once: int = ENCODED_AT_ONCE) -> AsyncIterator[Sequence[V]]:
-    """``rows`` in parts, each in a turn of the event loop of its own. They must not change meanwhile."""
-    for number, part in enumerate(cut(rows, at_once)):
-        if number:
-            await asyncio.sleep(0)
-        yield part
-
-
-def weight_of(records: Sequence[Record]) -> int:
-    """Their ``weight`` together. Counted only as far as it can decide whether they fit into a turn."""
-    return sum(map(weight, records[: ENCODED_AT_ONCE + 1]))
 
 
 async def with_members(routes: Routes | None, listed: Sequence[Record]) -> Routes | None:
     """``Routes.with_members``. A large service takes several turns of the event loop."""
     if routes is None or (is_member := routes.member_test()) is None:
         return routes
-    parts = parts_of(listed)
+    parts = slices(listed)
     return routes.with_members([found async for some in parts for each in some if is_member(found := each.instance)])
 
 
@@ -138,7 +70,7 @@ class Form:
     @property
     def at_once(self) -> int:
         """Instances written in one turn of the event loop."""
-        return LINES_AT_ONCE if self.frame is None else ENCODED_AT_ONCE
+        return HEAVY_BATCH_SIZE if self.frame is None else LIGHT_BATCH_SIZE
 
     def __call__(
         self, service_id: str, records: Iterable[Record], held: Set[int] = NONE_HELD, routes: Routes | None = None
@@ -150,7 +82,7 @@ class Form:
         self, service_id: str, records: Sequence[Record], held: Set[int], routes: Routes | None = None
     ) -> bytes:
         """The same. A large service takes several turns of the event loop."""
-        parts = [self.rows(some, held) async for some in parts_of(records, self.at_once)]
+        parts = [self.rows(some, held) async for some in slices(records, self.at_once)]
         separator = b"" if self.frame is None else b","
         return self.framed(service_id, separator.join(filter(None, parts)), routes)
 
@@ -193,12 +125,12 @@ class EncodedServices:
             if wanted is not None:
                 records = await self.chosen(service, wanted)
                 fragment = await form.in_turns(service.service_id, records, service.held) if records else b""
-                work += weight_of(records) + weight_of(service.all_records) * form.at_once // ENCODED_AT_ONCE
+                work += total_weight(records) + total_weight(service.all_records) * form.at_once // LIGHT_BATCH_SIZE
             elif (found := self._found((form, service.service_id), service)) is not None:
                 fragment = found
             else:
                 fragment = await self._make(form, service)
-                work += weight_of(service.all_records)
+                work += total_weight(service.all_records)
             fragments.append(fragment)
             if work >= form.at_once:
                 yield fragments
@@ -207,19 +139,19 @@ class EncodedServices:
         yield fragments
 
     async def parts(self, form: Form, service: ServiceView, wanted: Wanted | None = None) -> AsyncIterator[bytes]:
-        """The lines of a large service, ``ENCODED_AT_ONCE`` at a time. The whole would take long to join and to copy.
+        """The lines of a large service, ``LIGHT_BATCH_SIZE`` at a time. The whole would take long to join and to copy.
 
         For forms of plain lines. The view must be frozen.
         """
         version = self.version(service)
         records = await self.chosen(service, wanted)
-        for number, some in enumerate(cut(records, ENCODED_AT_ONCE)):
+        for number, some in enumerate(chunks(records, LIGHT_BATCH_SIZE)):
             key = (form, service.service_id, number)
             fragment = self._found(key, service) if wanted is None else None
             if fragment is None:
                 fragment = await form.in_turns(service.service_id, some, service.held)
                 if wanted is None:
-                    self._kept.keep(key, (version, fragment))
+                    self._kept.put(key, (version, fragment))
             yield fragment
 
     async def chosen(self, service: ServiceView, wanted: Wanted | None) -> Sequence[Record]:
@@ -230,7 +162,7 @@ class EncodedServices:
             records = await self._filters.apply(service.service_id, records)
         if wanted is None:
             return records
-        return [each async for some in parts_of(records) for each in some if wanted(each.instance)]
+        return [each async for some in slices(records) for each in some if wanted(each.instance)]
 
     def version(self, service: ServiceView) -> Hashable:
         """Return a value that changes whenever lookups may show ``service`` differently."""
@@ -245,15 +177,15 @@ class EncodedServices:
         listed = () if routes is None else service.records
         records = await self.chosen(service, None)
         key = (form, service_id)
-        if weight_of(records) <= form.at_once:
+        if total_weight(records) <= form.at_once:
             fragment = form(service_id, records, held, await with_members(routes, listed))
-            self._kept.keep(key, (version, fragment))
+            self._kept.put(key, (version, fragment))
             return fragment
 
         async def make_large() -> bytes:
             try:
                 fragment = await form.in_turns(service_id, records, held, await with_members(routes, listed))
-                self._kept.keep(key, (version, fragment))
+                self._kept.put(key, (version, fragment))
                 return fragment
             finally:
                 del self._making[key, version]
@@ -284,5 +216,5 @@ class EncodedChanges:
         encoded = self._kept.get(key)
         if encoded is None:
             encoded = trimmed(encode(change))
-            self._kept.keep(key, encoded)
+            self._kept.put(key, encoded)
         return encoded

@@ -11,7 +11,8 @@ import asyncio
 import zlib
 from collections.abc import AsyncIterator
 
-from artemis.api.http.cache import BoundedCache, reads_header
+from artemis.api.http.cache import reads_header
+from artemis.api.service.bounded_cache import BoundedCache
 
 COMPRESSED_BYTES_MIN = 1024
 """Shorter answers fit into one packet anyway."""
@@ -51,7 +52,7 @@ class Compressor:
             await packer.add(piece)
         packed = packer.end()
         if short:
-            self._kept.keep(body, packed)
+            self._kept.put(body, packed)
         return packed
 
 

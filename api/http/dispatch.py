@@ -8,24 +8,26 @@ from __future__ import annotations
 
 from asyncio import get_running_loop
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
 from time import perf_counter
-from urllib.parse import unquote
 
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, HTTPConnection
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from artemis.api.http.auth import authorize
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
 from artemis.api.http.errors import ValidationError, error_body
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
 from artemis.api.server.limits import Budgets, LimitReached
-from artemis.api.service.auth import Door
+from artemis.api.service.audit import AuditLog
+from artemis.api.service.auth import Authorizer
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.errors import ArtemisError
+from artemis.errors import ArtemisError, Unavailable
 
 INTERNAL_ERROR = "internal-error"
 
@@ -36,15 +38,14 @@ class Dispatcher:
     def __init__(
         self,
         node: ReplicatedRegistry,
-        door: Door,
+        authorizer: Authorizer,
         budgets: Budgets,
         now_ms: Callable[[], int],
         observe: Callable[[str, str, float], None],
     ) -> None:
         """``observe`` gets the operation, the outcome and the seconds of each request."""
-        self.authorize = door.admit
-        self._door = door
-        self._audit = door.audit
+        self.authorize = partial(authorize, authorizer)
+        self._audit = authorizer.audit
         self._budgets = budgets
         self._now_ms = now_ms
         self._observe = observe
@@ -62,7 +63,7 @@ class Dispatcher:
             if route.json_only:
                 request.check_accept()
             if audit is not None:
-                audit.check()
+                _check_audit(audit)
             limit = route.rate_limit
             admitted = limit is None or limit.admits(get_running_loop().time(), self._budgets.client_of(scope))
             try:
@@ -103,8 +104,6 @@ class Dispatcher:
     def _admit(self, route: ApiRoute, scope: Scope, receive: Receive) -> ApiRequest:
         """Check the permission, then the method. Raises ``HTTPException``."""
         self.authorize(scope, route.permission)
-        if route.service_parameter is not None:
-            self._door.admit_to(scope, unquote(scope["path_params"][route.service_parameter]))
         method = scope["method"]
         if method not in route.methods:
             allowed = ", ".join((*sorted(route.path_methods), "OPTIONS"))
@@ -135,11 +134,18 @@ class Dispatcher:
         return response
 
 
+def _check_audit(audit: AuditLog) -> None:
+    try:
+        audit.check()
+    except Unavailable as exc:
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from None
+
+
 def _audit_record(request: ApiRequest, revision: int | None, headers: Headers) -> dict[str, object]:
     """The fields of an audit log line, apart from operation and outcome. ``headers``: those of the response."""
-    caller, request_id = request.caller, request.raw_headers.get(REQUEST_ID)
+    principal, request_id = request.principal, request.raw_headers.get(REQUEST_ID)
     return {
-        "token": None if caller is None or caller.token is None else caller.token.id,
+        "token": None if principal is None or principal.token is None else principal.token.id,
         "address": request.address,
         "request_id": None if request_id is None else request_id.decode("latin-1"),
         "revision": revision,

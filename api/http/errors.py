@@ -14,9 +14,6 @@ from starlette.exceptions import HTTPException
 PHRASES = {413: "Payload Too Large", 422: "Unprocessable Entity"}
 """Reason phrases that differ between Python versions."""
 
-SHOWN_CHARACTERS_MAX = 60
-_JSON_LITERALS = {None: "null", True: "true", False: "false"}
-
 
 class ValidationError(HTTPException):
     """JSON with a wrong type or value: 400 for Java clients, 422 for clients of the Rust server."""
@@ -58,12 +55,3 @@ def error_body(error: HTTPException, path: str, now_ms: int) -> bytes:
             "path": path,
         }
     )
-
-
-def shown(value: object) -> str:
-    """Format a client's value for an error message: short, quoted, with ``null``, ``true`` and ``false`` as JSON."""
-    if value is None or isinstance(value, bool):
-        return _JSON_LITERALS[value]
-    # Truncate first: the text may have megabytes, and repr would escape all of them.
-    text = repr(value[: SHOWN_CHARACTERS_MAX + 1] if isinstance(value, str) else value)
-    return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}…"

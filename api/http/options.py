@@ -14,7 +14,8 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from artemis.api.config.settings import CONSISTENCIES, Consistency, HttpSettings
-from artemis.api.http.errors import bad_request, shown
+from artemis.api.http.auth import PRINCIPAL
+from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import (
     CONSISTENCY,
     IF_MATCH,
@@ -27,8 +28,11 @@ from artemis.api.http.requests import (
     TIMEOUT_MS,
     ApiRequest,
 )
-from artemis.api.protocols.artemis.dialects.reading import whole_number
-from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
+from artemis.api.server.arrivals import ELAPSED
+from artemis.api.service.consistency import ReadOptions
+from artemis.api.service.context import CallContext, Deadline
+from artemis.api.service.text import shown, whole_number
+from artemis.api.service.validation import INT64_MAX
 
 REQUEST_ID_CHARACTERS_MAX = 128
 
@@ -45,21 +49,6 @@ READ_PARAMETERS = ("consistency", "min-revision", "max-stale-ms", "timeout-ms")
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 
 
-class ReadOptions(NamedTuple):
-    """Options of a read. Times are in milliseconds."""
-
-    consistency: Consistency
-    min_revision: int
-    """Minimum revision of the answer, for every consistency."""
-    max_stale_ms: int | None
-    """For ``stale`` and ``session``: refuse when the state may be older."""
-    timeout_ms: int
-    may_fall_back: bool = False
-    """True if the request names no level and the settings prefer a stale answer to none."""
-    instance_revisions: bool = False
-    """Show the revision and lease epoch of each instance."""
-
-
 class WriteOptions(NamedTuple):
     """Options of a write."""
 
@@ -67,6 +56,13 @@ class WriteOptions(NamedTuple):
     timeout_ms: int
     expected_revision: int | None = None
     """Expected revision of the only instance (``If-Match``). 0: must not exist (``If-None-Match: *``)."""
+
+
+def call_context(request: ApiRequest, options: WriteOptions) -> CallContext:
+    """The principal, deadline and request id of a write, for the service layer."""
+    scope = request.scope
+    deadline = Deadline(options.timeout_ms, scope.get(ELAPSED))
+    return CallContext(deadline, scope.get(PRINCIPAL), request.address, options.request_id)
 
 
 class OptionReader:

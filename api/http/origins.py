@@ -24,8 +24,8 @@ from urllib.parse import urlsplit
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.errors import shown
 from artemis.api.http.responses import Headers
+from artemis.api.service.text import shown
 
 _BROWSER_HEADERS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
 ANY = "*"

@@ -12,12 +12,14 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Scope
 
+from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.cache import reads_header
-from artemis.api.http.errors import bad_request, shown, too_large
+from artemis.api.http.errors import bad_request, too_large
 from artemis.api.protocols.artemis.dialects import Spoken
 from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.server.limits import Budgets
-from artemis.api.service.auth import CALLER, Caller
+from artemis.api.service.auth import Principal
+from artemis.api.service.text import shown
 
 CONSISTENCY = b"x-artemis-consistency"
 MIN_REVISION = b"x-artemis-min-revision"
@@ -83,9 +85,9 @@ class ApiRequest(Request):
         return None if client is None else str(client[0])
 
     @property
-    def caller(self) -> Caller | None:
-        """Who asks. None: everybody may do everything."""
-        return self.scope.get(CALLER)
+    def principal(self) -> Principal | None:
+        """The authenticated caller. None while access control is off."""
+        return self.scope.get(PRINCIPAL)
 
     def check_accept(self) -> None:
         """Raise ``HTTPException`` (406) if the client does not take JSON."""

@@ -82,7 +82,6 @@ class ApiRoute(Route):
         rate_limit: RateLimit | None = None,
         on_rate_limit: Handler = too_many_requests,
         json_only: bool = True,
-        service_parameter: str | None = None,
         fast: bool = False,
     ) -> None:
         """
@@ -93,7 +92,6 @@ class ApiRoute(Route):
         ``audited``: False keeps it out of the audit log. Routes that need no more than ``read`` are never in it.
         ``on_rate_limit``: runs instead of the endpoint when ``rate_limit`` is exceeded.
         ``json_only``: reject clients that do not accept JSON.
-        ``service_parameter``: the path parameter that names a service which the client must be allowed to register.
         ``fast``: serve it on the fast path too. Its path must have no parameters.
         """
         super().__init__(path, endpoint, methods=methods, name=operation)
@@ -106,7 +104,6 @@ class ApiRoute(Route):
         self.rate_limit = rate_limit
         self.on_rate_limit = on_rate_limit
         self.json_only = json_only
-        self.service_parameter = service_parameter
         self.fast = fast
         self.path_methods = self.methods
         """The methods of all routes with this path. Set by ``route_tree``."""

@@ -5,20 +5,21 @@ Envoy refuses the whole answer for one host that is no IP address, or a service 
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 
 import msgspec
 import orjson
 
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.bounds import bounded
-from artemis.api.protocols.common.reading import Selection, reach
+from artemis.api.protocols.common.reading import Selection, view_options, wait_for_read
+from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.targets import Target
 from artemis.api.protocols.common.views import View, Views
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.model import canonical
 
 TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -50,30 +51,30 @@ def line(target: Target) -> bytes:
 VIEW = View("envoy", line, unfit=frozenset(("no-port", "host-name")))
 
 
-async def serve_envoy(context: HandlerContext, views: Views, request: ApiRequest) -> ApiResponse:
+async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> ApiResponse:
     """The endpoints of each service that the request names. Raises ``HTTPException``."""
-    content = await request.read_body(context.settings.body_bytes_max)
+    content = await request.read_body(deps.settings.body_bytes_max)
     try:
         names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
     except (msgspec.DecodeError, RecursionError) as exc:
         raise bad_request(f"body: must be a discovery request: {exc}") from exc
     if len(names) > NAMES_MAX:
         raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
-    reached = await reach(context, request)
-    registry = context.node.registry
-    revision = registry.revision
+    read = await wait_for_read(deps, view_options(deps, request))
+    registry = deps.node.registry
     versions = [service.revision for service in map(registry.service, names) if service is not None]
     batches = views.lines(VIEW, Selection(names, None, healthy=True))
     lines: defaultdict[str, list[bytes]] = defaultdict(list)
     async for batch in batches:
         for name, some in batch:
             lines[canonical(name)].append(some)
-    resources = [await _assignment(name, lines[canonical(name)]) for name in names]
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    resources = [await _assignment(name, lines[canonical(name)], slicer) for name in names]
     body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
-    return ApiResponse(body, "success", reached.status, revision, reached.level)
+    return read_response(read, body)
 
 
-async def _assignment(name: str, parts: list[bytes]) -> dict[str, object]:
+async def _assignment(name: str, parts: list[bytes], slicer: Slicer) -> dict[str, object]:
     """The endpoints of a service by place."""
     places: defaultdict[bytes, list[orjson.Fragment]] = defaultdict(list)
     weights: defaultdict[bytes, int] = defaultdict(int)
@@ -82,7 +83,7 @@ async def _assignment(name: str, parts: list[bytes]) -> dict[str, object]:
             weight, place, endpoint = each.split(b"\t")
             places[place].append(orjson.Fragment(endpoint))
             weights[place] += int(weight)
-        await asyncio.sleep(0)
+        await slicer.spend(lines.count(b"\n"))
     endpoints = [
         {"locality": orjson.Fragment(place), "load_balancing_weight": weights[place], "lb_endpoints": found}
         for place, found in places.items()

@@ -15,13 +15,13 @@ from artemis.api.protocols.envoy import serve_envoy
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
-    context, views = components.context, components.views
+    deps, views = components.deps, components.views
     lists = [
-        Operation(GET, f"/{view.name}", partial(serve_list, context, views, view), "read", view.name, "services")
+        Operation(GET, f"/{view.name}", partial(serve_list, deps, views, view), "read", view.name, "services")
         for view in LISTS
     ]
-    yield from api_mounts(context, "/discovery", lists, (BARE,))
-    members = Operation(GET, "/prometheus", partial(serve_members, context), "read", "prometheus", "nodes")
-    yield from api_mounts(context, "/cluster", [members], (BARE,))
-    envoy = Operation(POST, "/discovery:endpoints", partial(serve_envoy, context, views), "read", "envoy", "services")
-    yield Mount("/v3", routes=list(foreign_routes(context, [envoy])))
+    yield from api_mounts(deps, "/discovery", lists, (BARE,))
+    members = Operation(GET, "/prometheus", partial(serve_members, deps), "read", "prometheus", "nodes")
+    yield from api_mounts(deps, "/cluster", [members], (BARE,))
+    envoy = Operation(POST, "/discovery:endpoints", partial(serve_envoy, deps, views), "read", "envoy", "services")
+    yield Mount("/v3", routes=list(foreign_routes(deps, [envoy])))

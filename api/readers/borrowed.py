@@ -20,6 +20,7 @@ from starlette.types import Message
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.http.auth import authorize
 from artemis.api.jobs.frames import read_frame
 from artemis.api.metrics import HttpMetrics
 from artemis.api.readers.copy import Copy, ForNode, read_snapshot
@@ -32,7 +33,7 @@ from artemis.api.server.http_cycle import WHOLE_RESPONSE, status_line
 from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.stalls import StallMonitor
-from artemis.api.service.auth import Door, Reason
+from artemis.api.service.auth import Authorizer, DenialReason
 from artemis.api.service.filters import installed
 
 logger = logging.getLogger("artemis.api.readers")
@@ -44,10 +45,10 @@ BODY_SECONDS = 1.0
 """A client that takes longer for its body is left to the node."""
 
 
-class _Door(Door):
-    """Lets in whom the node would let in without a word. Refusals and warnings are counted and logged there."""
+class _SilentAuthorizer(Authorizer):
+    """Authorizes requests that the node would accept without logging a warning. The node handles all others."""
 
-    def _note(self, address: str, reason: Reason, text: str, *, refused: bool) -> None:
+    def _log_denial(self, address: str, reason: DenialReason, text: str, *, refused: bool) -> None:
         raise ForNode
 
 
@@ -72,8 +73,8 @@ class Borrower:
         self._keep_alive_s = settings.keep_alive_s
         self.loop = asyncio.get_running_loop()
         self.metrics = _Metrics()
-        self.door = _Door(copy, settings.http.access, _now_ms)
-        http = _behind_door(settings.http)
+        self.authorizer = _SilentAuthorizer(copy, settings.http.access, _now_ms)
+        http = _without_access_control(settings.http)
         self.app = create_app(copy, http, now_ms=_now_ms, filters=installed(), requests=self.metrics)
         self.heads = LookupHeads(self.app.api_routes)
         self.scheduler = FairScheduler(self.app.budgets, time.perf_counter, time.thread_time)
@@ -91,8 +92,8 @@ class Borrower:
                 Borrowed(self, socket.socket(fileno=descriptor), news)
             elif isinstance(news, Settings):
                 logs.configure(news.log_level, news.log_format)
-                self.door.use(news.http.access)
-                self.app.use(_behind_door(news.http))
+                self.authorizer.use(news.http.access)
+                self.app.use(_without_access_control(news.http))
         if not self.copy.follow(batch):
             for connection in list(self.connections):
                 connection.give_back()
@@ -177,7 +178,7 @@ class Borrowed:
         self._body = self._received[head.start :]
         try:
             await owner.copy.catch_up()
-            owner.door.admit(scope, owner.app.api_routes[scope["path"]].permission)
+            authorize(owner.authorizer, scope, owner.app.api_routes[scope["path"]].permission)
             await owner.app(scope, self._receive, self._send)
         except ForNode:
             logger.debug("a request of %s is left to the node", scope["client"][0])
@@ -207,8 +208,8 @@ class Borrowed:
         self._owner.metrics.answered = True
 
 
-def _behind_door(http: HttpSettings) -> HttpSettings:
-    """The settings of the application. It gets only requests that ``_Door`` has admitted."""
+def _without_access_control(http: HttpSettings) -> HttpSettings:
+    """The settings of the application. It gets only requests that ``_SilentAuthorizer`` has admitted."""
     bytes_max = min(http.body_bytes_max, INFLATED_BYTES_MAX)
     return replace(http, access=AccessSettings(), console=False, body_bytes_max=bytes_max)
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 import httptools
 
-from artemis.api.http.cache import BoundedCache
 from artemis.api.http.routing import ApiRoute
 from artemis.api.server.header_cache import CACHE_BYTES_MAX, ParsedHead, size_of
+from artemis.api.service.bounded_cache import BoundedCache
 
 OPERATIONS = ("lookup", "service", "services", "delta")
 """They change nothing and have no rate limit, so the node can answer one again that a reader has begun."""
@@ -54,5 +54,5 @@ class LookupHeads:
             return None
         scope = {"method": method.decode(), "path": path.decode(), "query_string": query, "headers": headers}
         head = ParsedHead(scope, len(sent), len(sent) + int(length))
-        self._kept.keep(sent, head)
+        self._kept.put(sent, head)
         return head

@@ -29,11 +29,9 @@ from __future__ import annotations
 import select
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
-
-from artemis.errors import Unavailable
+from typing import Final
 
 _CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 CLOCK: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK_ID)
@@ -130,21 +128,3 @@ def backlog_of(listeners: Iterable[socket.socket]) -> Callable[[], bool]:
     for listener in listeners:
         poll.register(listener, select.POLLIN)
     return lambda: any(event & select.POLLIN for _, event in poll.poll(0))
-
-
-def budget_left(received: Mapping[str, Any], timeout_ms: int) -> int:
-    """Milliseconds left of the timeout of a write. Raises ``Unavailable`` (definite) if it has expired.
-
-    ``received``: the scope of the request, or the WebSocket message.
-    """
-    elapsed = received.get(ELAPSED)
-    if elapsed is None:  # another ASGI server, as in tests
-        return timeout_ms
-    waited_ms = int(elapsed() * 1000)
-    if waited_ms >= timeout_ms:
-        raise Unavailable(
-            f"the request may be {waited_ms} ms old, because this node stood still or was busy;"
-            f" its time budget is {timeout_ms} ms",
-            definite=True,
-        )
-    return timeout_ms - waited_ms

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from artemis.api.http.cache import BoundedCache
+from artemis.api.service.bounded_cache import BoundedCache
 
 HEAD_END: Final = b"\r\n\r\n"
 CACHED_HEAD_BYTES_MAX: Final = 1024
@@ -64,4 +64,4 @@ class ParsedHeaderCache:
         """
         end = len(data) - body_bytes
         if end <= CACHED_HEAD_BYTES_MAX and data.find(HEAD_END) + len(HEAD_END) == end:
-            self._entries.keep(data[:end], ParsedHead({key: scope[key] for key in _HEAD_KEYS}, end, len(data)))
+            self._entries.put(data[:end], ParsedHead({key: scope[key] for key in _HEAD_KEYS}, end, len(data)))

@@ -13,15 +13,14 @@ import stat
 import threading
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from http import HTTPStatus
 from io import FileIO
 from queue import SimpleQueue
 from typing import Final
 
 import orjson
-from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import AuditSettings
+from artemis.errors import Unavailable
 
 logger = logging.getLogger(__name__)
 
@@ -63,14 +62,14 @@ class AuditLog:
         return self._queued_bytes - self._dequeued_bytes
 
     def check(self) -> None:
-        """Raise ``HTTPException`` (503) if a change must be rejected because it could not be audited."""
+        """Raise ``Unavailable`` if a change must be rejected because it could not be audited."""
         was_refusing = self._refusing
         self._refusing = self._refuse_when_full and (self._failing or self._backlog_bytes > BACKLOG_BYTES_MAX)
         if self._refusing:
             if not was_refusing:  # once per outage, or retrying clients would fill the backlog
                 self.write("audit", "changes-refused", {})
             text = "the audit log of this node cannot be written, and audit_full = refuse; nothing was changed"
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, text)
+            raise Unavailable(text, definite=True)
 
     def write(self, operation: str, outcome: str, fields: Mapping[str, object]) -> None:
         """Queue a line. Fields whose value is None are omitted."""

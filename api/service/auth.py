@@ -1,43 +1,38 @@
-"""Who may do what: one check for every protocol.
+"""Authentication and authorization, shared by all protocols.
 
-Each route and WebSocket names the right that it needs. Whoever asks has the right of its token; without one, that of
-its address. Writes are decided for each instance, because a token may be limited to some services.
+Each route and WebSocket declares the permission that it requires. A caller has the permission of its token or, without
+one, that of its address. Writes are also authorized per instance, because a token may be limited to some services.
 
-Tokens are checked against the applied state of this node, so also without a majority. A client sends its token as
-``Authorization: Bearer``, as the password of ``Authorization: Basic`` with any user, or as ``X-Consul-Token``. Some
-tokens have no secret: who shows a certificate with such a name has its rights. The address of this machine gives none:
-behind a proxy, every client has it.
+Tokens are checked against the applied state of this node, so they work without a quorum. A token without a secret
+belongs to whoever presents a client certificate with its name. The loopback address has no special permission: behind a
+proxy, every client has it.
 
-Each start of a node writes a new token with all rights to its data directory. Whoever may read the directory can
-therefore make the first token of a cluster, and new ones if all are lost. There is no password that comes with the
-program.
+At each start, a node writes a new admin token to its data directory. Whoever can read that directory can create the
+first token of a cluster, or new ones if all are lost. There is no default password.
 """
 
 from __future__ import annotations
 
 import asyncio
-import binascii
 import logging
 import os
 import secrets
-from base64 import b64decode
 from collections import Counter
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Collection
 from functools import lru_cache
 from hashlib import sha256
-from http import HTTPStatus
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal
 
-from starlette.exceptions import HTTPException
+from msgspec import Struct
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.http.errors import shown
-from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.limits import address_of
 from artemis.api.service.audit import AuditLog
+from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.text import shown
 from artemis.auth.tokens import PERMISSIONS, Permission, Token, Tokens
 from artemis.commands import UseTokens
 from artemis.errors import Unavailable
@@ -45,50 +40,54 @@ from artemis.model import canonical
 
 logger = logging.getLogger(__name__)
 
-CALLER: Final = "artemis.caller"
-"""Key of ASGI scopes. Its value is the ``Caller``; absent if everybody may do everything."""
-
-RANKS: Final = {right: rank for rank, right in enumerate(PERMISSIONS)}
-NOTHING: Final = -1
+RANKS: Final = {permission: rank for rank, permission in enumerate(PERMISSIONS)}
+NO_PERMISSION: Final = -1
 DAY_MS: Final = 86_400_000
-ADDRESSES_KEPT: Final = 4096
-HEADERS_KEPT: Final = 4096
-HEADER_BYTES_MAX: Final = 512
-"""Longer headers are not remembered. Tokens of this program have 47 characters."""
+ADDRESS_CACHE_SIZE: Final = 4096
 LINES_MAX: Final = 10_000
-"""Refusals that are logged in an hour."""
+"""Denials that are logged per hour."""
 LINES_OF_ADDRESS_MAX: Final = 100
-"""Those of one address. One that asks for anything must not keep the others out of the log."""
-PATH_CHARACTERS_MAX: Final = 200
+"""Denials of one address that are logged per hour, so that one noisy client cannot crowd out the others."""
+RESOURCE_CHARACTERS_MAX: Final = 200
 USES_SECONDS = 60.0
-"""Time for which a node collects the tokens that were used, before it stores that they were."""
+"""How long a node collects the ids of used tokens before it records their use in the log."""
 
 UNKNOWN_TOKEN: Final = "the token is unknown; the admin-token of a member is valid on that member only"
 
-Reason = Literal["token", "right", "service"]
+DenialReason = Literal["token", "right", "service"]
 
 PREFIX = "artemis_"
-"""Lets programs recognise a token that was published by mistake."""
+"""Lets secret scanners recognise a token that was published by mistake."""
 OWN_FILE = "admin-token"
-"""In the data directory of a node: its own token."""
+"""Name of the file in the data directory that holds the node's own token."""
 
 
-class Caller(NamedTuple):
-    """Whoever sent a request."""
+class Credentials(Struct, frozen=True, gc=False):
+    """What a caller presents to prove its identity."""
+
+    address: str
+    secret: bytes | None = None
+    certificate_names: Collection[str] = ()
+    error: str | None = None
+    """Set if the caller sent a secret that could not be decoded. It is treated like an invalid token."""
+
+
+class Principal(Struct, frozen=True, gc=False):
+    """An identified caller and its permission."""
 
     address: str
     rank: int
-    """Index of its right in ``PERMISSIONS``, or ``NOTHING``."""
+    """Index of the permission in ``PERMISSIONS``, or ``NO_PERMISSION``."""
     token: Token | None = None
 
     @property
     def name(self) -> str:
-        """For messages and logs."""
+        """A description for messages and logs."""
         return "a client without a token" if self.token is None else f"token {self.token.id}"
 
 
-class Door:
-    """The check of one node."""
+class Authorizer:
+    """Makes the access decisions of one node, and logs and counts its denials."""
 
     def __init__(
         self,
@@ -104,150 +103,133 @@ class Door:
         self._node = node
         self._own = own
         self._now_ms = now_ms
-        self._rank_at = lru_cache(maxsize=ADDRESSES_KEPT)(self._find_rank)
+        self._rank_at = lru_cache(maxsize=ADDRESS_CACHE_SIZE)(self._find_rank)
         self.use(settings)
         self._tokens: Tokens | None = None
         self._by_digest: dict[bytes, Token] = {}
-        self._by_header: dict[bytes, Token] = {}
-        """Tokens that were checked before."""
+        self._by_secret: dict[bytes, Token] = {}
+        """Saves hashing a secret on every request. Only valid secrets are cached, so the tokens bound its size."""
         self._used = set[str]()
-        """Tokens whose use is not stored yet."""
-        self._storing: asyncio.Task[None] | None = None
-        self.refused: Counter[Reason] = Counter()
-        """What was refused, or would be if rights were enforced."""
+        """Ids of tokens whose use is not recorded yet."""
+        self._recording: asyncio.Task[None] | None = None
+        self.refused: Counter[DenialReason] = Counter()
+        """Denials, including those that mode ``warn`` only logs."""
         self._logged: dict[str, set[str]] = {}
-        """What was logged in this hour, by address."""
+        """Denials that were logged in this hour, by address."""
         self._lines = 0
-        self._log_again_ms = 0
+        self._log_reset_ms = 0
 
     def use(self, settings: AccessSettings) -> None:
-        """Decide by these settings from now on."""
+        """Apply new settings."""
         self._mode = settings.mode
-        self._registering = tuple(map(ip_network, settings.anonymous_register))
-        self._reading = tuple(map(ip_network, settings.anonymous_read))
+        self._register_networks = tuple(map(ip_network, settings.anonymous_register))
+        self._read_networks = tuple(map(ip_network, settings.anonymous_read))
         self._rank_at.cache_clear()
 
-    def admit(self, scope: MutableMapping[str, Any], right: Permission | None) -> None:
-        """Find out who asks, and check its right. None: everybody may. Again for a client that has waited since.
+    def checks(self, permission: Permission) -> bool:
+        """Whether operations that require ``permission`` are checked at all.
 
-        The right ``admin`` is always needed. Otherwise strangers could make themselves tokens for the day from which
-        rights are enforced.
-
-        Raises ``HTTPException``: 401 without a valid token, 403 if the right is not enough, 503 if it cannot tell.
+        ``admin`` is always enforced. Otherwise anyone could create tokens for the day when access control is enabled.
         """
-        if right is None or (self._mode == "off" and right != "admin"):
-            return
-        enforced = self._mode == "enforce" or right == "admin"
+        return self._mode != "off" or permission == "admin"
+
+    def authorize(self, credentials: Credentials, permission: Permission, resource: str = "") -> Principal:
+        """Identify a caller and check that it has ``permission``. ``resource`` names the target in the log.
+
+        Raises ``Unauthenticated``, ``PermissionDenied``, or ``Unavailable`` if this node cannot tell yet.
+        """
+        enforced = self._mode == "enforce" or permission == "admin"
         try:
-            caller = self._caller(scope)
-        except HTTPException as fault:
-            self._note(scope["client"][0], "token", fault.detail, refused=enforced)
+            principal = self._authenticate(credentials)
+        except (Unauthenticated, Unavailable) as exc:
+            self._log_denial(credentials.address, "token", exc.message, refused=enforced)
             if enforced:
                 raise
-            caller = self._anonymous(scope)
-        scope[CALLER] = caller
-        if caller.rank >= RANKS[right] or (right == "register" and self._mode == "warn"):
-            return  # a warning about a write names the service, see ``refusal``
-        if enforced and caller.token is None and scope.get(CERTIFICATE):
-            self._check_current()
-        message = f"{caller.name} may not do this: it needs the right {right}"
-        self._note(caller.address, "right", f"{message} ({scope['path'][:PATH_CHARACTERS_MAX]})", refused=enforced)
+            principal = self._anonymous(credentials.address)
+        if principal.rank >= RANKS[permission] or (permission == "register" and self._mode == "warn"):
+            return principal  # ``service_denial`` warns about a write, because it can name the service
+        if enforced and principal.token is None and credentials.certificate_names:
+            self._require_ready()
+        message = f"{principal.name} may not do this: it needs the right {permission}"
+        logged = f"{message} ({resource[:RESOURCE_CHARACTERS_MAX]})"
+        self._log_denial(principal.address, "right", logged, refused=enforced)
         if enforced:
-            raise _fault(HTTPStatus.UNAUTHORIZED if caller.token is None else HTTPStatus.FORBIDDEN, message)
+            raise Unauthenticated(message) if principal.token is None else PermissionDenied(message)
+        return principal
 
-    def admit_to(self, scope: MutableMapping[str, Any], service_id: str) -> None:
-        """The same for a request that writes a single service. Raises ``HTTPException`` (403)."""
-        refusal = self.refusal(scope.get(CALLER), service_id)
-        if refusal is not None:
-            raise _fault(HTTPStatus.FORBIDDEN, refusal)
-
-    def refusal(self, caller: Caller | None, service_id: str | None) -> str | None:
-        """Why ``caller`` may not register, renew or unregister instances of a service. None if it may."""
-        if caller is None or self._mode == "off":
+    def service_denial(self, principal: Principal | None, service_id: str | None) -> str | None:
+        """Why ``principal`` may not register, renew or unregister instances of a service, or None if it may."""
+        if principal is None or self._mode == "off" or principal.rank > RANKS["register"]:
             return None
-        prefixes = () if caller.token is None else caller.token.services
-        if caller.rank > RANKS["register"]:
+        prefixes = () if principal.token is None else principal.token.services
+        if principal.rank == RANKS["register"] and (not prefixes or canonical(service_id).startswith(prefixes)):
             return None
-        if caller.rank == RANKS["register"] and (not prefixes or canonical(service_id).startswith(prefixes)):
-            return None
-        text = f"{caller.name} may not register {shown(service_id)}"
+        text = f"{principal.name} may not register {shown(service_id)}"
         enforced = self._mode == "enforce"
-        self._note(caller.address, "service", text, refused=enforced)
+        self._log_denial(principal.address, "service", text, refused=enforced)
         return text if enforced else None
 
-    def _caller(self, scope: MutableMapping[str, Any]) -> Caller:
-        """Raises ``HTTPException`` for a token that is not valid."""
+    def _authenticate(self, credentials: Credentials) -> Principal:
         tokens = self._node.registry.tokens
-        if tokens is not self._tokens:
+        if tokens is not self._tokens:  # the table is immutable, so every change replaces it
             self._tokens = tokens
             self._by_digest = {token.digest: token for token in tokens}
             if self._own is not None:
                 self._by_digest[self._own.digest] = self._own
-            self._by_header.clear()
-        for name, value in scope["headers"]:
-            if name == b"authorization" or name == b"x-consul-token":
-                return self._holder(scope, self._by_header.get(value) or self._check(name, value))
-        for name in scope.get(CERTIFICATE, ()):
+            self._by_secret.clear()
+        address, secret = credentials.address, credentials.secret
+        if secret is not None:
+            return self._token_holder(address, self._by_secret.get(secret) or self._verify(secret))
+        if credentials.error is not None:
+            raise Unauthenticated(credentials.error)
+        for name in credentials.certificate_names:
             token = tokens.get(name)
             if token is not None and not token.digest:
-                return self._holder(scope, token)
-        return self._anonymous(scope)
+                return self._token_holder(address, token)
+        return self._anonymous(address)
 
-    def _check_current(self) -> None:
-        """A node that starts, joins or rejoins may lack a valid token. After a 401 its client would ask no other."""
+    def _require_ready(self) -> None:
+        """A node that is catching up may lack a valid token, and a client that is denied would try no other node."""
         if not self._node.status().ready:
-            raise _fault(HTTPStatus.SERVICE_UNAVAILABLE, "this node is not ready, and does not know the token")
+            raise Unavailable("this node is not ready, and does not know the token", definite=True)
 
-    def _holder(self, scope: MutableMapping[str, Any], token: Token) -> Caller:
+    def _token_holder(self, address: str, token: Token) -> Principal:
         now_ms = self._now_ms()
         if token.ends_at_ms is not None and now_ms >= token.ends_at_ms:
-            raise _fault(HTTPStatus.UNAUTHORIZED, f"token {token.id} has expired")
+            raise Unauthenticated(f"token {token.id} has expired")
         if now_ms - token.used_at_ms > DAY_MS and token is not self._own:
             self._used.add(token.id)
-            if self._storing is None:
-                self._storing = asyncio.ensure_future(self._store_uses())
-        return Caller(scope["client"][0], RANKS[token.right], token)
+            if self._recording is None:
+                self._recording = asyncio.ensure_future(self._record_uses())
+        return Principal(address, RANKS[token.right], token)
 
-    def _check(self, name: bytes, value: bytes) -> Token:
-        secret = value
-        if name == b"authorization":
-            scheme, _, secret = value.partition(b" ")
-            secret = secret.strip() or value  # service discovery of Prometheus 2.42 sends no scheme
-            if scheme.lower() == b"basic":
-                try:
-                    secret = b64decode(secret, validate=True).partition(b":")[2]
-                except binascii.Error as exc:
-                    raise _fault(HTTPStatus.UNAUTHORIZED, "Authorization: is not base64") from exc
+    def _verify(self, secret: bytes) -> Token:
         token = self._by_digest.get(digest_of(secret))
         if token is None:
-            self._check_current()
-            raise _fault(HTTPStatus.UNAUTHORIZED, UNKNOWN_TOKEN)
-        if len(value) <= HEADER_BYTES_MAX:
-            if len(self._by_header) >= HEADERS_KEPT:
-                self._by_header.clear()
-            self._by_header[value] = token
+            self._require_ready()
+            raise Unauthenticated(UNKNOWN_TOKEN)
+        self._by_secret[secret] = token
         return token
 
-    def _anonymous(self, scope: MutableMapping[str, Any]) -> Caller:
-        host = scope["client"][0]
-        return Caller(host, self._rank_at(host))
+    def _anonymous(self, address: str) -> Principal:
+        return Principal(address, self._rank_at(address))
 
     def _find_rank(self, host: str) -> int:
         address = address_of(host)
         if address is None:
-            return NOTHING
-        if any(address in network for network in self._registering):
+            return NO_PERMISSION
+        if any(address in network for network in self._register_networks):
             return RANKS["register"]
-        return RANKS["read"] if any(address in network for network in self._reading) else NOTHING
+        return RANKS["read"] if any(address in network for network in self._read_networks) else NO_PERMISSION
 
-    def _note(self, address: str, reason: Reason, text: str, *, refused: bool) -> None:
-        """Count a refusal, and log it if it is new. Strangers must not be able to fill the disk."""
+    def _log_denial(self, address: str, reason: DenialReason, text: str, *, refused: bool) -> None:
+        """Count a denial, and log it if it is new. Unauthenticated clients must not be able to fill the disk."""
         self.refused[reason] += 1
         now_ms = self._now_ms()
-        if now_ms >= self._log_again_ms:
+        if now_ms >= self._log_reset_ms:
             self._logged.clear()
             self._lines = 0
-            self._log_again_ms = now_ms + 3_600_000
+            self._log_reset_ms = now_ms + 3_600_000
         if self._lines == LINES_MAX:
             return
         logged = self._logged.setdefault(address, set())
@@ -258,7 +240,7 @@ class Door:
             if self.audit is not None:
                 self.audit.write("access", "refused" if refused else "warned", {"address": address, "message": text})
 
-    async def _store_uses(self) -> None:
+    async def _record_uses(self) -> None:
         try:
             await asyncio.sleep(USES_SECONDS)
             used = tuple(sorted(self._used))
@@ -267,29 +249,25 @@ class Door:
         except Unavailable as exc:
             logger.debug("the next use of these tokens will be stored: %s", exc)
         finally:
-            self._storing = None
-
-
-def _fault(status: HTTPStatus, message: str) -> HTTPException:
-    challenge = {"www-authenticate": 'Bearer realm="artemis"'} if status == HTTPStatus.UNAUTHORIZED else None
-    return HTTPException(status, message, headers=challenge)
+            self._recording = None
 
 
 def new_secret() -> str:
-    """240 random bits."""
+    """Generate a token secret with 240 random bits."""
     return PREFIX + secrets.token_urlsafe(30)
 
 
 def digest_of(secret: bytes) -> bytes:
-    """What the state has of a secret."""
+    """The hash that the replicated state stores instead of a secret."""
     return sha256(secret).digest()
 
 
 def own_token(data_dir: Path, node_id: str) -> Token:
-    """Write a new token for this node. Raises ``OSError``."""
+    """Generate this node's admin token and write its secret to the data directory. Raises ``OSError``."""
     secret = new_secret()
     path = data_dir / OWN_FILE
     path.unlink(missing_ok=True)
     with open(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w", encoding="ascii") as file:
         file.write(f"{secret}\n")
-    return Token(f"{node_id}:{OWN_FILE}", digest_of(secret.encode()), "admin")  # no token of the state has a colon
+    # The colon keeps the id apart from those of replicated tokens, which cannot contain one.
+    return Token(f"{node_id}:{OWN_FILE}", digest_of(secret.encode()), "admin")

@@ -22,9 +22,9 @@ from operator import attrgetter
 from sys import getsizeof
 from typing import NamedTuple
 
-from artemis.api.http.cache import cut
 from artemis.api.server.limits import BYTES_MAX, Budget, Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import chunks
 from artemis.model import Change, Compacted
 from artemis.registry import Registry
 
@@ -77,8 +77,8 @@ TIMER_SECONDS = 0.001
 SERVICE_BYTES = 400
 """Cost of a service in a subscription, in addition to its id and another spelling of it."""
 BATCH_CHANGES_MAX = 250
-"""Soft limit of a batch. An entry is never cut, so a batch ends with the last change of one. Each of thousands of
-sockets may have one such message in its buffer. Large instances count several times (``cache.weight``)."""
+"""Soft limit of a batch. An entry is never chunks, so a batch ends with the last change of one. Each of thousands of
+sockets may have one such message in its buffer. Large instances count several times (``slicing.weight``)."""
 
 
 class Batch(NamedTuple):
@@ -360,7 +360,7 @@ class Subscription:
 
         The ring does not mark entries, but changes with different clocks belong to different entries.
         """
-        end = len(next(cut(changes, BATCH_CHANGES_MAX))) if len(changes) > 1 else 1
+        end = len(next(chunks(changes, BATCH_CHANGES_MAX))) if len(changes) > 1 else 1
         while end < len(changes) and changes[end].clock_ms == changes[end - 1].clock_ms:
             end += 1
         if end < len(changes):

@@ -21,7 +21,7 @@ from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.console import live, site
 from artemis.api.console.pages import PAGES
-from artemis.api.protocols.admin.traffic import operations
+from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.auth.tokens import Permission, Token
 from artemis.commands import DeleteToken, PutToken
@@ -143,7 +143,7 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
     for number in range(98):
         console.register(f"service-{number}")
         console.register(f"service-{number}", "b")
-    monkeypatch.setattr(operations, "ROWS_MAX", 2)
+    monkeypatch.setattr(traffic_routes, "ROWS_MAX", 2)
     assert "These are the newest 2 of 3." in console.get("traffic").text
     assert "These are the newest 200 events. There are older ones" in console.get("history").text
     assert "These are" not in console.get("history", service="orders").text

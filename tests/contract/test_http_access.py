@@ -9,7 +9,7 @@ import pytest
 from artemis.api.config.addresses import Address, IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.routing import SocketRoute, walk
-from artemis.api.service import auth as door
+from artemis.api.service import auth
 from artemis.auth.tokens import PERMISSIONS, Permission
 from tests.support.access import LAN, REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import camel_instance, snake_instance
@@ -166,7 +166,7 @@ def test_before_rights_are_enforced_all_is_allowed_and_what_would_be_refused_is_
     assert site.ask("/api/status/leases", method="GET", address="2001:db8::1", **bearer("wrong")).status_code == 200
     assert [record.getMessage() for record in caplog.records if "would refuse" in record.getMessage()] == [
         f"would refuse {STRANGER}: a client without a token may not register 'payments'",
-        f"would refuse 2001:db8::1: {door.UNKNOWN_TOKEN}",
+        f"would refuse 2001:db8::1: {auth.UNKNOWN_TOKEN}",
         "would refuse 2001:db8::1: a client without a token may not do this: it needs the right read"
         " (/api/status/leases)",
     ]
@@ -177,8 +177,8 @@ def test_before_rights_are_enforced_all_is_allowed_and_what_would_be_refused_is_
 def test_one_address_does_not_fill_the_log_of_refusals(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(door, "LINES_OF_ADDRESS_MAX", 3)
-    monkeypatch.setattr(door, "LINES_MAX", 5)
+    monkeypatch.setattr(auth, "LINES_OF_ADDRESS_MAX", 3)
+    monkeypatch.setattr(auth, "LINES_MAX", 5)
     site = Site()
     for address, count in ((STRANGER, 9), (LAN, 1), ("192.0.2.8", 9)):
         for number in range(count):

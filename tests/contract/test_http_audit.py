@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import AuditSettings
 from artemis.api.service import audit as audit_log
 from artemis.api.service.audit import AuditLog
+from artemis.errors import Unavailable
 from tests.support import waiting
 from tests.support.access import REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
 from tests.support.http import NOW_MS, camel_instance
@@ -152,7 +152,7 @@ def test_refuse_keeps_the_line_of_an_accepted_change(tmp_path, caplog, repaired)
     audit.write("register", "success", {"revision": 1})
     waiting.until(lambda: audit._failing)
     for _ in range(3):
-        with pytest.raises(HTTPException):
+        with pytest.raises(Unavailable):
             audit.check()
     if repaired:
         directory.mkdir()

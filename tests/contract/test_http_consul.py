@@ -145,7 +145,7 @@ def test_a_query_waits_for_the_next_change_of_its_service(api: Api) -> None:
         assert (await get("health/service/orders?index=2&wait=10ms")).headers["x-consul-index"] == "2", "after the time"
         for path, name in (("health/service/orders?index=2", "orders"), ("health/service/new?index=5", "new")):
             waiting = asyncio.ensure_future(get(path))
-            await until(lambda: api.app.state.context.feed.subscriptions == 1)
+            await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
             await register("stock")
             assert not waiting.done()
             await register(name)
@@ -163,10 +163,10 @@ def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeyp
     async def run() -> None:
         index = (await get("catalog/services")).headers["x-consul-index"]
         waiting = asyncio.ensure_future(get(f"catalog/services?index={index}"))
-        await until(lambda: api.app.state.context.feed.subscriptions == 1)
+        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
         body = orjson.dumps({"instances": [snake_instance("new")]})
         await api.sending("POST", "/api/registry/register", content=body, headers={"content-type": "application/json"})
-        await until(lambda: api.app.state.context.feed.subscriptions == 0)
+        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 0)
         for _ in range(200):
             await asyncio.sleep(0)
         assert not waiting.done()

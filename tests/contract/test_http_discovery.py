@@ -11,7 +11,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.artemis.discovery import routes
 from artemis.commands import Proposal, Unregister
 from artemis.model import InstanceKey
-from artemis.registry import StateLimits
+from artemis.state import StateLimits
 from tests.support.http import NOW_MS, Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -18,7 +18,7 @@ from artemis.api.http import cache
 from artemis.api.protocols.eureka import xml
 from artemis.commands import Announce, Renew
 from artemis.model import Member
-from artemis.registry import StateLimits
+from artemis.state import StateLimits
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -385,7 +385,7 @@ def test_a_client_fetches_everything_if_changes_are_missing() -> None:
 
 
 def test_a_large_application_takes_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache, "LINES_AT_ONCE", 3)
+    monkeypatch.setattr(cache, "HEAVY_BATCH_SIZE", 3)
     api = Api(LoopbackCluster()["n1"])
     for number in range(7):
         register(api, instanceId=f"i{number}", status=["UP", "DOWN", "odd"][number % 3])

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from artemis.api.protocols.artemis.dialects import bodies
 from artemis.api.protocols.artemis.dialects.bounds import bounded
-from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE
+from artemis.api.service.validation import InstanceRef, InstanceSpec
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -140,7 +141,7 @@ def test_thousands_of_unusually_spelled_instances_leave_turns_to_others() -> Non
         item = {"SERVICEID": "s", "Port": "80"} | {f"unknown{number}": 0 for number in range(17)}
         body = bounded(orjson.dumps({"instances": [item] * 1_000}), 1_000)
         assert len((await bodies.read_write(body)).instances or ()) == 1_000
-        assert turns >= 1_000 * len(item) // bodies.READ_AT_ONCE - 1 > 1
+        assert turns >= 1_000 * len(item) // LIGHT_BATCH_SIZE - 1 > 1
         other.cancel()
 
     asyncio.run(story())
@@ -185,7 +186,7 @@ def well_formed_instances(draw: st.DrawFn, naming: str) -> dict[str, Any]:
     return instance
 
 
-def fields(sent: SentInstance | SentKey | None) -> dict[str, Any] | None:
+def fields(sent: InstanceSpec | InstanceRef | None) -> dict[str, Any] | None:
     return None if sent is None else {name: getattr(sent, name) for name in sent.__struct_fields__}
 
 

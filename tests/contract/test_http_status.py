@@ -11,10 +11,12 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.config.sources import load
-from artemis.api.http.context import JAVA, RUST
+from artemis.api.protocols.artemis.dialects.java import JAVA
+from artemis.api.protocols.artemis.dialects.snake import RUST
 from artemis.api.protocols.artemis.status.deployment import of_config
-from artemis.api.protocols.artemis.status.lease_report import LEASES_AT_ONCE, report
+from artemis.api.protocols.artemis.status.lease_report import report
 from artemis.api.service.consistency import LAG_MS_MAX
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE
 from artemis.commands import Unregister
 from artemis.model import InstanceKey
 from tests.support.http import NOW_MS, Api, camel_instance
@@ -245,7 +247,7 @@ def test_it_is_not_safe_while_leases_are_held() -> None:
 def test_many_leases_are_encoded_in_turns_and_what_ends_meanwhile_is_left_out() -> None:
     cluster = LoopbackCluster()
     node = cluster["n1"]
-    instances = [camel_instance(instance_id=f"i{number}") for number in range(3 * LEASES_AT_ONCE)]
+    instances = [camel_instance(instance_id=f"i{number}") for number in range(3 * MEDIUM_BATCH_SIZE)]
     Api(node, HttpSettings(items_max=len(instances))).post(REGISTER, {"instances": instances})
     last = Unregister((InstanceKey("lab", "svc1", instances[-1]["instanceId"]),))
 
@@ -322,7 +324,7 @@ def test_listeners_are_listed_with_their_address_and_how_far_behind_they_are() -
     api.post(REGISTER, {"instances": [camel_instance()]})
     readers = [(1, ("svc1",), bytes((10, 0, 0, 9))), (0, None, bytes.fromhex("20010db800000001")), (1, (), None)]
     for since, services, client in readers:
-        api.app.state.context.feed.subscribe(since, services, client)
+        api.app.state.deps.layer.feed.subscribe(since, services, client)
     one = {"address": "10.0.0.9", "services": ["svc1"], "service_count": 1, "behind": 0}
     everything = {"address": "2001:db8:0:1::/64", "behind": 1}
     for query, found in (("", [one, everything]), ("?service=SVC1", [one, everything]), ("?service=b", [everything])):

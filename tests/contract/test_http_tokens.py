@@ -13,8 +13,9 @@ import pytest
 from starlette.types import Message, Receive, Scope, Send
 
 from artemis.api.http import sockets
+from artemis.api.http.auth import authorize
 from artemis.api.server.arrivals import ELAPSED
-from artemis.api.service import auth as door
+from artemis.api.service import auth
 from artemis.api.service.auth import DAY_MS, OWN_FILE, own_token
 from artemis.commands import DeleteToken
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
@@ -40,7 +41,7 @@ def test_a_token_is_accepted_in_several_headers(name: str, value: str) -> None:
     answer = site.ask(SERVICES, {}, **{name: value.format(secret + "x")})
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"].startswith("Bearer")
-    assert answer.json()["message"] == door.UNKNOWN_TOKEN
+    assert answer.json()["message"] == auth.UNKNOWN_TOKEN
 
 
 def test_a_token_is_accepted_as_a_password_and_nowhere_in_the_url() -> None:
@@ -75,7 +76,7 @@ def test_a_long_poll_ends_with_its_token() -> None:
         transport = httpx.ASGITransport(app=site.app, client=(STRANGER, 5))
         async with httpx.AsyncClient(transport=transport, base_url=site.url, headers=bearer(secret)) as client:
             polling = asyncio.ensure_future(client.get("/api/watch?since=now&wait=20000"))
-            await until(lambda: site.app.state.context.feed.subscriptions > 0)
+            await until(lambda: site.app.state.deps.layer.feed.subscriptions > 0)
             await site.node.propose(DeleteToken("read"), timeout_ms=1_000)
             site.app.drain()
             assert (await polling).status_code == 401
@@ -93,7 +94,7 @@ def test_a_token_ends_at_its_time_or_when_it_is_deleted() -> None:
     assert site.ask(SERVICES, {}, **deleted).status_code == 401
 
 
-@pytest.mark.parametrize(("days", "reason"), [(None, door.UNKNOWN_TOKEN), (1, "token read has expired")])
+@pytest.mark.parametrize(("days", "reason"), [(None, auth.UNKNOWN_TOKEN), (1, "token read has expired")])
 def test_a_socket_ends_with_its_token(monkeypatch: pytest.MonkeyPatch, days: int | None, reason: str) -> None:
     monkeypatch.setattr(sockets, "RIGHTS_SECONDS", 0.01)
     site = Site()
@@ -172,14 +173,14 @@ def test_nobody_makes_tokens_for_the_day_from_which_rights_are_enforced() -> Non
 
 
 def test_the_last_use_of_tokens_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(door, "USES_SECONDS", 0.0)
+    monkeypatch.setattr(auth, "USES_SECONDS", 0.0)
     site = Site()
     secrets = [site.token("read", token_id=token_id) for token_id in ("one", "two", "unused")]
 
     async def story() -> None:
         headers = [(b"x-consul-token", secret.encode()) for secret in secrets[:2]]
         for header in headers * 2:
-            site.app.state.context.door.admit({"headers": [header], "client": (STRANGER, 5)}, "read")
+            authorize(site.app.state.deps.layer.authorizer, {"headers": [header], "client": (STRANGER, 5)}, "read")
         await until(lambda: all(token.used_at_ms for token in site.node.registry.tokens if token.id != "unused"))
 
     play(story)

@@ -9,10 +9,11 @@ import pytest
 
 from artemis.api.cli import services, tools, traffic
 from artemis.api.config.settings import HttpSettings
-from artemis.api.protocols.admin.traffic import operations, why
+from artemis.api.protocols.admin import reports
+from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.protocols.artemis.watch import listeners
 from artemis.management import sweep
-from artemis.registry import StateLimits
+from artemis.state import StateLimits
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -265,7 +266,7 @@ def test_a_list_that_is_cut_says_so(
     _, api = cluster_of(*(order(name=name) for name in "abc"))
     for name in "abc":
         pull_out(api, "orders", name, "lab")
-        api.app.state.context.feed.subscribe(0, None, None)
+        api.app.state.deps.layer.feed.subscribe(0, None, None)
 
     def read(path: str, **query: object) -> object:
         given = {name: value for name, value in query.items() if value is not None}
@@ -274,7 +275,7 @@ def test_a_list_that_is_cut_says_so(
     for module in (services, traffic):
         monkeypatch.setattr(module, "read", read)
     for most, hint in ((2, f"{told}\n"), (100, "")):
-        for module, bound in ((operations, "ROWS_MAX"), (listeners, "ROWS_MAX"), (why, "REASONS_MAX")):
+        for module, bound in ((traffic_routes, "ROWS_MAX"), (listeners, "ROWS_MAX"), (reports, "FINDINGS_MAX")):
             monkeypatch.setattr(module, bound, most)
         assert tools.main(command.format(most=most).split()) == 0
         assert capsys.readouterr().err == hint
@@ -443,7 +444,7 @@ def test_a_large_order_succeeds_only_when_look_ups_show_all_of_it(monkeypatch: p
 
 
 def test_long_reasons_shorten_the_list_of_what_is_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operations, "ROWS_BYTES_MAX", 1_500)
+    monkeypatch.setattr(traffic_routes, "ROWS_BYTES_MAX", 1_500)
     _, api = cluster_of()
     for ip in "123":
         done(api.post("/api/pull-out", {"machine": {"ip": ip}, **ANN, "reason": "x" * 1_000}).json())

@@ -11,8 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
-from artemis.api.protocols.artemis.management.bodies import Refused
-from artemis.api.protocols.artemis.management.work import check_work
+from artemis.api.service.edit_limits import check_cost
+from artemis.api.service.errors import Rejected
 from artemis.commands import Manage
 from artemis.management.edits import DeleteLogical, Edit, PutGroup, PutLink, PutLogical, PutRule, PutTags
 from artemis.management.model import Author, GroupKey
@@ -155,12 +155,12 @@ def test_a_group_counts_once_for_each_rule_that_uses_it() -> None:
     rules = [PutRule("a", link.rule, None, "active", "s") for link in links]
     replica.propose(Manage((PutGroup(group, "1", None, "active"), *rules), Author()))
     tags = PutTags(group, {"a": "x" * 30_000})
-    check_work(Manage((tags,), Author()), replica.registry.management)
-    with pytest.raises(Refused):
-        check_work(Manage((tags, *links), Author()), replica.registry.management)
+    check_cost(Manage((tags,), Author()), replica.registry.management)
+    with pytest.raises(Rejected):
+        check_cost(Manage((tags, *links), Author()), replica.registry.management)
     replica.propose(Manage(tuple(links), Author()))
-    with pytest.raises(Refused):
-        check_work(Manage((tags,), Author()), replica.registry.management)
+    with pytest.raises(Rejected):
+        check_cost(Manage((tags,), Author()), replica.registry.management)
 
 
 def test_what_a_pull_out_of_a_machine_makes_again_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,19 +168,19 @@ def test_what_a_pull_out_of_a_machine_makes_again_is_bounded(monkeypatch: pytest
         return PutLogical(instance(service, str(number), ip=f"host-{number}"), None)
 
     def check(edit: Edit) -> None:
-        check_work(Manage((edit,), Author()), replica.registry.management)
+        check_cost(Manage((edit,), Author()), replica.registry.management)
 
     replica = Replica()
     replica.propose(Manage(tuple(logical("ab"[number % 2], number) for number in range(6_000)), Author()))
     check(logical("a", 6_000))
-    with pytest.raises(Refused, match="same addresses"):
+    with pytest.raises(Rejected, match="same addresses"):
         check(logical("a", 1))  # a machine of b
     replica.propose(Manage((logical("a", 1),), Author()))
     for edit in (logical("b", 6_000), PutRule("b", "r", None, "active", "s")):
-        with pytest.raises(Refused, match="same addresses"):
+        with pytest.raises(Rejected, match="same addresses"):
             check(edit)
-    monkeypatch.setattr("artemis.api.protocols.artemis.management.work.LOGICAL_MAX", 6_001)
-    with pytest.raises(Refused, match="room for 6001"):
+    monkeypatch.setattr("artemis.api.service.edit_limits.LOGICAL_MAX", 6_001)
+    with pytest.raises(Rejected, match="room for 6001"):
         check(logical("c", 6_000))
     check(DeleteLogical("a", "1"))
 

@@ -251,10 +251,10 @@ def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) ->
         ]
 
     whole = answers()
-    monkeypatch.setattr(cache, "LINES_AT_ONCE", 2)
+    monkeypatch.setattr(cache, "HEAVY_BATCH_SIZE", 2)
     assert answers() == whole
     for module in (cache, reading):
-        monkeypatch.setattr(module, "ENCODED_AT_ONCE", 3)
+        monkeypatch.setattr(module, "LIGHT_BATCH_SIZE", 3)
     assert answers() == whole
 
 

@@ -14,9 +14,9 @@ from websockets.frames import CloseCode
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import sockets
-from artemis.api.protocols.artemis.watch.shared import Encoder
+from artemis.api.protocols.artemis.watch.shared import BatchEncoder
 from artemis.api.service.feed import BATCH_CHANGES_MAX
-from artemis.registry import StateLimits
+from artemis.state import StateLimits
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster, LoopbackNode
@@ -345,5 +345,5 @@ def test_no_message_is_made_for_a_client_that_has_no_room_for_it() -> None:
             made = sum(len(call.args[1].changes) for call in message.call_args_list)
             assert made == site.metric("artemis_watch_changes_total", kind="socket") > 0
 
-    with patch.object(Encoder, "message", autospec=True, side_effect=Encoder.message) as message:
+    with patch.object(BatchEncoder, "message", autospec=True, side_effect=BatchEncoder.message) as message:
         play(story)

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 from artemis.api.service.feed import Batch, Behind, ChangeFeed, Subscription
 from artemis.commands import Command, decode_entry
 from artemis.model import Change, Compacted, InstanceKey, key_of
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from tests.support.histories import commands
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register

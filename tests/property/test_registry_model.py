@@ -16,7 +16,8 @@ from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.model import Change, Compacted, Instance, InstanceKey, key_of
 from artemis.outcomes import Refused, Registered, Renewed, Unregistered
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from jepsen_lite.linearizability.spec import Specification
 from tests.support.histories import commands, logs
 from tests.support.replica import Replica, frozen_bytes, instance, register, renew_keys, through_bytes

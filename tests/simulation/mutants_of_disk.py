@@ -24,7 +24,7 @@ from artemis.consensus.storage.records import Bad, Record, Start, Vote
 from artemis.consensus.storage.segments import SegmentWriter
 from artemis.consensus.storage.snapshot_store import SnapshotStore
 from artemis.consensus.world import Disk, DiskQueue
-from artemis.registry import FrozenState
+from artemis.state import FrozenState
 from tests.simulation.disk import SimFile
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 

@@ -10,9 +10,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from artemis.api.protocols.artemis.registry import routes
+from artemis.api.service.context import Deadline
 from artemis.consensus import engine
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from tests.simulation.http_scenario import HttpRun, drawn
 from tests.simulation.scenario import Report
 from tests.simulation.settings import Settings
@@ -53,7 +54,7 @@ def test_no_write_takes_effect_after_its_time_budget() -> None:
 
 @pytest.mark.tools
 def test_a_node_that_acts_on_old_requests_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routes, "budget_left", lambda received, timeout_ms: timeout_ms)
+    monkeypatch.setattr(Deadline, "remaining_ms", lambda self: self.timeout_ms)
     with pytest.raises(Violation, match="overdue after"):
         run_long_pauses(range(1, 15))
 

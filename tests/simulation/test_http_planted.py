@@ -8,20 +8,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.options import ReadOptions
-from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse, Refusal
-from artemis.api.protocols.artemis.dialects import Kind
+from artemis.api.http.responses import Refusal
 from artemis.api.protocols.artemis.discovery.routes import DiscoveryRoutes
-from artemis.api.protocols.artemis.registry import routes
-from artemis.api.service.consistency import ReadConsistency
+from artemis.api.protocols.common import responses
+from artemis.api.service import registration
+from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadResult
 from artemis.api.service.feed import Batch, Behind, Subscription
 from artemis.commands import Command, Unregister
 from artemis.consensus.node import RegistryNode
 from artemis.consensus.proposals import Session
-from artemis.consensus.status import NodeStatus
-from artemis.errors import ArtemisError
 from artemis.model import Change
 from artemis.outcomes import Unregistered
 from tests.simulation.http_scenario import drawn
@@ -34,38 +29,34 @@ SEEDS = range(1, 31)
 
 
 def forget_request_ids(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(routes, "name_write", lambda *_: None)
+    patch.setattr(registration, "idempotency_key", lambda *_: None)
 
 
 def call_every_refusal_definite(patch: pytest.MonkeyPatch) -> None:
-    guarded = HandlerContext.refusal
+    guarded = responses.refusal_for
 
-    def refusal(self: HandlerContext, exc: ArtemisError, *plane: Any) -> Refusal:
-        found = guarded(self, exc, *plane)
+    def refusal_for(*arguments: Any) -> Refusal:
+        found = guarded(*arguments)
         found.definite = True
         return found
 
-    patch.setattr(HandlerContext, "refusal", refusal)
+    patch.setattr(responses, "refusal_for", refusal_for)
 
 
 def say_nothing_of_the_outcome(patch: pytest.MonkeyPatch) -> None:
-    guarded = HandlerContext.refused
-
-    def refused(self: HandlerContext, request: ApiRequest, kind: Kind, exc: Refusal | ArtemisError) -> ApiResponse:
-        response = guarded(self, request, kind, exc)
-        response.raw_headers.clear()
-        return response
-
-    patch.setattr(HandlerContext, "refused", refused)
+    patch.setattr(responses, "NOT_APPLIED", [])
+    patch.setattr(responses, "UNKNOWN", [])
 
 
 def read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
-    guarded = ReadConsistency._asked_level
+    guarded = ReadConsistency._wait_for_level
 
-    async def asked_level(self: ReadConsistency, options: ReadOptions) -> NodeStatus:
-        return self._node.status() if options.consistency == "linearizable" else await guarded(self, options)
+    async def wait_for_level(self: ReadConsistency, options: ReadOptions) -> ReadResult:
+        if options.consistency == "linearizable":
+            return ReadResult(self._node.status(), "linearizable", self._node.registry.revision)
+        return await guarded(self, options)
 
-    patch.setattr(ReadConsistency, "_asked_level", asked_level)
+    patch.setattr(ReadConsistency, "_wait_for_level", wait_for_level)
 
 
 def claim_a_fresh_state(patch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.server.arrivals import CERTIFICATE
 from artemis.api.server.socket_protocol import SOCKET
 from artemis.api.service.audit import AuditLog
-from artemis.api.service.auth import DAY_MS, Door
+from artemis.api.service.auth import DAY_MS, Authorizer
 from artemis.auth.tokens import Permission, Token
 from artemis.commands import PutToken
 from tests.support.http import NOW_MS
@@ -54,8 +54,8 @@ class Site:
         self.certificate: list[str] = []
         """Names in the certificate of the client."""
         access = AccessSettings(mode=mode, **settings)
-        door = Door(self.node, access, lambda: self.now_ms, own=own, audit=audit)
-        self.app = create_app(self.node, http or HttpSettings(), now_ms=lambda: self.now_ms, door=door)
+        authorizer = Authorizer(self.node, access, lambda: self.now_ms, own=own, audit=audit)
+        self.app = create_app(self.node, http or HttpSettings(), now_ms=lambda: self.now_ms, authorizer=authorizer)
 
     def token(self, right: Permission, *services: str, token_id: str | None = None, days: int | None = None) -> str:
         secret = f"secret-of-{token_id or right}"

@@ -23,7 +23,8 @@ from artemis.commands import (
 )
 from artemis.model import Instance, InstanceKey
 from artemis.outcomes import Outcome, Refused
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from jepsen_lite.linearizability.certificate import Applied, Read, Write
 
 SERVICES = ("alpha", "beta")

@@ -12,7 +12,7 @@ import orjson
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.artemis.status.deployment import Deployment
-from artemis.api.service.auth import Door, digest_of
+from artemis.api.service.auth import Authorizer, digest_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.tokens import Token
 
@@ -28,8 +28,8 @@ class Api:
     ) -> None:
         settings = settings or HttpSettings()
         own = Token("tests", digest_of(b"of the tests"), "admin")
-        door = Door(node, settings.access, lambda: NOW_MS, own=own)
-        self.app = create_app(node, settings, now_ms=lambda: NOW_MS, deployment=deployment, door=door)
+        authorizer = Authorizer(node, settings.access, lambda: NOW_MS, own=own)
+        self.app = create_app(node, settings, now_ms=lambda: NOW_MS, deployment=deployment, authorizer=authorizer)
 
     def send(
         self,

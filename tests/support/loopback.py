@@ -28,7 +28,8 @@ from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerS
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import Member
 from artemis.outcomes import Outcome
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 
 START_CLOCK_MS = 1_000
 EPOCH_MS = 1_699_999_999_000

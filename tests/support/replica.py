@@ -23,7 +23,8 @@ from artemis.commands import (
 from artemis.leases.table import deadline_after
 from artemis.model import Cause, Change, ChangeType, Instance, InstanceKey, Record, encode_instance, key_of
 from artemis.outcomes import Outcome, Registered
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 
 NO_LIMIT_MS = 2**62
 TTL_MS = 20_000

@@ -93,18 +93,18 @@ LAYERS = {
         "http.openapi",
         "metrics console",
         "protocols",
-        "http.context",
-        "service.consistency",
+        "http.dependencies",
         "http.options jobs",
         "http config",
-        "service.auth",
-        "service.audit",
-        "protocols.artemis.dialects service.feed http.sockets config.settings",
+        "protocols.artemis.dialects",
+        "service",
+        "http.sockets config.settings",
         "http.compression",
         "http.rate_limits server",
         "server.limits",
         "http.cache",
-        "config.addresses http.errors jobs.frames service",
+        "config.addresses http.errors jobs.frames",
+        "service.bounded_cache service.filters service.replicated_registry service.slicing service.text",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above."""
@@ -134,6 +134,7 @@ CACHES = {
     "api/http/cache.py:reads_header": "does not keep long headers",
     "api/config/table.py:_fields": "by class",
     "api/config/table.py:settings": "one value",
+    "api/protocols/artemis/dialects/snake.py:camel": "by names in the code",
     "api/protocols/artemis/dialects/snake.py:snake": "by names in the code",
     "api/protocols/dns/clients.py:__init__": "4,096 addresses",
     "api/http/openapi/document.py:document": "one value",
@@ -297,6 +298,38 @@ def test_every_file_and_package_has_a_layer(folder: str) -> None:
 
 def test_the_domain_imports_nothing_that_could_differ_between_nodes() -> None:
     wrong = {name_of(path): found for path in sources(DOMAIN) if (found := foreign_to_domain(parsed(path)))}
+    assert not wrong
+
+
+WIRE_MODULES = (
+    *("http", "json", "orjson", "starlette", "uvicorn", "websockets", "xml"),
+    *("artemis.api.http", "artemis.api.protocols", "artemis.api.server"),
+)
+SERVICE_MAY_IMPORT = {
+    "artemis.api.server.limits": "the memory limit and client addresses, which have no HTTP in them",
+    "api/service/audit.py:orjson": "the format of its log file",
+}
+
+
+def test_the_service_layer_knows_no_wire_format() -> None:
+    wrong = [
+        f"{name_of(path)}:{module}"
+        for path in sources("api/service")
+        for module in imports(parsed(path))
+        if f"{module}.".startswith(tuple(f"{name}." for name in WIRE_MODULES))
+        and not SERVICE_MAY_IMPORT.keys() & {module, f"{name_of(path)}:{module}"}
+    ]
+    assert not wrong
+
+
+def test_protocols_reach_consensus_only_through_the_service_layer() -> None:
+    wrong = [
+        f"{name_of(path)}:{node.lineno}"
+        for path in sources("api/protocols")
+        for node in ast.walk(parsed(path))
+        if is_call_of(node, "propose", "barrier", "applied")
+        or (is_call_of(node, "change_members") and not ast.unparse(node.func).endswith(".cluster.change_members"))
+    ]
     assert not wrong
 
 

@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.server.arrivals import ELAPSED, GAP_SECONDS, RequestAgeTracker, backlog_of, budget_left
+from artemis.api.server.arrivals import GAP_SECONDS, RequestAgeTracker, backlog_of
 from artemis.api.server.stalls import INTERVAL_S
+from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable
 
 
@@ -132,10 +133,10 @@ def test_a_request_that_began_before_a_stall_is_as_old_as_the_stall() -> None:
 
 
 def test_a_budget_is_what_the_age_leaves() -> None:
-    assert budget_left({}, 1_800) == 1_800
-    assert budget_left({ELAPSED: lambda: 0.5}, 1_800) == 1_300
+    assert Deadline(1_800).remaining_ms() == 1_800
+    assert Deadline(1_800, lambda: 0.5).remaining_ms() == 1_300
     with pytest.raises(Unavailable, match="1800 ms old") as refused:
-        budget_left({ELAPSED: lambda: 1.8}, 1_800)
+        Deadline(1_800, lambda: 1.8).remaining_ms()
     assert refused.value.definite
 
 

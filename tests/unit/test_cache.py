@@ -9,18 +9,12 @@ from functools import partial
 
 import pytest
 
-from artemis.api.http.cache import (
-    ENCODED_AT_ONCE,
-    HEADER_BYTES_MAX,
-    BoundedCache,
-    EncodedChanges,
-    EncodedServices,
-    Form,
-    joined_by_turn,
-    reads_header,
-)
-from artemis.api.http.context import JAVA, RUST, SNAKE
+from artemis.api.http.cache import HEADER_BYTES_MAX, EncodedChanges, EncodedServices, Form, joined_by_turn, reads_header
 from artemis.api.protocols.artemis.dialects import Dialect
+from artemis.api.protocols.artemis.dialects.java import JAVA
+from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
+from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.catalog.services import ServiceView
 from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
@@ -36,10 +30,10 @@ def cache_of(bytes_max: int) -> BoundedCache[str, bytes]:
 def test_the_oldest_entries_make_room() -> None:
     cache = cache_of(9)
     for key in "abc":
-        cache.keep(key, b"12")
+        cache.put(key, b"12")
     assert cache.size_bytes == 9
     assert cache.get("a") == b"12"
-    cache.keep("d", b"1234")
+    cache.put("d", b"1234")
     assert dict(cache) == {"c": b"12", "d": b"1234"}
     assert cache.size_bytes == 8
 
@@ -47,16 +41,16 @@ def test_the_oldest_entries_make_room() -> None:
 def test_a_replaced_entry_counts_once_and_is_young_again() -> None:
     cache = cache_of(6)
     for key, value in (("a", b"12"), ("b", b"1"), ("a", b"1"), ("c", b"12")):
-        cache.keep(key, value)
+        cache.put(key, value)
     assert dict(cache) == {"a": b"1", "c": b"12"}
     assert cache.size_bytes == 5
 
 
 def test_what_does_not_fit_evicts_nothing_else() -> None:
     cache = cache_of(6)
-    cache.keep("a", b"12")
-    cache.keep("b", b"1")
-    cache.keep("b", b"123456")
+    cache.put("a", b"12")
+    cache.put("b", b"1")
+    cache.put("b", b"123456")
     assert dict(cache) == {"a": b"12"}
     assert cache.size_bytes == 3
 
@@ -80,9 +74,9 @@ NASTY_ID = 'a"instances":[]b'
 @pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
 def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(dialect: Dialect) -> None:
     replica = Replica()
-    count = 2 * ENCODED_AT_ONCE + 7
+    count = 2 * LIGHT_BATCH_SIZE + 7
     # One part has no instance that is up: the snake_case forms leave it empty.
-    status = ["down" if ENCODED_AT_ONCE <= number < 2 * ENCODED_AT_ONCE else "up" for number in range(count)]
+    status = ["down" if LIGHT_BATCH_SIZE <= number < 2 * LIGHT_BATCH_SIZE else "up" for number in range(count)]
     replica.register(*(instance(NASTY_ID, f"i{number}", status=status[number]) for number in range(count)))
     parts: list[int] = []
 
@@ -106,13 +100,13 @@ def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(diale
 
     asyncio.run(look_up())
     assert len(list(filter(None, parts))) == 4 * 3
-    assert max(parts) == ENCODED_AT_ONCE
+    assert max(parts) == LIGHT_BATCH_SIZE
 
 
 @pytest.mark.parametrize("dialect", [JAVA, SNAKE, RUST], ids=lambda dialect: dialect.name)
 def test_a_large_service_has_its_routes_once(dialect: Dialect) -> None:
     replica = Replica()
-    replica.register(*(instance(NASTY_ID, f"i{number}") for number in range(ENCODED_AT_ONCE + 1)))
+    replica.register(*(instance(NASTY_ID, f"i{number}") for number in range(LIGHT_BATCH_SIZE + 1)))
     service = replica.registry.service(NASTY_ID)
     assert service is not None
     routes = Routes(logical=(instance(NASTY_ID, "logical"),))
@@ -122,7 +116,7 @@ def test_a_large_service_has_its_routes_once(dialect: Dialect) -> None:
 
 def test_a_long_list_takes_several_turns_also_when_everything_is_known_already() -> None:
     replica = Replica()
-    count = 2 * ENCODED_AT_ONCE + 7
+    count = 2 * LIGHT_BATCH_SIZE + 7
     replica.register(*(instance(f"s{number}") for number in range(count)))
     taken = 0
 
@@ -145,7 +139,7 @@ def test_a_long_list_takes_several_turns_also_when_everything_is_known_already()
                 await asyncio.sleep(0)
                 most = max(most, taken - before)
             assert b",".join(await listing) == b",".join(expected)
-            assert (taken, most <= ENCODED_AT_ONCE) == (count, True)
+            assert (taken, most <= LIGHT_BATCH_SIZE) == (count, True)
 
     asyncio.run(look_up())
 

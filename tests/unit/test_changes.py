@@ -6,7 +6,7 @@ import pytest
 
 from artemis.changes import CHANGE_OVERHEAD_BYTES, ChangeRing
 from artemis.model import Compacted, encode_instance
-from artemis.registry import StateLimits
+from artemis.state import StateLimits
 from tests.support.replica import Replica, change, instance
 
 SIZE = len(encode_instance(instance()))

@@ -6,8 +6,7 @@ import orjson
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.http.context import JAVA
-from artemis.api.protocols.artemis.dialects.java import instance_fields
+from artemis.api.protocols.artemis.dialects.java import JAVA, instance_fields
 from artemis.model import Instance
 from tests.support.replica import change, record
 

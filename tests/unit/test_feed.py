@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from artemis.api.http.cache import ENTRY_OVERHEAD_BYTES, EncodedChanges
+from artemis.api.http.cache import EncodedChanges
 from artemis.api.server.limits import Budget, LimitReached
 from artemis.api.service import feed as feed_module
+from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
 from artemis.model import Change, canonical
-from artemis.registry import StateLimits
+from artemis.state import StateLimits
 from tests.support import sockets
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import change, instance, register, unregister

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import cast
 
 import pytest
 
-from artemis.api.protocols.artemis.registry import heartbeats
-from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
-from artemis.api.protocols.artemis.registry.writes import Places
+from artemis.api.service import renewals
+from artemis.api.service.renewals import RenewalBatcher
 from artemis.commands import Condition, Register, Registration, Renew, Unregister
 from artemis.errors import Unavailable
 from artemis.model import InstanceKey, key_of
@@ -33,17 +31,13 @@ async def registered(node: LoopbackNode, count: int) -> list[InstanceKey]:
     return [key_of(each) for each in instances]
 
 
-def beats_of(node: LoopbackNode) -> Heartbeats:
-    return Heartbeats(node, cast(Places, None))  # only for requests with bodies
-
-
 async def test_heartbeats_of_one_turn_are_one_command_and_each_learns_what_is_missing() -> None:
     cluster = LoopbackCluster("n1", "n2")
     node = cluster["n1"]
     keys = await registered(node, 30)
     node.follows = False  # it still knows the two that end now
     await cluster["n2"].propose(Unregister((keys[7], keys[21])), timeout_ms=BUDGET_MS)
-    beats = beats_of(node)
+    beats = RenewalBatcher(node)
     answers = await asyncio.gather(*(beats.renew(keys[at : at + 3], (), BUDGET_MS) for at in range(0, 30, 3)))
     assert [missing for missing, _, _ in answers] == [[], [], [1], [], [], [], [], [0], [], []]
     shared, *again = node.proposed
@@ -55,7 +49,7 @@ async def test_heartbeats_of_one_turn_are_one_command_and_each_learns_what_is_mi
 async def test_a_heartbeat_with_another_budget_or_a_condition_has_its_own_command() -> None:
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 3)
-    beats = beats_of(node)
+    beats = RenewalBatcher(node)
     await asyncio.gather(
         beats.renew([keys[0]], (), BUDGET_MS),
         beats.renew([keys[1]], (), BUDGET_MS // 10),
@@ -67,10 +61,10 @@ async def test_a_heartbeat_with_another_budget_or_a_condition_has_its_own_comman
 async def test_commands_are_bounded_and_a_client_that_gives_up_takes_nobody_with_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(heartbeats, "SHARED_MAX", 10)
+    monkeypatch.setattr(renewals, "BATCH_LEASES_MAX", 10)
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 20)
-    beats = beats_of(node)
+    beats = RenewalBatcher(node)
     tasks = [asyncio.create_task(beats.renew([key], (), BUDGET_MS)) for key in keys]
     await asyncio.sleep(0)
     tasks[0].cancel()
@@ -82,7 +76,7 @@ async def test_commands_are_bounded_and_a_client_that_gives_up_takes_nobody_with
 async def test_all_learn_whether_the_renewal_may_have_happened() -> None:
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 2)
-    beats = beats_of(node)
+    beats = RenewalBatcher(node)
     node.loses_answers = 1
     answers = await asyncio.gather(*(beats.renew([key], (), BUDGET_MS) for key in keys), return_exceptions=True)
     assert [isinstance(answer, Unavailable) and answer.definite for answer in answers] == [False, False]
@@ -92,7 +86,7 @@ async def test_a_heartbeat_that_a_stall_made_too_old_is_not_sent(monkeypatch: py
     node = LoopbackCluster()["n1"]
     keys = await registered(node, 1)
     loop = asyncio.get_running_loop()
-    beat = asyncio.create_task(beats_of(node).renew(keys, (), BUDGET_MS))
+    beat = asyncio.create_task(RenewalBatcher(node).renew(keys, (), BUDGET_MS))
     await asyncio.sleep(0)
     now = loop.time
     monkeypatch.setattr(loop, "time", lambda: now() + BUDGET_MS / 1000)

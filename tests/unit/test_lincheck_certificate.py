@@ -22,7 +22,8 @@ from artemis.commands import (
 )
 from artemis.model import Instance
 from artemis.outcomes import Registered
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from jepsen_lite.linearizability.certificate import ANOMALIES_MAX, Applied, Certificate, Read, Write, check
 from tests.support.certificates import Cluster, Evidence
 

@@ -13,7 +13,8 @@ from artemis.leases.protection import CHECK_MS, ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.model import Instance
 from artemis.outcomes import Configured, Renewed
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from tests.support.replica import Replica, frozen_bytes, instance, register, through_bytes, unregister
 
 TTL_MS = 20_000

@@ -11,8 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.protocols.artemis.dialects import Failure
-from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
 from artemis.api.protocols.artemis.push import rust_messages
 from artemis.api.protocols.artemis.push.java_messages import (
     change_message,
@@ -21,7 +19,8 @@ from artemis.api.protocols.artemis.push.java_messages import (
     reload_message,
 )
 from artemis.api.protocols.artemis.push.sessions import Pace
-from artemis.api.protocols.artemis.registry.heartbeats import RE_REGISTER
+from artemis.api.service.registration import RE_REGISTER
+from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
 from artemis.model import Change, ChangeType, Instance
 from tests.support.http import NOW_MS
 from tests.support.replica import change as made_change
@@ -30,7 +29,7 @@ BYTES_MAX = 7_680
 
 
 def failed(number: int, size: int = 300) -> Failure:
-    instance = SentInstance(
+    instance = InstanceSpec(
         service_id="svc1",
         instance_id=f"i{number}",
         region_id="lab",
@@ -38,11 +37,11 @@ def failed(number: int, size: int = 300) -> Failure:
         url="http://10.0.0.1:8080/",
         metadata={"padding": "x" * size},
     )
-    return Failure(instance, "data-not-found", RE_REGISTER)
+    return Failure(instance, "not-found", RE_REGISTER)
 
 
-def failures(instances: list[Failure], keys: list[SentKey] | None = None) -> list[Failure]:
-    return [*instances, *(Failure(key, "data-not-found", RE_REGISTER) for key in keys or ())]
+def failures(instances: list[Failure], keys: list[InstanceRef] | None = None) -> list[Failure]:
+    return [*instances, *(Failure(key, "not-found", RE_REGISTER) for key in keys or ())]
 
 
 def answers(made: list[Failure], *, by_key: bool = False, bytes_max: int = BYTES_MAX) -> list[dict[str, Any]]:
@@ -119,7 +118,7 @@ def test_an_instance_too_long_for_one_answer_comes_last_and_alone() -> None:
 
 
 def test_failed_keys_are_split_as_well() -> None:
-    keys = [SentKey(region_id="lab", service_id="svc1", instance_id=f"i{number}") for number in range(200)]
+    keys = [InstanceRef(region_id="lab", service_id="svc1", instance_id=f"i{number}") for number in range(200)]
     told = answers(failures([], keys), by_key=True)
     assert len(told) > 1
     assert [key["instanceId"] for answer in told for key in answer["failedInstanceKeys"]] == [

@@ -7,7 +7,8 @@ import pytest
 from artemis.commands import Announce, Entry, Proposal, Renew
 from artemis.model import Change, InstanceKey, Member, key_of
 from artemis.outcomes import Registered, Renewed
-from artemis.registry import Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import StateLimits
 from tests.support.replica import NO_LIMIT_MS, Replica, frozen_bytes, instance, register, unregister
 
 

@@ -8,8 +8,8 @@ from artemis import snapshot
 from artemis.commands import Condition, RequestId
 from artemis.model import key_of
 from artemis.outcomes import Refused, Registered
-from artemis.registry import StateLimits
 from artemis.sessions import Session
+from artemis.state import StateLimits
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 
 X = RequestId("x", b"12345678")

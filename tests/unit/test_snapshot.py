@@ -16,7 +16,8 @@ from artemis.commands import LOG_FORMAT, LOG_FORMAT_0_1, Announce, Entry, Renew,
 from artemis.errors import DataDamaged
 from artemis.model import Compacted, Member
 from artemis.outcomes import Refused
-from artemis.registry import FrozenState, Registry, StateLimits
+from artemis.registry import Registry
+from artemis.state import FrozenState, StateLimits
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 
 X = RequestId("x", b"12345678")

@@ -26,8 +26,8 @@ from artemis.api.http.openapi import types
 from artemis.api.http.openapi.operations import OPERATIONS, Example, Operation
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
-from artemis.api.protocols.admin.traffic.history import EVENTS_MAX
-from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
+from artemis.api.service.inventory import ROWS_MAX
+from artemis.api.service.validation import INT64_MAX
 
 Json = dict[str, object]
 
@@ -46,7 +46,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "zone_id": ("Show only instances of these zones, separated by commas.", _TEXT),
     "since": ("The last revision that was seen, or `now`.", {**_TEXT, "example": "0"}),
     "history:since": ("Only events since this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
-    "limit": ("How many to list at most.", {**_COUNT, "minimum": 1, "maximum": EVENTS_MAX}),
+    "limit": ("How many to list at most.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
     "text": ("A part of what is looked for, in any case.", _TEXT),
     "trouble": ("Only instances in traffic that are not up, or services that have some.", {"type": "boolean"}),
     "after": ("`next` of the page before.", _TEXT),

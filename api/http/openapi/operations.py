@@ -9,7 +9,7 @@ from artemis.api.http.openapi import types
 from artemis.api.http.openapi.types import answer
 from artemis.api.protocols.admin.members import ChangeMember
 from artemis.api.protocols.admin.tokens import NewToken, TokenName
-from artemis.api.protocols.admin.traffic.operations import BringBack, PullOut, Release
+from artemis.api.protocols.admin.traffic import BringBack, PullOut, Release
 
 Example = Mapping[str, object]
 

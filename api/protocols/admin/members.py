@@ -5,21 +5,22 @@ Each change is a state: asking for it again changes nothing more. So a request w
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import Annotated
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from artemis.api.config.addresses import NAME, Address
-from artemis.api.http.context import HandlerContext, not_acknowledged
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse, write_failed
-from artemis.api.server.arrivals import budget_left
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.bodies import parse_body
+from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.members import Change, Verb
-from artemis.errors import InvalidInput, Unavailable
+from artemis.errors import ArtemisError
 
 
 class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -61,18 +62,15 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     return {"members": rows, "removed": list(found.removed)}
 
 
-async def change_members(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+async def change_members(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     """Answers with the members when the change is committed. Raises ``HTTPException``."""
-    change = _change_of(await context.sent(request, ChangeMember))
+    change = _change_of(await parse_body(request, deps.settings, ChangeMember))
     request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}
-    timeout_ms = context.options.write(request).timeout_ms
     try:
-        await context.node.change_members(change, timeout_ms=budget_left(request.scope, timeout_ms))
-    except InvalidInput as exc:
-        raise write_failed(HTTPStatus.BAD_REQUEST, exc.message, definite=True) from exc
-    except Unavailable as exc:
-        raise not_acknowledged(exc) from exc
-    return context.told(request, members_of(context.node))
+        await deps.layer.cluster.change_members(call_context(request, deps.options.write(request)), change)
+    except ArtemisError as exc:
+        raise http_error(exc) from exc
+    return respond(deps.node, request, members_of(deps.node))
 
 
 def _change_of(wanted: ChangeMember) -> Change:

@@ -5,25 +5,21 @@ The secret of a token is in the answer that creates it, and nowhere else.
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import Annotated
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
-from starlette.exceptions import HTTPException
 
 from artemis.api.config.addresses import NAME
-from artemis.api.http.context import HandlerContext, not_acknowledged
-from artemis.api.http.errors import bad_request
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.server.arrivals import budget_left
-from artemis.api.service.auth import DAY_MS, digest_of, new_secret
-from artemis.auth.tokens import TOKENS_MAX, Permission, Token
-from artemis.commands import DeleteToken, PutToken
-from artemis.errors import Unavailable
-from artemis.model import canonical
-from artemis.outcomes import Refused
+from artemis.api.protocols.admin.bodies import parse_body
+from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.service.context import CallContext
+from artemis.auth.tokens import Permission
+from artemis.errors import ArtemisError
 
 
 class TokenName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -48,8 +44,8 @@ class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
 class TokenRoutes:
     """Handlers. They raise ``HTTPException``."""
 
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies) -> None:
+        self._deps = deps
 
     async def tokens(self, request: ApiRequest) -> ApiResponse:
         """All tokens, without secrets."""
@@ -62,39 +58,37 @@ class TokenRoutes:
                 "usedAt": token.used_at_ms or None,
                 "certificate": not token.digest,
             }
-            for token in self._context.node.registry.tokens
+            for token in self._deps.node.registry.tokens
         ]
-        return self._context.told(request, {"tokens": found})
+        return respond(self._deps.node, request, {"tokens": found})
 
     async def create(self, request: ApiRequest) -> ApiResponse:
-        """Replaces the token with this id."""
-        wanted = await self._context.sent(request, NewToken)
-        if wanted.services and wanted.right != "register":
-            raise bad_request("services: only the right register can be limited to services")
-        secret = None if wanted.certificate else new_secret()
-        digest = b"" if secret is None else digest_of(secret.encode())
-        ends_at_ms = None if wanted.days is UNSET else self._context.now_ms() + wanted.days * DAY_MS
-        services = tuple(dict.fromkeys(map(canonical, wanted.services)))
-        token = Token(wanted.id, digest, wanted.right, services, ends_at_ms)
-        request.audit_fields = lambda: {"created": token.id, "right": token.right, "services": token.services or None}
-        await self._propose(request, PutToken(token))
-        return self._context.told(request, {"id": token.id, "token": secret})
+        """Create a token, or replace the one with the same id."""
+        body = await parse_body(request, self._deps.settings, NewToken)
+        days = None if body.days is UNSET else body.days
+        try:
+            secret = await self._deps.layer.tokens.create(
+                self._call(request),
+                body.id,
+                body.right,
+                services=body.services,
+                days=days,
+                certificate=body.certificate,
+            )
+        except ArtemisError as exc:
+            raise http_error(exc) from exc
+        return respond(self._deps.node, request, {"id": body.id, "token": secret})
 
     async def delete(self, request: ApiRequest) -> ApiResponse:
-        """A token that does not exist is a success too."""
-        token_id = (await self._context.sent(request, TokenName)).id
-        request.audit_fields = lambda: {"deleted": token_id}
-        await self._propose(request, DeleteToken(token_id))
-        return self._context.told(request, {})
-
-    async def _propose(self, request: ApiRequest, command: PutToken | DeleteToken) -> None:
-        options = self._context.options.write(request)
+        """Delete a token. It is not an error if the token does not exist."""
+        body = await parse_body(request, self._deps.settings, TokenName)
         try:
-            left_ms = budget_left(request.scope, options.timeout_ms)
-            outcome = await self._context.node.propose(command, timeout_ms=left_ms, address=request.address)
-        except Unavailable as exc:
-            raise not_acknowledged(exc) from exc
-        if isinstance(outcome, Refused):
-            if outcome.reason == "quota":
-                raise HTTPException(HTTPStatus.CONFLICT, f"there are {TOKENS_MAX} tokens; delete some first")
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, f"nothing was changed: {outcome.reason}")
+            await self._deps.layer.tokens.delete(self._call(request), body.id)
+        except ArtemisError as exc:
+            raise http_error(exc) from exc
+        return respond(self._deps.node, request, {})
+
+    def _call(self, request: ApiRequest) -> CallContext:
+        call = call_context(request, self._deps.options.write(request))
+        request.audit_fields = lambda: call.describe()
+        return call

@@ -7,16 +7,15 @@ from functools import partial
 
 from starlette.routing import BaseRoute
 
-from artemis.api.http.context import JAVA, SNAKE
 from artemis.api.http.routing import GET, POST
+from artemis.api.protocols.admin import reports
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.members import change_members
 from artemis.api.protocols.admin.tokens import TokenRoutes
-from artemis.api.protocols.admin.traffic.history import history
-from artemis.api.protocols.admin.traffic.listing import ListingRoutes
-from artemis.api.protocols.admin.traffic.operations import TrafficRoutes
-from artemis.api.protocols.admin.traffic.why import why
+from artemis.api.protocols.admin.traffic import TrafficRoutes
 from artemis.api.protocols.artemis.dialects import Spoken
+from artemis.api.protocols.artemis.dialects.java import JAVA
+from artemis.api.protocols.artemis.dialects.snake import SNAKE
 from artemis.api.protocols.artemis.status.routes import StatusRoutes
 from artemis.api.protocols.artemis.watch.listeners import listeners
 from artemis.api.protocols.common.routing import BARE, Operation, api_mounts
@@ -27,33 +26,31 @@ operation = partial(Operation, root_dialects=Spoken(SNAKE, JAVA))
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
-    context = components.context
-    traffic, listing, tokens = TrafficRoutes(context), ListingRoutes(context), TokenRoutes(context)
-    backup = BackupRoute(context, str(components.deployment.place["appId"] or ""))
+    deps = components.deps
+    traffic, tokens = TrafficRoutes(deps), TokenRoutes(deps)
+    backup = BackupRoute(deps, str(components.deployment.place["appId"] or ""))
     operations = (
         operation(POST, "/pull-out", traffic.pull_out, "operate", "pull-out", "operate", "manage"),
         operation(POST, "/bring-back", traffic.bring_back, "operate", "bring-back", "operate", "manage"),
         operation(POST, "/release", traffic.release, "operate", "release", "operate", "manage"),
-        operation(GET, "/history", partial(history, context), "read", "history", "history"),
-        operation(GET, "/why", partial(why, context), "read", "why", "history"),
-        operation(GET, "/services", listing.services, "read", "list-services", "history"),
-        operation(GET, "/instances", listing.instances, "read", "list-instances", "history"),
+        operation(GET, "/history", partial(reports.history, deps), "read", "history", "history"),
+        operation(GET, "/why", partial(reports.why, deps), "read", "why", "history"),
+        operation(GET, "/services", partial(reports.services, deps), "read", "list-services", "history"),
+        operation(GET, "/instances", partial(reports.instances, deps), "read", "list-instances", "history"),
         operation(GET, "/traffic", traffic.traffic, "read", "traffic", "history"),
-        operation(
-            POST, "/members/change", partial(change_members, context), "admin", "change-members", "change-members"
-        ),
+        operation(POST, "/members/change", partial(change_members, deps), "admin", "change-members", "change-members"),
         operation(GET, "/snapshot", backup.get, "admin", "snapshot", "snapshot"),
         operation(GET, "/tokens", tokens.tokens, "admin", "tokens", "tokens"),
         operation(POST, "/tokens/create", tokens.create, "admin", "create-token", "tokens"),
         operation(POST, "/tokens/delete", tokens.delete, "admin", "delete-token", "tokens"),
     )
-    yield from api_mounts(context, "", operations, (BARE,))
+    yield from api_mounts(deps, "", operations, (BARE,))
 
-    status = StatusRoutes(context, components.deployment, components.sockets)
+    status = StatusRoutes(deps, components.deployment, components.sockets)
     status_operations = (
-        operation(GET, "/listeners", partial(listeners, context), "read", "status", "cluster-status"),
+        operation(GET, "/listeners", partial(listeners, deps), "read", "status", "cluster-status"),
         operation(GET, "/report", status.report, "read", "status", "cluster-status"),
         operation(GET, "/debug", status.debug, "operate", "status", "debug"),
         operation(POST, "/reload", status.reload, "admin", "reload", "reload"),
     )
-    yield from api_mounts(context, "/status", status_operations, (BARE,))
+    yield from api_mounts(deps, "/status", status_operations, (BARE,))

@@ -15,11 +15,11 @@ from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from artemis.api.http.cache import BoundedCache
 from artemis.api.http.compression import GZIP_HEADERS, Packer, accepts_gzip, unpacked
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import Headers
 from artemis.api.protocols.common.targets import SEPARATOR
+from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -170,5 +170,5 @@ class Lists:
             await packer.add(piece)
         ended = clock()
         kept = _Kept(packer.end(), revision, ended + (AGE * (ended - began) if seconds is None else seconds))
-        self._kept.keep(name, kept)
+        self._kept.put(name, kept)
         return kept

@@ -15,49 +15,39 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from artemis.api.config.settings import Consistency
-from artemis.api.http.cache import ENCODED_AT_ONCE, EncodedServices, Form, Wanted
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.errors import bad_request, shown
-from artemis.api.http.options import ReadOptions, option_named
+from artemis.api.http.cache import EncodedServices, Form, Wanted
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.common.lists import Batch
+from artemis.api.protocols.common.responses import refusal_for
+from artemis.api.service.consistency import ReadOptions, ReadResult
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE
+from artemis.api.service.text import shown
 from artemis.catalog.services import ServiceView
-from artemis.consensus.status import NodeStatus
 from artemis.errors import Unavailable
 from artemis.model import Instance, canonical
 
 _PARAMETERS = ("services", "region", "zone", "metadata", "all")
 
 
-class Reached(NamedTuple):
-    """The state may be read now."""
+async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
+    """Wait until a view may be read. Raises ``HTTPException`` (503) if it may not.
 
-    status: NodeStatus
-    level: Consistency
-    of_any_age: bool
-    """The request does not say how old the answer may be."""
-
-
-async def reach(context: HandlerContext, request: ApiRequest, options: ReadOptions | None = None) -> Reached:
-    """Wait until the read may be answered, as ``ReadConsistency.reach``. Raises ``HTTPException`` (503) if it may not.
-
-    Reads are ``stale`` unless the request asks for more: monitoring and load balancers must work best when the cluster
-    does not. But a node that cannot tell never answers with nothing. After an error, programs keep what they had; after
-    an empty list they drop everything. ``options`` replaces what the request says.
+    A view never turns that error into an empty list: after an error its clients keep what they had, but after an empty
+    list they drop everything.
     """
-    options = options or context.options.read(request, default="stale")
     try:
-        status, level = await context.consistency.reach(options)
-        return Reached(status, level, level == "stale" and options.max_stale_ms is None and not options.min_revision)
+        return await deps.layer.consistency.wait(options)
     except Unavailable as exc:
-        reasons = "".join(f"; {reason}" for reason in context.node.status().reasons)
-        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message + reasons) from exc
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, refusal_for(deps, exc).message) from exc
 
 
-async def catch_up(context: HandlerContext, request: ApiRequest) -> None:
-    """Wait for all acknowledged writes, before an instance is called unknown: after 404 a client asks no other node."""
-    await reach(context, request, ReadOptions("linearizable", 0, None, context.settings.request_timeout_ms))
+def view_options(deps: Dependencies, request: ApiRequest) -> ReadOptions:
+    """Parse the read options of a view. The default is ``stale``: monitoring and load balancers are needed most when
+    the cluster has no quorum."""
+    return deps.options.read(request, default="stale")
 
 
 class Selection(NamedTuple):
@@ -114,7 +104,7 @@ async def encoded(
 
     The views must be frozen, as for ``EncodedServices.many``. ``wanted``: only these instances, and no service without.
     """
-    for is_large, group in groupby(services, lambda service: len(service) > ENCODED_AT_ONCE):
+    for is_large, group in groupby(services, lambda service: len(service) > LIGHT_BATCH_SIZE):
         if is_large:
             for service in group:
                 async for part in kept.parts(form, service, wanted):

@@ -7,21 +7,24 @@ likely to call it, and so select the dialect when the spelling of the request do
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple, NoReturn
 
 from starlette.routing import Mount
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.http.context import JAVA, RUST, SNAKE, HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.rate_limits import LIMITED
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.routing import ApiRoute, Handler
 from artemis.api.protocols.artemis.dialects import WRITES, Kind, Spoken
+from artemis.api.protocols.artemis.dialects.java import JAVA
+from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
+from artemis.api.protocols.artemis.parsing import parse_scope, parse_write
+from artemis.api.protocols.common.responses import error_response, status_response
 from artemis.auth.tokens import Permission
-from artemis.errors import ArtemisError
 
 ARTEMIS, ROOT = "/artemis", ""
 BARE, JSON = "", ".json"
@@ -62,45 +65,39 @@ def dialects_at(prefix: str, suffix: str, settings: HttpSettings) -> Spoken:
 
 
 def api_mounts(
-    context: HandlerContext,
+    deps: Dependencies,
     directory: str,
     operations: Collection[Operation],
     suffixes: Iterable[str] = (BARE, JSON),
     only_prefixes: Iterable[str] | None = None,
 ) -> Iterator[Mount]:
     """Mount ``operations`` at ``/api`` + ``directory``, once for each prefix, with one route for each suffix."""
-    for prefix in only_prefixes or prefixes(context.settings):
-        routes = [_api_route(context, each, prefix, suffix) for each in operations for suffix in suffixes]
+    for prefix in only_prefixes or prefixes(deps.settings):
+        routes = [_api_route(deps, each, prefix, suffix) for each in operations for suffix in suffixes]
         yield Mount(f"{prefix}/api{directory}", routes=routes)
 
 
-def _api_route(context: HandlerContext, operation: Operation, prefix: str, suffix: str) -> ApiRoute:
+def _api_route(deps: Dependencies, operation: Operation, prefix: str, suffix: str) -> ApiRoute:
     dialects = operation.root_dialects if prefix == ROOT else None
-    route = _route(context, operation, suffix, dialects or dialects_at(prefix, suffix, context.settings))
-    route.on_rate_limit = partial(_refuse_rate_limited, context, operation)
+    route = _route(deps, operation, suffix, dialects or dialects_at(prefix, suffix, deps.settings), error_response)
+    route.on_rate_limit = partial(_refuse_rate_limited, deps, operation)
     return route
 
 
-def foreign_routes(
-    context: HandlerContext, operations: Iterable[Operation], service_parameter: str | None = None
-) -> Iterator[ApiRoute]:
-    """Routes at the paths of another program. Its clients may add a slash, and need not accept JSON.
-
-    ``service_parameter``: the path parameter that names the service in routes that require ``register``.
-    """
+def foreign_routes(deps: Dependencies, operations: Iterable[Operation]) -> Iterator[ApiRoute]:
+    """Routes at the paths of another program. Its clients may add a slash, need not accept JSON, and expect errors as
+    HTTP status codes."""
     for operation in operations:
         for suffix in ("",) if operation.path.endswith(":path}") else ("", "/"):
-            route = _route(context, operation, suffix, Spoken(JAVA, JAVA))
+            route = _route(deps, operation, suffix, Spoken(JAVA, JAVA), status_response)
             route.json_only = False
-            route.service_parameter = service_parameter if operation.permission == "register" else None
             route.include_in_schema = not suffix
             yield route
 
 
-def _route(context: HandlerContext, operation: Operation, suffix: str, dialects: Spoken) -> ApiRoute:
-    def on_refusal(request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
-        return context.refused(request, operation.kind, exc)
-
+def _route(
+    deps: Dependencies, operation: Operation, suffix: str, dialects: Spoken, on_error: Callable[..., ApiResponse]
+) -> ApiRoute:
     return ApiRoute(
         operation.path + suffix,
         operation.handler,
@@ -108,18 +105,18 @@ def _route(context: HandlerContext, operation: Operation, suffix: str, dialects:
         permission=operation.permission,
         operation=operation.name,
         dialects=dialects,
-        on_refusal=on_refusal,
+        on_refusal=partial(on_error, deps, operation.kind),
         is_write=operation.kind in WRITES,
         audited=operation.kind != "heartbeat",  # a heartbeat changes nothing that anybody can see
-        rate_limit=context.limits.of(operation.rate_limit),
+        rate_limit=deps.limits.of(operation.rate_limit),
         fast=operation.fast,
     )
 
 
-async def _refuse_rate_limited(context: HandlerContext, operation: Operation, request: ApiRequest) -> NoReturn:
+async def _refuse_rate_limited(deps: Dependencies, operation: Operation, request: ApiRequest) -> NoReturn:
     """Refuse a request over its rate limit. The body is parsed first, because its spelling selects the dialect."""
     if operation.permission == "register":
-        await context.written(request)
+        await parse_write(request, deps.settings)
     elif operation.kind not in ("operate", "management"):  # these have only one spelling
-        await context.place(request)
+        await parse_scope(request, deps.settings)
     raise Refusal("rate-limited", LIMITED)

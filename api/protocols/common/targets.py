@@ -18,15 +18,13 @@ from typing import Literal
 
 import msgspec
 
-from artemis.api.http.cache import BoundedCache
-from artemis.api.http.errors import shown
-from artemis.api.protocols.artemis.dialects.reading import is_blank, whole_number
-from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
+from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.text import is_blank, shown, whole_number
+from artemis.api.service.validation import EUREKA_FIELDS, PORT_MAX
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available, key_of
 
 logger = logging.getLogger(__name__)
 
-PORT_MAX = 65_535
 WEIGHT_MAX = 10_000
 REGION = "dc1"
 """What DNS and Consul call the region of a node that has none."""
@@ -196,7 +194,7 @@ class LeftOut:
         for instance in instances:
             key = (view, reason, key_of(instance))
             if key not in self._known:
-                self._known.keep(key, None)
+                self._known.put(key, None)
                 new.append(instance)
         if new:
             self.counts[view, reason] += len(new)

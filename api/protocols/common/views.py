@@ -8,15 +8,15 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.cache import EncodedServices, Form, parts_of
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.cache import EncodedServices, Form
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols import prometheus, traefik
 from artemis.api.protocols.common.lists import Batch, Found, Frame, Lists, Piece, bare, joined
-from artemis.api.protocols.common.reading import Selection, encoded, reach, read_selection
+from artemis.api.protocols.common.reading import Selection, encoded, read_selection, view_options, wait_for_read
+from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.targets import NO_PORT, LeftOut, Reason, Target
-from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
 
 LINES_BYTES_MAX = 16 * 1024 * 1024
@@ -49,11 +49,11 @@ LISTS = (
 class Views:
     """The registry as other programs read it, with the instances that operators took out of traffic."""
 
-    def __init__(self, context: HandlerContext, left_out: LeftOut) -> None:
+    def __init__(self, deps: Dependencies, left_out: LeftOut) -> None:
         self.left_out = left_out
-        self.lists = Lists(context.node, context.filters)
-        self.kept = EncodedServices(LINES_BYTES_MAX, context.filters)
-        self._node = context.node
+        self.lists = Lists(deps.node, deps.filters)
+        self.kept = EncodedServices(LINES_BYTES_MAX, deps.filters)
+        self._discovery = deps.layer.discovery
         self._forms: dict[tuple[View, bool | None], Form] = {}
 
     @property
@@ -61,27 +61,18 @@ class Views:
         """Bytes kept."""
         return self.kept.size_bytes + self.lists.size_bytes
 
-    async def services(self) -> list[ServiceView]:
-        """All services that have instances when this is called, frozen. ``held`` has the leases of those that are out
-        of traffic."""
-        present = self._node.registry.frozen_services()
-        return [service.with_hidden() async for some in parts_of(present) for service in some if len(service)]
-
-    def service(self, name: str) -> ServiceView | None:
-        """One of them."""
-        service = self._node.registry.whole_service(name)
-        return service.with_hidden() if service else None
-
     async def lines(self, view: View, selection: Selection) -> AsyncIterator[Batch]:
         """The lines of each service by its name, as they are at the first step, those of one turn of the event loop at
         a time. Services without lines are left out if nobody asked for them by name, and come last otherwise."""
         form = self._form(view, selection.healthy)
         if selection.services is None:
-            async for batch in encoded(self.kept, form, await self.services(), selection.wanted):
+            async for batch in encoded(
+                self.kept, form, await self._discovery.services_with_pulled_out(), selection.wanted
+            ):
                 yield [each for each in batch if each[1]]
             return
         asked = {canonical(name): name for name in selection.services}
-        services = [service for service in map(self.service, asked) if service is not None]
+        services = [service for service in map(self._discovery.service_with_pulled_out, asked) if service is not None]
         empty = dict(asked)
         async for batch in encoded(self.kept, form, services, selection.wanted):
             found = [(asked[canonical(name)], lines) for name, lines in batch if lines]
@@ -112,18 +103,19 @@ class Views:
         return self._forms[key]
 
 
-async def serve_list(context: HandlerContext, views: Views, view: View, request: ApiRequest) -> ApiResponse:
+async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiRequest) -> ApiResponse:
     """One of ``LISTS``. Raises ``HTTPException``."""
     selection = read_selection(request.query)
-    status, level, of_any_age = await reach(context, request)
-    found = await views.find(request, view, selection, of_any_age=of_any_age)
-    return ApiResponse(found.body, "success", status, found.revision, level, found.headers, rest=found.rest)
+    options = view_options(deps, request)
+    read = await wait_for_read(deps, options)
+    found = await views.find(request, view, selection, of_any_age=options.accepts_any_age(read.level))
+    return ApiResponse(found.body, "success", read.status, found.revision, read.level, found.headers, rest=found.rest)
 
 
-async def serve_members(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+async def serve_members(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     """The members of the cluster, for Prometheus. Raises ``HTTPException``."""
-    status, level, _ = await reach(context, request)
-    registry = context.node.registry
+    read = await wait_for_read(deps, view_options(deps, request))
+    registry = deps.node.registry
     if not registry.members:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "no member has announced its address yet")
-    return ApiResponse(prometheus.members(registry.members.values()), "success", status, registry.revision, level)
+    return read_response(read, prometheus.members(registry.members.values()))

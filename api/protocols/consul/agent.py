@@ -6,6 +6,7 @@ here.
 
 from __future__ import annotations
 
+from functools import partial
 from http import HTTPStatus
 from typing import Literal, TypeVar
 
@@ -13,18 +14,18 @@ import msgspec
 from msgspec import Struct
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.errors import bad_request, shown
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.bounds import bounded
-from artemis.api.protocols.artemis.dialects.reading import is_blank, parse
-from artemis.api.protocols.common.reading import catch_up
-from artemis.api.protocols.common.targets import CONSUL_FIELDS, PORT_MAX, UP
-from artemis.api.protocols.common.writing import Writer, no_instance
+from artemis.api.protocols.artemis.dialects.reading import parse
+from artemis.api.protocols.common.targets import CONSUL_FIELDS, UP
+from artemis.api.protocols.common.writing import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.consul.catalog import seconds_of
 from artemis.api.protocols.consul.ids import Ids
-from artemis.management.edits import Begin, End
+from artemis.api.service.text import is_blank, shown
+from artemis.api.service.validation import PORT_MAX
 from artemis.model import Instance, Record, canonical
 
 MAINTENANCE = "consul-maintenance"
@@ -109,10 +110,10 @@ def _metadata(sent: Sent) -> dict[str, str | None]:
 class AgentRoutes:
     """Handlers of ``/v1/agent/…``. They raise ``HTTPException``."""
 
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
-        self._writer = Writer(context)
-        self._ids = Ids(context.node)
+    def __init__(self, deps: Dependencies) -> None:
+        self._deps = deps
+        self._registration = deps.layer.registration
+        self._ids = Ids(deps.node)
 
     async def register(self, request: ApiRequest) -> ApiResponse:
         """Register or replace one instance."""
@@ -123,7 +124,6 @@ class AgentRoutes:
         if not 0 <= sent.port <= PORT_MAX:
             raise bad_request(f"Port: must be 0 to {PORT_MAX}, not {sent.port}")
         check = _check(sent, name)
-        self._context.door.admit_to(request.scope, sent.name)
         present = await self._ids.find(name)
         if present is not None and canonical(present.instance.service_id) != canonical(sent.name):
             raise HTTPException(
@@ -138,11 +138,13 @@ class AgentRoutes:
             status=_status(check.status),
             metadata=_metadata(sent),
         )
-        return await self._writer.register(request, instance, int(seconds_of("Check.TTL", check.ttl or "") * 1000))
+        ttl_ms, call = int(seconds_of("Check.TTL", check.ttl or "") * 1000), single_write(self._deps, request)
+        return written(self._deps, await self._registration.register_one(call, instance, ttl_ms, LENIENT_POLICY))
 
     async def deregister(self, request: ApiRequest) -> ApiResponse:
         """Remove one instance."""
-        return await self._writer.unregister(request, (await self._found(request)).instance.key)
+        record, call = await self._require(request), single_write(self._deps, request)
+        return written(self._deps, await self._registration.unregister_one(call, record.key, LENIENT_POLICY))
 
     async def report(self, request: ApiRequest) -> ApiResponse:
         """Renew the lease of an instance. Its status is the last part but one of the path, or in the body."""
@@ -154,10 +156,11 @@ class AgentRoutes:
                     HTTPStatus.NOT_FOUND, f"{shown(state)}: must be one of {', '.join(STATUS_OF)}, update"
                 )
             status = _converted(await self._body(request), Report, "body").status
-        record = await self._found(request)
+        record, call = await self._require(request), single_write(self._deps, request)
         if canonical(record.instance.status) == _status(status):
-            return await self._writer.renew(request, record.instance.key)
-        return await self._writer.replace(request, record, record.instance.replace(status=_status(status)))
+            return written(self._deps, await self._registration.renew_one(call, record.key, LENIENT_POLICY))
+        instance = record.instance.replace(status=_status(status))
+        return written(self._deps, await self._registration.update(call, record, instance))
 
     async def maintain(self, request: ApiRequest) -> ApiResponse:
         """Take one instance out of traffic, or bring it back."""
@@ -165,21 +168,14 @@ class AgentRoutes:
         enable = query.get("enable", "")
         if enable not in ("true", "false"):
             raise bad_request(f"enable: must be true or false, not {shown(enable)}")
-        key, edit = (await self._found(request)).instance.key, Begin if enable == "true" else End
-        return await self._writer.operate(request, key, edit, MAINTENANCE, query.get("reason"))
+        key, reason = (await self._require(request)).key, query.get("reason")
+        return await set_pulled_out(self._deps, request, key, MAINTENANCE, pulled_out=enable == "true", reason=reason)
 
     async def _body(self, request: ApiRequest) -> object:
         """The JSON of a request. Some clients do not name its type."""
-        return parse(bounded(await request.read_body(self._context.settings.body_bytes_max)))
+        return parse(bounded(await request.read_body(self._deps.settings.body_bytes_max)))
 
-    async def _found(self, request: ApiRequest) -> Record:
-        """The instance that the path names last, which the client may change."""
+    async def _require(self, request: ApiRequest) -> Record:
+        """The instance whose id, or check id, ends the path. Raises ``NotFound``."""
         name = request.path_values[-1].removeprefix(CHECK)
-        record = await self._ids.find(name)
-        if record is None:
-            await catch_up(self._context, request)
-            record = await self._ids.find(name)
-        if record is None:
-            raise no_instance(name)
-        self._context.door.admit_to(request.scope, record.instance.service_id)
-        return record
+        return await self._registration.require(partial(self._ids.find, name), name)

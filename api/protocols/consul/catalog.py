@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncIterator, Hashable, Mapping
 from functools import partial
@@ -18,19 +17,19 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.addresses import Url
-from artemis.api.config.settings import Consistency
-from artemis.api.http.cache import LINES_AT_ONCE
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.errors import bad_request, shown
-from artemis.api.http.options import ReadOptions
+from artemis.api.http.auth import authorize
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.watch.poll import next_changes
 from artemis.api.protocols.common.lists import Batch, Found, bare, joined
-from artemis.api.protocols.common.reading import Reached, Selection, reach
+from artemis.api.protocols.common.reading import Selection, wait_for_read
 from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, Reason, Target, tags_of
 from artemis.api.protocols.common.views import View, Views
-from artemis.consensus.status import NodeStatus
+from artemis.api.service.consistency import ReadOptions, ReadResult
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
+from artemis.api.service.text import shown
 from artemis.model import Instance, canonical, is_available
 
 WAIT = "5m"
@@ -127,36 +126,41 @@ STATES = ("any", "passing", "warning", "critical")
 class Asked(NamedTuple):
     """The state that answers a request."""
 
-    status: NodeStatus
-    level: Consistency
-    revision: int
+    read: ReadResult
     at: int
     """The index of what was asked."""
 
     def answer(self, body: bytes | Found, status_code: int = HTTPStatus.OK) -> ApiResponse:
         """``body`` with Consul's headers."""
-        found = body if isinstance(body, Found) else Found(body, (), [], self.revision)
-        level = {"linearizable": b"consistent", "stale": b"stale"}[self.level]
+        found = body if isinstance(body, Found) else Found(body, (), [], self.read.revision)
+        level = {"linearizable": b"consistent", "stale": b"stale"}[self.read.level]
         headers = [
             (b"x-consul-index", b"%d" % self.at),
-            (b"x-consul-knownleader", b"true" if self.status.known_leader else b"false"),
-            (b"x-consul-lastcontact", b"%d" % self.status.apply_lag_ms),
+            (b"x-consul-knownleader", b"true" if self.read.status.known_leader else b"false"),
+            (b"x-consul-lastcontact", b"%d" % self.read.status.apply_lag_ms),
             (b"x-consul-effective-consistency", level),
         ]
         headers += found.headers
         return ApiResponse(
-            found.body, "success", self.status, self.revision, self.level, headers, status_code, rest=found.rest
+            found.body,
+            "success",
+            self.read.status,
+            self.read.revision,
+            self.read.level,
+            headers,
+            status_code,
+            rest=found.rest,
         )
 
 
 class ConsulRoutes:
     """Handlers of ``/v1/…``. They raise ``HTTPException``."""
 
-    def __init__(self, context: HandlerContext, views: Views) -> None:
-        self._context = context
-        self._node = context.node
+    def __init__(self, deps: Dependencies, views: Views) -> None:
+        self._deps = deps
+        self._node = deps.node
         self._views = views
-        self._region = region = context.settings.region_id or REGION
+        self._region = region = deps.settings.region_id or REGION
         view = partial(View, "consul", unfit=frozenset[Reason]())  # an instance without a port is one there
         self._health = view(partial(_health_line, region=region))
         self._catalog = view(partial(_catalog_line, region=region))
@@ -217,7 +221,7 @@ class ConsulRoutes:
         """All services with their tags."""
 
         async def services() -> AsyncIterator[Batch]:
-            present, tags = None, set[str]()
+            present, tags, slicer = None, set[str](), Slicer(MEDIUM_BATCH_SIZE)
             async for batch in self._views.lines(self._tags, ALL):
                 for name, lines in batch:
                     if name != present:
@@ -226,8 +230,7 @@ class ConsulRoutes:
                         present, tags = name, set()
                     distinct = set(lines.splitlines())
                     tags.update(*map(orjson.loads, distinct))
-                    if len(distinct) > LINES_AT_ONCE:
-                        await asyncio.sleep(0)
+                    await slicer.spend(len(distinct))
             if present is not None:
                 yield [(present, JSON_LINE % orjson.dumps(sorted(tags)))]
 
@@ -243,13 +246,17 @@ class ConsulRoutes:
     async def agent(self, request: ApiRequest) -> ApiResponse:
         """This node. Clients begin with this question."""
         asked = await self._ask(request)
-        config = {"Datacenter": self._region, "NodeName": asked.status.node_id, "Version": version("artemis-registry")}
+        config = {
+            "Datacenter": self._region,
+            "NodeName": asked.read.status.node_id,
+            "Version": version("artemis-registry"),
+        }
         return asked.answer(orjson.dumps({"Config": config}))
 
     async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""
         asked = await self._ask(request)
-        member = self._node.registry.members.get(asked.status.leader_id or "")
+        member = self._node.registry.members.get(asked.read.status.leader_id or "")
         return asked.answer(orjson.dumps((member and Url(member.url).address) or ""))
 
     async def peers(self, request: ApiRequest) -> ApiResponse:
@@ -274,29 +281,29 @@ class ConsulRoutes:
             raise bad_request("filter: is not supported; use tag, or choose in the client")
         if canonical(query.get("dc")) not in ("", canonical(self._region)):
             raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
-        wait_s = min(seconds_of("wait", query.get("wait") or WAIT), self._context.settings.watch_wait_ms_max / 1000)
-        reached = await self._reach(request, query)
+        wait_s = min(seconds_of("wait", query.get("wait") or WAIT), self._deps.settings.watch_wait_ms_max / 1000)
+        read = await wait_for_read(self._deps, self._read_options(query))
         index = self._index(service) if changes else 1
         if query.get("index") == str(index) and wait_s:
             watched = None if changes and service is None else [canonical(service)] if changes else []
             await self._changed(request, watched, int(wait_s * 1000))
             await self._views.lists.rest(listed)
-            self._context.door.admit(request.scope, "read")  # the token may have ended meanwhile
+            authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have ended meanwhile
             # What was read before the wait was current then, and this node has not gone back since.
-            reached = await reach(self._context, request, STALE)
+            read = await wait_for_read(self._deps, STALE)
             index = self._index(service) if changes else 1
-        return Asked(reached.status, reached.level, self._node.registry.revision, index)
+        return Asked(read, index)
 
-    async def _reach(self, request: ApiRequest, query: Mapping[str, str]) -> Reached:
-        timeout_ms = self._context.settings.request_timeout_ms
+    def _read_options(self, query: Mapping[str, str]) -> ReadOptions:
+        """Translate Consul's consistency modes: ``stale``, the default, and ``consistent``."""
         if "stale" in query:
-            return await reach(self._context, request, STALE)
-        options = ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back="consistent" not in query)
-        return await reach(self._context, request, options)
+            return STALE
+        timeout_ms = self._deps.settings.request_timeout_ms
+        return ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back="consistent" not in query)
 
     async def _changed(self, request: ApiRequest, services: list[str] | None, wait_ms: int) -> None:
-        client = self._context.budgets.client_of(request.scope)
-        with self._context.feed.subscribe(None, services, client) as subscription:
+        client = self._deps.budgets.client_of(request.scope)
+        with self._deps.layer.feed.subscribe(None, services, client) as subscription:
             await next_changes(subscription, request, wait_ms)
 
     def _index(self, service: str | None) -> int:

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import asyncio
 
-from artemis.api.http.cache import ENCODED_AT_ONCE, parts_of, weight
 from artemis.api.protocols.common.targets import CONSUL_FIELDS
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.model import Compacted, Instance, InstanceKey, Record, canonical, key_of
 
 
@@ -33,7 +33,7 @@ class Ids:
         if changes is None or isinstance(changes, Compacted):
             await self._read_all()
             return
-        async for some in parts_of(changes):
+        async for some in slices(changes):
             for change in some:
                 is_gone = change.type == "delete" and change.because != "pulled-out"
                 self._note(change.instance, is_gone=is_gone)
@@ -42,14 +42,11 @@ class Ids:
     async def _read_all(self) -> None:
         revision, services = self._node.registry.revision, self._node.registry.frozen_services()
         self._keys.clear()
-        looked_at = 0
+        slicer = Slicer()
         for service in services:
             for record in service.all_records:
                 self._note(record.instance)
-                looked_at += weight(record)
-                if looked_at >= ENCODED_AT_ONCE:
-                    looked_at = 0
-                    await asyncio.sleep(0)
+                await slicer.spend(weight(record))
         self._revision = revision
 
     def _note(self, instance: Instance, *, is_gone: bool = False) -> None:

@@ -20,8 +20,8 @@ SERVICE = "/agent/service"
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
-    context = components.context
-    catalog, agent = ConsulRoutes(context, components.views), AgentRoutes(context)
+    deps = components.deps
+    catalog, agent = ConsulRoutes(deps, components.views), AgentRoutes(deps)
     reads = {
         "/catalog/services": catalog.catalog_services,
         "/catalog/service/{name}": catalog.catalog_service,
@@ -54,9 +54,9 @@ def routes(components: Components) -> Iterator[BaseRoute]:
             PUT, "/agent/check/{state}/{id}", agent.report, "register", "consul-heartbeat", "heartbeat", "heartbeat"
         ),
     ]
-    if not context.settings.consul:
+    if not deps.settings.consul:
         operations = [operation._replace(handler=_disabled) for operation in operations]
-    yield Mount("/v1", routes=list(foreign_routes(context, operations)))
+    yield Mount("/v1", routes=list(foreign_routes(deps, operations)))
 
 
 async def _disabled(request: ApiRequest) -> NoReturn:

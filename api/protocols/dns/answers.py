@@ -8,7 +8,6 @@ import msgspec
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
-from artemis.api.http.cache import BoundedCache
 from artemis.api.protocols.dns.lookups import UNABLE, Known, Lookups, always
 from artemis.api.protocols.dns.packets import (
     HEADER_BYTES,
@@ -20,6 +19,7 @@ from artemis.api.protocols.dns.packets import (
     reply,
 )
 from artemis.api.protocols.dns.zone import Zone
+from artemis.api.service.bounded_cache import BoundedCache
 
 KEPT_BYTES_MAX = 32 * 1024 * 1024
 KEPT_OVERHEAD_BYTES = 1_000
@@ -85,7 +85,7 @@ class Answers:
         made = _Made(answer, known, HEADER_BYTES + question.name_bytes + TYPE_AND_CLASS_BYTES)
         equal = _key(message, over_tcp)
         if equal:
-            self._made.keep(equal, made)
+            self._made.put(equal, made)
         return self._to(message, made)
 
     def _to(self, message: bytes, made: _Made) -> bytes:

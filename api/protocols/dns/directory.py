@@ -19,16 +19,14 @@ from ipaddress import ip_address
 import msgspec
 
 from artemis.api.config.addresses import Url
-from artemis.api.http.cache import parts_of
 from artemis.api.protocols.common.targets import LeftOut, Target
 from artemis.api.protocols.dns.messages import Found, Host, Lookup
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.model import Member, Record, canonical, is_available
 
 VIEW = "dns"
-RECORDS_AT_ONCE = 200
-"""Instances looked at before other work gets its turn: about 2 ms."""
 HOSTS_BYTES_MAX = 65_535
 """Nothing larger fits into an answer."""
 FRESH_MS = 200
@@ -93,7 +91,7 @@ class Directory:
         """The healthy instances, as many as fit into an answer."""
         hosts: list[Host] = []
         size = 0
-        async for some in parts_of(records, RECORDS_AT_ONCE):
+        async for some in slices(records, HEAVY_BATCH_SIZE):
             healthy = (each for each in some if is_available(each.instance))
             for target in self._left_out.targets(VIEW, healthy):
                 if tag is None or tag in map(canonical, target.tags):

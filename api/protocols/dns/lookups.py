@@ -10,9 +10,9 @@ from time import monotonic
 
 import msgspec
 
-from artemis.api.http.cache import BoundedCache
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.protocols.dns.messages import Found, Lookup, Questions
+from artemis.api.service.bounded_cache import BoundedCache
 
 KEPT_BYTES_MAX = 16 * 1024 * 1024
 KEPT_OVERHEAD_BYTES = 800
@@ -129,5 +129,5 @@ class Lookups:
             if known is not None:
                 known.read_at = -inf  # for the answers that were made from it
             known = Known(key, found or UNABLE, asked_at)
-            self._kept.keep(key, known)
+            self._kept.put(key, known)
         self._wanted.pop(key).set_result(known)

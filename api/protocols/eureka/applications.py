@@ -7,21 +7,21 @@ counts, so a list of changes must never be incomplete without notice.
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
 from typing import NamedTuple
 
 import orjson
 
-from artemis.api.http.cache import LINES_AT_ONCE, Form, weight
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.cache import Form
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.protocols.common.lists import Batch, Frame, Piece, joined
 from artemis.api.protocols.common.reading import encoded
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.instances import STATUSES, Action, Json, describe, status_of
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, weight
 from artemis.catalog.services import ServiceView
 from artemis.model import Change, ChangeType, InstanceKey, Record
 
@@ -84,8 +84,8 @@ XML = Format(
 class Applications:
     """The lists of one node in one format."""
 
-    def __init__(self, context: HandlerContext, views: Views, form: Format) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, views: Views, form: Format) -> None:
+        self._deps = deps
         self._views = views
         self.form = form
         self._offset_ms: int | None = None
@@ -100,7 +100,7 @@ class Applications:
     def _line(self, target: Target, action: Action) -> bytes:
         if self._offset_ms is None:
             # It moves with each look at the clock, and equal states shall have equal answers.
-            self._offset_ms = self._context.epoch_offset_ms()
+            self._offset_ms = self._deps.layer.clock.offset_ms()
         return self.form.instance(describe(target, target.record.granted_ms + self._offset_ms, action))
 
     def joined(self, before: bytes, batches: AsyncIterator[Batch], after: bytes) -> AsyncIterator[Piece]:
@@ -109,17 +109,20 @@ class Applications:
 
     async def all(self) -> AsyncIterator[Piece]:
         """All applications as they are at the first step."""
-        revision, services = self._context.node.registry.revision, await self._views.services()
+        revision, services = (
+            self._deps.node.registry.revision,
+            await self._deps.layer.discovery.services_with_pulled_out(),
+        )
         head = self.form.head(revision, await self._hash(services))
         async for piece in self.joined(head, encoded(self._views.kept, self.lines, services), self.form.tail):
             yield piece
 
     async def changed(self) -> AsyncIterator[Piece]:
         """Each instance that changed in the last minutes, as it is now."""
-        registry = self._context.node.registry
+        registry = self._deps.node.registry
         revision, changes, since_ms = registry.revision, registry.history(), registry.clock_ms - DELTA_MS
         is_complete = registry.changes_oldest == 0 or (bool(changes) and changes[0].clock_ms < since_ms)
-        services = await self._views.services()
+        services = await self._deps.layer.discovery.services_with_pulled_out()
         head = self.form.head(revision, await self._hash(services) if is_complete else RESYNC)
         async for piece in self.joined(
             head, self._last_of_each(changes if is_complete else (), since_ms), self.form.tail
@@ -130,18 +133,15 @@ class Applications:
         """The last change of each instance after ``since_ms``, by service."""
         seen: set[InstanceKey] = set()
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
-        work = 0
+        slicer = Slicer(HEAVY_BATCH_SIZE)
         for change in reversed(changes):
             key = change.key
             if change.clock_ms < since_ms:
                 break
             if key not in seen and change.type in _ACTIONS:
                 seen.add(key)
-                lines[key.service_id].append(self._context.changes.one(self._change, change))
-            work += weight(change)
-            if work >= LINES_AT_ONCE:
-                work = 0
-                await asyncio.sleep(0)
+                lines[key.service_id].append(self._deps.change_cache.one(self._change, change))
+            await slicer.spend(weight(change))
         yield [(name, b"".join(parts)) for name, parts in lines.items() if any(parts)]
 
     def _change(self, change: Change) -> bytes:
@@ -149,7 +149,7 @@ class Applications:
         key = change.key
         is_out = change.hidden or change.because == "pulled-out"
         is_gone = change.type == "delete" and change.because != "pulled-out"
-        record = None if is_gone else self._context.node.registry.find(key)
+        record = None if is_gone else self._deps.node.registry.find(key)
         if record is None:
             record = Record(change.encoded, key, key.instance_id, 0, change.revision, 0, change.clock_ms, 0)
         action = _ACTIONS[change.type] if is_gone or not is_out else "MODIFIED"

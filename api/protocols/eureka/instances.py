@@ -11,10 +11,10 @@ from typing import Literal
 import msgspec
 from msgspec import Struct, field
 
-from artemis.api.http.errors import bad_request, shown
-from artemis.api.protocols.artemis.dialects.reading import is_blank
-from artemis.api.protocols.artemis.registry.instances import EUREKA_FIELDS
-from artemis.api.protocols.common.targets import PORT_MAX, PULLED_OUT, UP, Target, address_of
+from artemis.api.http.errors import bad_request
+from artemis.api.protocols.common.targets import PULLED_OUT, UP, Target, address_of
+from artemis.api.service.text import is_blank, shown
+from artemis.api.service.validation import EUREKA_FIELDS, PORT_MAX
 from artemis.model import Instance, canonical
 
 OUT_OF_SERVICE = "OUT_OF_SERVICE"

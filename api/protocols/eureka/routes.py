@@ -12,21 +12,22 @@ from http import HTTPStatus
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.cache import Wanted
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.errors import bad_request, shown
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.dialects.reading import parse, whole_number
+from artemis.api.protocols.artemis.dialects.reading import parse
 from artemis.api.protocols.common.lists import Batch, Piece
-from artemis.api.protocols.common.reading import catch_up, encoded, reach
+from artemis.api.protocols.common.reading import encoded, view_options, wait_for_read
 from artemis.api.protocols.common.views import Views
-from artemis.api.protocols.common.writing import Writer, no_instance
+from artemis.api.protocols.common.writing import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.applications import DELTA_KEPT_S, JSON, XML, Applications
 from artemis.api.protocols.eureka.instances import STATUSES, Kept, kept_of, read_instance
-from artemis.management.edits import Begin, End
-from artemis.model import Instance, InstanceKey, Record, canonical, identity
+from artemis.api.service.registration import not_registered
+from artemis.api.service.text import shown, whole_number
+from artemis.model import Instance, Record, canonical
 
 OUT_OF_SERVICE = "out-of-service"
 """Name of the operation in the log of operations."""
@@ -37,17 +38,17 @@ SENT = "instance"
 class EurekaRoutes:
     """Handlers of Eureka's REST API. They raise ``HTTPException``."""
 
-    def __init__(self, context: HandlerContext, views: Views) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, views: Views) -> None:
+        self._deps = deps
         self._views = views
-        self._node = context.node
-        self._writer = Writer(context)
-        self._json = Applications(context, views, JSON)
-        self._xml = Applications(context, views, XML)
+        self._registration = deps.layer.registration
+        self._discovery = deps.layer.discovery
+        self._json = Applications(deps, views, JSON)
+        self._xml = Applications(deps, views, XML)
 
     async def register(self, request: ApiRequest) -> ApiResponse:
         """Register or replace one instance."""
-        bytes_max = self._context.settings.body_bytes_max
+        bytes_max = self._deps.settings.body_bytes_max
         if request.is_xml:
             body: object = xml.read(await request.read_body(bytes_max))
         else:
@@ -55,47 +56,50 @@ class EurekaRoutes:
         if not isinstance(body, dict) or SENT not in body:
             raise bad_request(f"{SENT}: is required")
         instance, ttl_ms = read_instance(body[SENT], request.path_values[0])
-        present = self._node.registry.find(self._key_of(request.path_values[0], instance.instance_id))
-        region_id = None if present is None else present.instance.region_id
-        return await self._writer.register(
-            request, instance.replace(region_id=region_id), ttl_ms, HTTPStatus.NO_CONTENT
-        )
+        _, current = self._registration.locate(request.path_values[0], instance.instance_id)
+        instance = instance.replace(region_id=None if current is None else current.instance.region_id)
+        call = single_write(self._deps, request)
+        revision = await self._registration.register_one(call, instance, ttl_ms, LENIENT_POLICY)
+        return written(self._deps, revision, HTTPStatus.NO_CONTENT)
 
     async def renew(self, request: ApiRequest) -> ApiResponse:
         """Renew the lease of one instance."""
-        key = self._key_of(*request.path_values)
-        record = self._node.registry.find(key)
+        key, record = self._registration.locate(*request.path_values)
         kept = None if record is None else kept_of(record.instance)
         sent = whole_number(dict(request.query).get("lastDirtyTimestamp", ""))
         if kept is not None and sent is not None and sent > kept.last_dirty_timestamp:
             # The client has changed its instance, and that registration was lost.
-            raise no_instance(key.service_id, key.instance_id)
-        return await self._writer.renew(request, key)
+            raise not_registered(key.service_id, key.instance_id)
+        call = single_write(self._deps, request)
+        return written(self._deps, await self._registration.renew_one(call, key, LENIENT_POLICY))
 
     async def unregister(self, request: ApiRequest) -> ApiResponse:
         """Remove one instance."""
-        return await self._writer.unregister(request, (await self._found(request)).key)
+        record, call = await self._require(request), single_write(self._deps, request)
+        return written(self._deps, await self._registration.unregister_one(call, record.key, LENIENT_POLICY))
 
     async def override_status(self, request: ApiRequest) -> ApiResponse:
         """Take one instance out of traffic, whatever status it reports, or bring it back with ``UP``."""
         value = dict(request.query).get("value", "")
         if value.upper() not in STATUSES:
             raise bad_request(f"value: must be one of {', '.join(STATUSES)}, not {shown(value)}")
-        return await self._operate(request, Begin if value.upper() != "UP" else End)
+        return await self._override(request, pulled_out=value.upper() != "UP")
 
     async def remove_override(self, request: ApiRequest) -> ApiResponse:
         """Let the reported status count again."""
-        return await self._operate(request, End)
+        return await self._override(request, pulled_out=False)
 
-    async def _operate(self, request: ApiRequest, edit: type[Begin | End]) -> ApiResponse:
-        return await self._writer.operate(request, (await self._found(request)).key, edit, OUT_OF_SERVICE)
+    async def _override(self, request: ApiRequest, *, pulled_out: bool) -> ApiResponse:
+        record = await self._require(request)
+        return await set_pulled_out(self._deps, request, record.key, OUT_OF_SERVICE, pulled_out=pulled_out)
 
     async def put_metadata(self, request: ApiRequest) -> ApiResponse:
         """Add the parameters of the request to the metadata of one instance."""
-        record = await self._found(request)
+        record = await self._require(request)
         added = {name: value for name, value in request.query if option_named(name) is None}
         instance = record.instance.replace(metadata={**(record.instance.metadata or {}), **added})
-        return await self._writer.replace(request, record, instance)
+        call = single_write(self._deps, request)
+        return written(self._deps, await self._registration.update(call, record, instance))
 
     async def applications(self, request: ApiRequest) -> ApiResponse:
         """All applications."""
@@ -132,7 +136,7 @@ class EurekaRoutes:
                 for _, lines in batch:
                     yield form.one("instance", lines.splitlines(keepends=True)[0])
                     return
-            raise no_instance(instance_id)
+            raise not_registered(instance_id)
 
         return await self._list(request, None, found)
 
@@ -160,8 +164,8 @@ class EurekaRoutes:
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
     ) -> AsyncIterator[Batch]:
         """The instances that are ``wanted``, of one application or of all."""
-        service = None if app is None else self._views.service(app)
-        services = await self._views.services() if app is None else [service] if service else []
+        service = None if app is None else self._discovery.service_with_pulled_out(app)
+        services = await self._discovery.services_with_pulled_out() if app is None else [service] if service else []
         async for batch in encoded(self._views.kept, self._lists(request).lines, services, wanted):
             yield batch
 
@@ -173,32 +177,30 @@ class EurekaRoutes:
         seconds: float | None = None,
     ) -> ApiResponse:
         """The answer that ``make`` makes. ``name`` and ``seconds`` as in ``Lists.find``."""
-        status, level, of_any_age = await reach(self._context, request)
+        options = view_options(self._deps, request)
+        read = await wait_for_read(self._deps, options)
+        of_any_age = options.accepts_any_age(read.level)
         media_type = self._lists(request).form.media_type
         key = None if name is None else (name, media_type)
         found = await self._views.lists.find(request, key, make, of_any_age=of_any_age, seconds=seconds)
         return ApiResponse(
-            found.body, "success", status, found.revision, level, found.headers, media_type=media_type, rest=found.rest
+            found.body,
+            "success",
+            read.status,
+            found.revision,
+            read.level,
+            found.headers,
+            media_type=media_type,
+            rest=found.rest,
         )
 
-    async def _found(self, request: ApiRequest) -> Record:
-        """The instance that the path names. Raises ``HTTPException`` (404, 503)."""
-        if self._node.registry.find(self._key_of(*request.path_values)) is None:
-            await catch_up(self._context, request)
-        key = self._key_of(*request.path_values)
-        record = self._node.registry.find(key)
-        if record is None:
-            raise no_instance(key.service_id, key.instance_id)
-        return record
+    async def _require(self, request: ApiRequest) -> Record:
+        """The instance that the path names. Raises ``NotFound``."""
 
-    def _key_of(self, app: str, instance_id: str) -> InstanceKey:
-        """The key of an instance. Its region is that of the member that took it, else that of this node."""
-        registry = self._node.registry
-        own = identity(self._context.settings.region_id, app, instance_id)
-        if registry.find(own) is not None:
-            return own
-        others = (identity(member.region_id, app, instance_id) for member in registry.members.values())
-        return next((key for key in others if registry.find(key) is not None), own)
+        async def find() -> Record | None:
+            return self._registration.locate(*request.path_values)[1]
+
+        return await self._registration.require(find, *map(canonical, request.path_values))
 
     def _lists(self, request: ApiRequest) -> Applications:
         return self._json if b"json" in request.raw_headers.get(b"accept", b"").lower() else self._xml

@@ -15,7 +15,7 @@ INSTANCE = "/apps/{app}/{id}"
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
-    eureka = EurekaRoutes(components.context, components.views)
+    eureka = EurekaRoutes(components.deps, components.views)
     operations = (
         Operation(GET, "/apps", eureka.applications, "read", "eureka-apps", "services"),
         Operation(GET, "/apps/delta", eureka.changed, "read", "eureka-delta", "delta"),
@@ -35,6 +35,6 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         Operation(GET, "/vips/{vip}", eureka.by_vip, "read", "eureka-vip", "services"),
         Operation(GET, "/svips/{vip}", eureka.by_secure_vip, "read", "eureka-vip", "services"),
     )
-    declared = list(foreign_routes(components.context, operations, service_parameter="app"))
+    declared = list(foreign_routes(components.deps, operations))
     yield Mount("/eureka", routes=declared)
     yield Mount("/eureka/v2", routes=declared)

@@ -13,9 +13,8 @@ from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
 from artemis.api.http.cache import Form
-from artemis.api.protocols.artemis.dialects.shapes import Sent
+from artemis.api.service.validation import Failure, FailureReason
 from artemis.model import Change
-from artemis.outcomes import Conflict
 
 Kind = Literal[
     "register",
@@ -58,19 +57,17 @@ Code = Literal[
 ]
 """The last two occur only with options of this server. Strict dialects send ``bad-request`` instead."""
 
+FAILURE_CODES: Mapping[FailureReason, Code] = {
+    "forbidden": "no-permission",
+    "invalid": "internal-service-error",  # not bad-request, as on the Java server
+    "invalid-ttl": "bad-request",
+    "not-found": "data-not-found",
+    "condition-failed": "condition-failed",
+}
+
 
 class Data(dict[str, object]):
     """A JSON object whose keys are data, such as service ids. Dialects do not respell them."""
-
-
-class Failure(NamedTuple):
-    """An instance or key of a write that was refused, and why."""
-
-    sent: Sent
-    code: Code
-    message: str
-    conflict: Conflict | None = None
-    """The present record, if a condition did not hold. Without it the contracts have a bare key and no reason."""
 
 
 class Dialect(Protocol):

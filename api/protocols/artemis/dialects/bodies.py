@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -12,12 +11,10 @@ from artemis.api.http.errors import ValidationError, too_many
 from artemis.api.protocols.artemis.dialects import shapes
 from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects.reading import Document, Fields, Naming, parse
-from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX, SentInstance, SentKey
+from artemis.api.service.slicing import Slicer
+from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX, InstanceRef, InstanceSpec, WriteItem
 
 INT64_MIN = -(2**63)
-
-READ_AT_ONCE = 3_000
-"""Fields with unusual names read before other work gets its turn: those of 230 instances, about 5 ms."""
 
 Shape = TypeVar("Shape")
 Item = TypeVar("Item")
@@ -26,9 +23,14 @@ Item = TypeVar("Item")
 class WriteBody(msgspec.Struct, frozen=True):
     """``{instances: […]}`` or ``{instance_keys: […]}``. A field is None if absent or null."""
 
-    instances: Sequence[SentInstance | None] | None
-    keys: Sequence[SentKey] | None
+    instances: Sequence[InstanceSpec | None] | None
+    keys: Sequence[InstanceRef] | None
     naming: Naming | None
+
+    @property
+    def items(self) -> list[WriteItem]:
+        """The instances without null elements, then the keys."""
+        return [*filter(None, self.instances or ()), *(self.keys or ())]
 
 
 class LookupBody(msgspec.Struct, frozen=True):
@@ -123,26 +125,23 @@ async def _read_each(top: Fields, name: str, read: Callable[[Any, str], Item]) -
         return None
     path = top.path(name)
     found: list[Item] = []
-    fields = 0
+    slicer = Slicer()
     for position, item in enumerate(items):
-        fields += len(item) if isinstance(item, dict) else 1
-        if fields > READ_AT_ONCE:
-            fields = 0
-            await asyncio.sleep(0)
+        await slicer.spend(len(item) if isinstance(item, dict) else 1)
         found.append(read(item, f"{path}[{position}]"))
     return found
 
 
-def _instance(fields: Fields) -> SentInstance:
+def _instance(fields: Fields) -> InstanceSpec:
     try:
-        return msgspec.convert(fields.values, SentInstance)
+        return msgspec.convert(fields.values, InstanceSpec)
     except msgspec.ValidationError:
         # A value needs a lenient conversion, or is wrong and gets its error message there.
         return _instance_leniently(fields)
 
 
-def _instance_leniently(fields: Fields) -> SentInstance:
-    return SentInstance(
+def _instance_leniently(fields: Fields) -> InstanceSpec:
+    return InstanceSpec(
         service_id=fields.text("service_id"),
         instance_id=fields.text("instance_id"),
         region_id=fields.text("region_id"),
@@ -150,7 +149,7 @@ def _instance_leniently(fields: Fields) -> SentInstance:
         group_id=fields.text("group_id"),
         machine_name=fields.text("machine_name"),
         ip=fields.text("ip"),
-        port=fields.integer("port", shapes.INT32_MIN, shapes.INT32_MAX) or 0,
+        port=fields.integer("port", INT32_MIN, INT32_MAX) or 0,
         protocol=fields.text("protocol"),
         url=fields.text("url"),
         health_check_url=fields.text("health_check_url"),
@@ -162,9 +161,9 @@ def _instance_leniently(fields: Fields) -> SentInstance:
     )
 
 
-def _key(fields: Fields) -> SentKey:
+def _key(fields: Fields) -> InstanceRef:
     # The identity has three parts: without its region a key would name another instance.
-    return SentKey(
+    return InstanceRef(
         region_id=fields.required_text("region_id"),
         service_id=fields.required_text("service_id"),
         instance_id=fields.required_text("instance_id"),

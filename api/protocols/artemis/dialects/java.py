@@ -9,8 +9,8 @@ import msgspec
 import orjson
 
 from artemis.api.http.cache import Form
-from artemis.api.protocols.artemis.dialects import Code, Data, Dialect, Failure, Kind
-from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Code, Data, Dialect, Kind
+from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record
 from artemis.outcomes import Conflict
@@ -78,19 +78,21 @@ class Java(Dialect):
         answer: dict[str, object] = {
             "failedInstances": [
                 {
-                    "errorCode": failure.code,
-                    "errorMessage": f"{instance_text(failure.sent)}: {failure.message}",
-                    "instance": instance_fields(failure.sent),
+                    "errorCode": FAILURE_CODES[failure.reason],
+                    "errorMessage": f"{instance_text(failure.item)}: {failure.message}",
+                    "instance": instance_fields(failure.item),
                     **_present(failure.conflict),
                 }
                 for failure in failures
-                if isinstance(failure.sent, SentInstance)
+                if isinstance(failure.item, InstanceSpec)
             ]
             or None,
             "responseStatus": response_status("partial_fail", ""),
         }
         if by_key:
-            answer["failedInstanceKeys"] = [_failed_key(each) for each in failures if isinstance(each.sent, SentKey)]
+            answer["failedInstanceKeys"] = [
+                _failed_key(each) for each in failures if isinstance(each.item, InstanceRef)
+            ]
             answer["responseStatus"] = {
                 "errorCode": "bad-request",
                 "errorMessage": _KEYS_FAILED[kind],
@@ -180,7 +182,7 @@ def _revised_rows(records: Iterable[Record], held: Set[int]) -> bytes:
     )
 
 
-def instance_fields(instance: Instance | SentInstance) -> dict[str, object]:
+def instance_fields(instance: Instance | InstanceSpec) -> dict[str, object]:
     """The JSON fields of an instance in alphabetical order, as the earlier servers wrote them."""
     return {
         "groupId": instance.group_id,
@@ -199,7 +201,7 @@ def instance_fields(instance: Instance | SentInstance) -> dict[str, object]:
     }
 
 
-def instance_text(instance: Instance | SentInstance) -> str:
+def instance_text(instance: Instance | InstanceSpec) -> str:
     """``region/zone/service[/group]/instance`` in lower case, as error messages name an instance."""
     parts = [instance.region_id, instance.zone_id, instance.service_id]
     if instance.group_id and not instance.group_id.isspace():
@@ -213,7 +215,7 @@ def _present(conflict: Conflict | None) -> dict[str, object]:
 
 
 def _failed_key(failure: Failure) -> dict[str, object]:
-    key = failure.sent
+    key = failure.item
     fields: dict[str, object] = {
         "groupId": key.group_id,
         "instanceId": key.instance_id,
@@ -222,7 +224,11 @@ def _failed_key(failure: Failure) -> dict[str, object]:
         "zoneId": key.zone_id,
     }
     if failure.conflict is not None:
-        fields |= {"errorCode": failure.code, "errorMessage": failure.message, **_present(failure.conflict)}
+        fields |= {
+            "errorCode": FAILURE_CODES[failure.reason],
+            "errorMessage": failure.message,
+            **_present(failure.conflict),
+        }
     return fields
 
 
@@ -233,3 +239,6 @@ def response_status(code: Code, message: str) -> dict[str, object]:
 
 def _dump(value: object) -> bytes:
     return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
+
+
+JAVA = Java()

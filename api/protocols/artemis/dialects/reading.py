@@ -18,9 +18,10 @@ import msgspec
 import orjson
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.errors import SHOWN_CHARACTERS_MAX, ValidationError, bad_request, shown, too_large
+from artemis.api.http.errors import ValidationError, bad_request, too_large
 from artemis.api.protocols.artemis.dialects import shapes
 from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
+from artemis.api.service.text import QUOTED_CHARACTERS_MAX, shown, whole_number
 
 Naming = Literal["camel", "snake"]
 
@@ -47,19 +48,6 @@ class Known(NamedTuple):
     """In snake_case."""
     naming: Naming | None
     """The spelling that the name shows. None if both are the same (``port``)."""
-
-
-def is_blank(text: str | None) -> bool:
-    """None, empty or nothing but white space."""
-    return not text or text.isspace()
-
-
-def whole_number(text: str) -> int | None:
-    """The number that ASCII digits spell; None for any other text.
-
-    19 digits are enough for 64 bits, and bound the cost of a conversion that is quadratic in the length.
-    """
-    return int(text) if len(text) <= 19 and text.isascii() and text.isdigit() else None
 
 
 def _recognise(sent: str) -> Known | None:
@@ -288,4 +276,4 @@ def _text(value: object, fields: Fields, name: str, key: str = "") -> str | None
         return str(value)
     if isinstance(value, bytes):
         return value.decode()
-    raise mismatch(fields.path(name) + (f".{key[:SHOWN_CHARACTERS_MAX]}" if key else ""), "a string", value)
+    raise mismatch(fields.path(name) + (f".{key[:QUOTED_CHARACTERS_MAX]}" if key else ""), "a string", value)

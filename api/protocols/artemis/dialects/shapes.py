@@ -7,51 +7,14 @@ strings) are read again by ``reading``.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
-INT32_MIN = -(2**31)
-INT32_MAX = 2**31 - 1
-INT64_MAX = 2**63 - 1
-Port = Annotated[int, msgspec.Meta(ge=INT32_MIN, le=INT32_MAX)]
-Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=INT64_MAX)]
-Expected = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None
-"""A revision or epoch. 0: the instance must not exist."""
+from artemis.api.service.validation import InstanceRef, InstanceSpec
+
 Text = str | None
 TextMap = dict[str, str | None] | None
-
-
-class SentInstance(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
-    service_id: Text
-    instance_id: Text
-    region_id: Text = None
-    zone_id: Text = None
-    group_id: Text = None
-    machine_name: Text = None
-    ip: Text = None
-    port: Port = 0
-    protocol: Text = None
-    url: Text = None
-    health_check_url: Text = None
-    status: Text = None
-    metadata: TextMap = None
-    lease_ttl_ms: Int64 | None = None
-    expected_revision: Expected = None
-    expected_epoch: Expected = None
-
-
-class SentKey(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
-    region_id: str
-    service_id: str
-    instance_id: str
-    zone_id: Text = None
-    group_id: Text = None
-    expected_revision: Expected = None
-    expected_epoch: Expected = None
-
-
-Sent = SentInstance | SentKey
 
 
 class Config(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
@@ -62,8 +25,8 @@ class Config(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False)
 
 
 class Write(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    instances: list[SentInstance] | None = None
-    instance_keys: list[SentKey] | None = None
+    instances: list[InstanceSpec] | None = None
+    instance_keys: list[InstanceRef] | None = None
 
 
 class Lookup(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
@@ -90,13 +53,13 @@ def _in_camel(shape: type[S], **types: Any) -> type[S]:
     return msgspec.defstruct(shape.__name__, fields, bases=(shape,), rename="camel", kw_only=True)  # type: ignore[return-value]
 
 
-CamelInstance, CamelKey, CamelConfig = _in_camel(SentInstance), _in_camel(SentKey), _in_camel(Config)
+CamelInstance, CamelKey, CamelConfig = _in_camel(InstanceSpec), _in_camel(InstanceRef), _in_camel(Config)
 CamelWrite = _in_camel(Write, instances=list[CamelInstance] | None, instance_keys=list[CamelKey] | None)  # type: ignore[valid-type]
 CamelLookup = _in_camel(Lookup, discovery_configs=list[CamelConfig])  # type: ignore[valid-type]
 CamelService = _in_camel(Service, discovery_config=CamelConfig)
 
 ALL = (
-    *(SentInstance, SentKey, Config, Write, Lookup, Service),
+    *(InstanceSpec, InstanceRef, Config, Write, Lookup, Service),
     *(CamelInstance, CamelKey, CamelConfig, CamelWrite, CamelLookup, CamelService),
 )
 """Their names are the usual spellings."""

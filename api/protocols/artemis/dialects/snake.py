@@ -18,12 +18,10 @@ from typing import Any, NamedTuple
 import orjson
 
 from artemis.api.http.cache import Form
-from artemis.api.protocols.artemis.dialects import Code, Data, Dialect, Failure, Kind
-from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Code, Data, Dialect, Kind
+from artemis.api.service.validation import PORT_MAX, Failure, InstanceRef, InstanceSpec
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record, is_available
-
-PORT_MAX = 65_535
 
 _CODES: dict[Code, str] = {
     "internal-service-error": "internal-error",
@@ -66,6 +64,7 @@ class Names(NamedTuple):
     instance_ids: str = "instance_ids"
 
 
+@lru_cache(maxsize=256)
 def camel(name: str) -> str:
     """``service_id`` -> ``serviceId``."""
     first, *others = name.split("_")
@@ -112,8 +111,8 @@ class Snake(Dialect):
         answer: dict[str, Any] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
         for failure in failures:
             # The fields of the instance and the reason side by side, as the earlier server wrote them.
-            sent, reason = failure.sent, self._reason(failure)
-            if isinstance(sent, SentInstance):
+            sent, reason = failure.item, self._reason(failure)
+            if isinstance(sent, InstanceSpec):
                 answer.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
             else:
                 fields = _key_fields(sent, names) | ({} if failure.conflict is None else reason)
@@ -122,7 +121,10 @@ class Snake(Dialect):
 
     def _reason(self, failure: Failure) -> dict[str, object]:
         names = self._names
-        fields: dict[str, object] = {names.error_code: failure.code, names.error_message: failure.message}
+        fields: dict[str, object] = {
+            names.error_code: FAILURE_CODES[failure.reason],
+            names.error_message: failure.message,
+        }
         if failure.conflict is not None:
             fields[names.current_revision] = failure.conflict.revision
             fields[names.current_epoch] = failure.conflict.epoch
@@ -219,7 +221,11 @@ class Snake(Dialect):
         return {names.error_code: _CODES.get(code, "bad-request"), names.error_message: message, "status": status}
 
 
-def instance_fields(instance: Instance | SentInstance, names: Names = SNAKE_NAMES) -> dict[str, object]:
+SNAKE = Snake()
+RUST = Snake(CAMEL_NAMES)
+
+
+def instance_fields(instance: Instance | InstanceSpec, names: Names = SNAKE_NAMES) -> dict[str, object]:
     """The JSON fields of an instance, fitted to strict decoders."""
     fields: dict[str, object] = {
         names.region_id: instance.region_id or "",
@@ -251,7 +257,7 @@ def _instance_status(status: str | None) -> str:
     return lowered if lowered in _STATUSES else "unknown"
 
 
-def _key_fields(key: SentKey, names: Names) -> dict[str, object]:
+def _key_fields(key: InstanceRef, names: Names) -> dict[str, object]:
     """As it was sent, in the order in which the earlier server wrote it."""
     fields: dict[str, object] = {names.region_id: key.region_id}
     if key.zone_id is not None:

@@ -14,14 +14,15 @@ from types import MappingProxyType
 
 import orjson
 
-from artemis.api.http.cache import ENTRY_OVERHEAD_BYTES, BoundedCache
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.options import ReadOptions
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Code, Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
+from artemis.api.protocols.common.responses import read_response
+from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
+from artemis.api.service.consistency import ReadOptions
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical, is_available
 
@@ -53,8 +54,8 @@ _SNAKE, _CAMEL = _Picked(), _Picked(CAMEL_NAMES)
 class SingleLookup:
     """Chooses an instance: ``round-robin``, or random for any other ``strategy``. All services share one counter."""
 
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies) -> None:
+        self._deps = deps
         self._turn = itertools.count()
         self._up: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
             UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
@@ -64,23 +65,22 @@ class SingleLookup:
     async def answer(self, request: ApiRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
         """One instance that is up."""
         form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
-        status, level = await self._context.consistency.reach(options)
-        self._context.check_place(body.region_id, body.zone_id)
-        service = self._context.node.registry.service(body.service_id or "")
+        service_id = body.service_id or ""
+        read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
+        service = found.get(service_id)
         if service is None:
-            raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=level)
-        revision = self._context.node.registry.revision
+            raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)
         held, up = service.held, await self._up_in(service)
         if not up:
             text = f"No instances found for service: {canonical(body.service_id)}"
-            raise Refusal("data-not-found", text, consistency=level)
+            raise Refusal("data-not-found", text, consistency=read.level)
         picked = up[next(self._turn) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
-        return ApiResponse(form.picked(picked, held), "success", status, revision, level)
+        return read_response(read, form.picked(picked, held))
 
     async def _up_in(self, service: ServiceView) -> Sequence[Record]:
         version, kept = self._context.services.version(service), self._up.get(service.service_id)
         if kept is not None and kept[0] == version:
             return kept[1]
-        up = await self._context.services.chosen(service, is_available)
-        self._up.keep(service.service_id, (version, up))
+        up = await self._deps.service_cache.chosen(service, is_available)
+        self._up.put(service.service_id, (version, up))
         return up

@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from artemis.api.http.responses import Refusal
 from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
-from artemis.api.protocols.artemis.dialects.reading import NAME_CHARACTERS_MAX, Document, Fields, Known, is_blank, parse
-from artemis.api.protocols.artemis.dialects.shapes import INT32_MAX, INT32_MIN, INT64_MAX
-from artemis.management.edits import DeleteMembers, Edit, PutMembers
+from artemis.api.protocols.artemis.dialects.reading import NAME_CHARACTERS_MAX, Document, Fields, Known, parse
+from artemis.api.service.errors import Rejected
+from artemis.api.service.text import is_blank
+from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX
 from artemis.management.model import Author
 from artemis.model import Instance
-
-ITEMS_MAX = 1_000
-"""Things that one request may change. Every node applies them in one turn, which takes up to 40 ms."""
 
 _NAMES = {
     name.lower(): name
@@ -31,13 +28,6 @@ _NAMES = {
         *("tags", "token", "unreleasedWeight", "url", "value", "weight", "zoneId", "zoneKey", "zoneOperationsList"),
     )
 }
-
-
-class Refused(Refusal):
-    """A request that breaks a rule of the contract: HTTP 200 with ``bad-request`` and this message."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__("bad-request", message)
 
 
 def read(body: BoundedJson) -> Fields:
@@ -61,18 +51,18 @@ def text(fields: Fields, name: str) -> str:
 
 
 def required(fields: Fields, name: str) -> str:
-    """A trimmed text. Raises ``Refused`` if it is blank."""
+    """A trimmed text. Raises ``Rejected`` if it is blank."""
     found = text(fields, name)
     if not found:
-        raise Refused(f"{fields.path(name)} is null or empty")
+        raise Rejected(f"{fields.path(name)} is null or empty")
     return found
 
 
 def part_of(key: Fields | None, name: str) -> str:
-    """A part of an identity. Raises ``Refused`` with the texts of the earlier servers, which name the part only."""
+    """A part of an identity. Raises ``Rejected`` with the texts of the earlier servers, which name the part only."""
     found = "" if key is None else text(key, name)
     if not found:
-        raise Refused(f"{name} is null or empty")
+        raise Rejected(f"{name} is null or empty")
     return found
 
 
@@ -82,26 +72,26 @@ def integer(fields: Fields, name: str) -> int | None:
 
 
 def required_id(fields: Fields, name: str) -> int:
-    """The id of a row. Raises ``Refused`` if it is missing."""
+    """The id of a row. Raises ``Rejected`` if it is missing."""
     found = integer(fields, name)
     if found is None:
-        raise Refused(f"{fields.path(name)} is null")
+        raise Rejected(f"{fields.path(name)} is null")
     return found
 
 
 def children(fields: Fields, name: str) -> list[Fields]:
-    """The objects of a list. Raises ``Refused`` if there is none."""
+    """The objects of a list. Raises ``Rejected`` if there is none."""
     found = [child for child in fields.children(name) or () if child is not None]
     if not found:
-        raise Refused(f"{fields.path(name)} is null or empty")
+        raise Rejected(f"{fields.path(name)} is null or empty")
     return found
 
 
 def ids(fields: Fields, name: str) -> frozenset[int]:
-    """A list of row ids. Raises ``Refused`` if it is empty."""
+    """A list of row ids. Raises ``Rejected`` if it is empty."""
     found = fields.integers(name, -INT64_MAX, INT64_MAX)
     if not found:
-        raise Refused(f"{fields.path(name)} is null or empty")
+        raise Rejected(f"{fields.path(name)} is null or empty")
     return frozenset(found)
 
 
@@ -131,7 +121,7 @@ def instance(fields: Fields) -> Instance:
 def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) -> Author:
     """Who asks for the change: what the client says of itself, and what this node knows.
 
-    ``audited``: it must say who it is, and what it does. Raises ``Refused``.
+    ``audited``: it must say who it is, and what it does. Raises ``Rejected``.
     """
     by = Author(
         text(fields, "operatorId"),
@@ -150,29 +140,17 @@ def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) ->
             ("token", by.token),
         ):
             if not value:
-                raise Refused(f"{name} is null or empty")
+                raise Rejected(f"{name} is null or empty")
     return by
 
 
-def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
-    """All of ``edits``. Raises ``Refused`` if they are too many."""
-    found: list[Edit] = []
-    things = 0
-    for edit in edits:
-        things += len(edit.instance_ids) if isinstance(edit, PutMembers | DeleteMembers) else 1
-        if things > ITEMS_MAX:
-            raise Refused(f"one request must not change more than {ITEMS_MAX} things")
-        found.append(edit)
-    return tuple(found)
-
-
 def tags(fields: Fields) -> Mapping[str, str]:
-    """Tags of a group, without blank names and values. Raises ``Refused`` if none is left."""
+    """Tags of a group, without blank names and values. Raises ``Rejected`` if none is left."""
     found = {
         name.strip(): value.strip()
         for name, value in (fields.texts("tags") or {}).items()
         if value is not None and not is_blank(name) and not is_blank(value)
     }
     if not found:
-        raise Refused(f"{fields.path('tags')} is null or empty")
+        raise Rejected(f"{fields.path('tags')} is null or empty")
     return found

@@ -12,7 +12,6 @@ from typing import NamedTuple, TypeVar
 
 from artemis.api.protocols.artemis.dialects.reading import Fields
 from artemis.api.protocols.artemis.management.bodies import (
-    Refused,
     children,
     ids,
     instance,
@@ -24,6 +23,7 @@ from artemis.api.protocols.artemis.management.bodies import (
     text,
     texts,
 )
+from artemis.api.service.errors import Rejected
 from artemis.management.edits import (
     Begin,
     DeleteGroup,
@@ -65,7 +65,7 @@ class Change(NamedTuple):
 
     path: str
     edits: Callable[[Fields, Place], Iterable[Edit]]
-    """Raises ``Refused``, and ``HTTPException`` for wrong types."""
+    """Raises ``Rejected``, and ``HTTPException`` for wrong types."""
     by_id: bool = False
     """Needs the current state to look up ids."""
     audited: bool = True
@@ -83,7 +83,7 @@ class Change(NamedTuple):
 def operate_instance(body: Fields, _: Place) -> Iterator[Edit]:
     key = body.child("instanceKey")
     if key is None:
-        raise Refused("request.instanceKey is null")
+        raise Rejected("request.instanceKey is null")
     region_id, service_id, instance_id = (part_of(key, name) for name in ("regionId", "serviceId", "instanceId"))
     yield from _checked(body, Target("instance", region_id, service_id, name=instance_id))
 
@@ -91,7 +91,7 @@ def operate_instance(body: Fields, _: Place) -> Iterator[Edit]:
 def operate_server(body: Fields, _: Place) -> Iterator[Edit]:
     key = body.child("serverKey")
     if key is None:
-        raise Refused("request.serverKey is null")
+        raise Rejected("request.serverKey is null")
     region_id, server_id = (part_of(key, name) for name in ("regionId", "serverId"))
     yield from _checked(body, Target("server", region_id, name=server_id))
 
@@ -156,7 +156,7 @@ def put_tags(body: Fields, place: Place) -> Iterator[Edit]:
 def delete_tags(body: Fields, place: Place) -> Iterator[Edit]:
     group_id, tag, value = integer(body, "groupId"), text(body, "tag"), text(body, "value")
     if group_id is None and not tag and not value:
-        raise Refused("groupId, tag and value are null or empty")
+        raise Rejected("groupId, tag and value are null or empty")
     for group in place.routing.groups.values():
         if group_id in (None, group.id):
             names = tuple(name for name, held in group.tags.items() if tag in ("", name) and value in ("", held))
@@ -209,7 +209,7 @@ def _links(body: Fields, place: Place) -> Iterator[tuple[Fields, RouteRule, Grou
     for item in items:
         rule, group = _named(rules, item, "routeRuleId"), _named(groups, item, "groupId")
         if canonical(group.key.service_id) != canonical(rule.service_id):
-            raise Refused(f"{item.path('groupId')} must be a group of {rule.service_id}, the service of the rule")
+            raise Rejected(f"{item.path('groupId')} must be a group of {rule.service_id}, the service of the rule")
         yield item, rule, group
 
 
@@ -225,15 +225,15 @@ def create_rule(body: Fields, _: Place) -> Iterator[Edit]:
     """A rule, its groups, and the links between them. Those that exist keep their fields."""
     sent = body.child("routeRule")
     if sent is None:
-        raise Refused("routeRule is null")
+        raise Rejected("routeRule is null")
     rule = _put_rule(sent, create_only=True)
     yield rule
     for item in children(body, "groups"):
         group, weight = _group_key(item), integer(item, "weight")
         if canonical(group.service_id) != canonical(rule.service_id):
-            raise Refused(f"{item.path('serviceId')} must be {rule.service_id}, the service of the rule")
+            raise Rejected(f"{item.path('serviceId')} must be {rule.service_id}, the service of the rule")
         if weight is None:
-            raise Refused(f"{item.path('weight')} is null")
+            raise Rejected(f"{item.path('weight')} is null")
         yield _put_group(item, create_only=True)
         yield PutLink(rule.name, group, weight)
 
@@ -245,7 +245,7 @@ def put_logical(body: Fields, _: Place) -> Iterator[Edit]:
         for name in ("healthCheckUrl", "groupId"):
             required(item, name)
         if item.get("metadata") is None:
-            raise Refused(f"{item.path('metadata')} is null")
+            raise Rejected(f"{item.path('metadata')} is null")
         yield PutLogical(instance(item), item.text("description"))
 
 
@@ -258,7 +258,7 @@ def update_canary_ips(body: Fields, place: Place) -> Iterator[Edit]:
     """A group with exactly these instances, in a rule of its own."""
     service_id, app_id = required(body, "serviceId"), required(body, "appId")
     if body.get("canaryIps") is None:
-        raise Refused("canaryIps is null")
+        raise Rejected("canaryIps is null")
     group = GroupKey(service_id, place.region_id, CANARY_ZONE, app_id)
     yield PutRule(service_id, CANARY_RULE, None, ACTIVE, WEIGHTED, create_only=True)
     yield PutGroup(group, app_id, None, ACTIVE, create_only=True)
@@ -279,10 +279,10 @@ def _by_id(rows: Iterable[R], wanted: Collection[int]) -> dict[int, R]:
 
 
 def _named(found: Mapping[int, R], item: Fields, name: str) -> R:
-    """The row that ``item`` names. Raises ``Refused`` if it never existed."""
+    """The row that ``item`` names. Raises ``Rejected`` if it never existed."""
     number = required_id(item, name)
     if number not in found:
-        raise Refused(f"{item.path(name)}: nothing has the id {number}")
+        raise Rejected(f"{item.path(name)}: nothing has the id {number}")
     return found[number]
 
 

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from artemis.api.protocols.artemis.dialects.reading import Fields
-from artemis.api.protocols.artemis.management.bodies import Refused, instance, integer, text
+from artemis.api.protocols.artemis.management.bodies import instance, integer, text
 from artemis.api.protocols.artemis.management.views import (
     KEYS,
     Row,
@@ -24,6 +24,7 @@ from artemis.api.protocols.artemis.management.views import (
     rule_row,
     tags_row,
 )
+from artemis.api.service.errors import Rejected
 from artemis.management.model import Group, LogKind, Target, TargetKind
 from artemis.management.plane import Management
 from artemis.model import canonical
@@ -34,7 +35,7 @@ taken, so it must be copied at once."""
 
 
 class Query(NamedTuple):
-    """A path that answers one value. Raises ``Refused``."""
+    """A path that answers one value. Raises ``Rejected``."""
 
     path: str
     field: str
@@ -70,7 +71,7 @@ def _target(kind: TargetKind, body: Fields) -> Target | None:
 def _operations_of(kind: TargetKind, body: Fields, management: Management) -> Row | None:
     target = _target(kind, body)
     if target is None:
-        raise Refused(f"request.{KEYS[kind][0]} is null")
+        raise Rejected(f"request.{KEYS[kind][0]} is null")
     held = management.operations.get(target)
     return None if held is None else operations_row(held)
 
@@ -92,7 +93,7 @@ def _operations(
 def _instance_down(body: Fields, management: Management) -> bool:
     sent = body.child("instance")
     if sent is None:
-        raise Refused("request.instance is null")
+        raise Rejected("request.instance is null")
     named = instance(sent)
     return management.hides(named, named.key)
 
@@ -100,7 +101,7 @@ def _instance_down(body: Fields, management: Management) -> bool:
 def _server_down(body: Fields, management: Management) -> bool:
     target = _target("server", body)
     if target is None:
-        raise Refused("request.serverKey null")
+        raise Rejected("request.serverKey null")
     return target in management.operations
 
 

@@ -6,7 +6,6 @@ as current as look-ups. A request that breaks a rule is HTTP 200 with ``bad-requ
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
@@ -15,41 +14,29 @@ from typing import NamedTuple
 import msgspec
 import orjson
 
-from artemis.api.http.cache import joined_by_turn, parts_of
-from artemis.api.http.context import JAVA, HandlerContext
+from artemis.api.http.cache import joined_by_turn
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Headers
 from artemis.api.http.routing import Handler
 from artemis.api.protocols.artemis.dialects import Code, Kind, in_pieces
-from artemis.api.protocols.artemis.dialects.java import Java, response_status
+from artemis.api.protocols.artemis.dialects.java import JAVA, Java, response_status
 from artemis.api.protocols.artemis.dialects.reading import Fields
-from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
-from artemis.api.protocols.artemis.management.bodies import (
-    ITEMS_MAX,
-    Refused,
-    author,
-    bounded_edits,
-    integer,
-    read,
-    read_query,
-    text,
-)
+from artemis.api.protocols.artemis.management.bodies import author, integer, read, read_query, text
 from artemis.api.protocols.artemis.management.changes import CHANGES, Change, Place
 from artemis.api.protocols.artemis.management.queries import LIST_QUERIES, QUERIES, ListQuery, Query
 from artemis.api.protocols.artemis.management.services import encoded_service, encoded_services
 from artemis.api.protocols.artemis.management.views import Row, routed_group
-from artemis.api.protocols.artemis.management.work import check_work, in_turn
-from artemis.api.protocols.artemis.registry.instances import name_request
-from artemis.api.protocols.artemis.registry.writes import propose
-from artemis.api.server.arrivals import budget_left
-from artemis.commands import Manage
+from artemis.api.protocols.common.responses import read_response
+from artemis.api.service.edit_limits import ITEMS_MAX
+from artemis.api.service.errors import Rejected
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.api.service.validation import INT64_MAX
 from artemis.model import canonical
-from artemis.outcomes import Managed
 from artemis.registry import Registry
 
-ROWS_AT_ONCE = 500
-"""Rows looked at before other work gets its turn: about 8 ms."""
 NO_SERVICE_ID = "Request is null or request.servcieId is null."
 """Misspelled as by the earlier servers."""
 LOG_COMPLETE_SINCE = b"x-artemis-log-complete-since"
@@ -58,7 +45,7 @@ _IDS = frozenset(("groupId", "routeRuleId", "routeRuleGroupId"))
 
 
 Find = Callable[[Fields, Registry], Awaitable[Row]]
-"""Finds the fields of an answer. Raises ``Refused``."""
+"""Finds the fields of an answer. Raises ``Rejected``."""
 
 
 class Pieces(msgspec.Struct, frozen=True):
@@ -93,10 +80,9 @@ class _Fixed(Java):
 class ManagementRoutes:
     """The handlers. They raise ``Refusal``, ``ArtemisError``, and ``HTTPException`` for invalid requests."""
 
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
-        self._node = context.node
-        self._changing = asyncio.Lock()
+    def __init__(self, deps: Dependencies) -> None:
+        self._deps = deps
+        self._node = deps.node
 
     def served(self) -> Iterator[Served]:
         """All paths of the contract."""
@@ -116,46 +102,39 @@ class ManagementRoutes:
         return Served(path, "management", partial(self._query, find), get, limited_as, _Fixed(nothing))
 
     async def _change(self, change: Change, request: ApiRequest) -> ApiResponse:
-        options = self._context.options.write(request)
+        options = self._deps.options.write(request)
         if options.expected_revision is not None:
             raise bad_request("If-Match, If-None-Match: the management plane has no conditions")
         body = await self._read(request)
-        if change.by_id:
-            await self._node.barrier(timeout_ms=budget_left(request.scope, options.timeout_ms))
-        place = Place(self._node.registry.management.routing, self._context.settings.region_id)
+        call, traffic = call_context(request, options), self._deps.layer.traffic
+        place = Place(await traffic.routing(call, linearizable=change.by_id), self._deps.settings.region_id)
         try:
-            by = author(body, request.address, self._context.now_ms(), audited=change.audited)
-            command = Manage(bounded_edits(change.edits(body, place)), by)
-            name = name_request(options.request_id, (change.path, body.values))
-            async with in_turn(self._changing, budget_left(request.scope, options.timeout_ms)):
-                check_work(command, self._node.registry.management)
-                left_ms = budget_left(request.scope, options.timeout_ms)
-                outcome = await propose(self._node, command, Managed, name, left_ms, request.address)
-        except Refused as exc:
-            raise Refused(f"{change.failure}{exc}") from exc
-        return ApiResponse(_encoded({}), "success", self._node.status(), outcome.revision, "linearizable")
+            by = author(body, request.address, self._deps.layer.clock.now_ms(), audited=change.audited)
+            revision = await traffic.apply(call, change.edits(body, place), by, (change.path, body.values))
+        except Rejected as exc:
+            raise Rejected(f"{change.failure}{exc}") from exc
+        return ApiResponse(_encoded({}), "success", self._node.status(), revision, "linearizable")
 
     async def _query(self, find: Find, request: ApiRequest) -> ApiResponse:
-        options = self._context.options.read(request)
+        options = self._deps.options.read(request)
         body = await self._read(request)
-        status, level = await self._context.consistency.reach(options)
+        state = await self._deps.layer.consistency.wait(options)
         registry = self._node.registry
-        revision, complete_since_ms = registry.revision, registry.management.log.complete_since_ms
+        complete_since_ms = registry.management.log.complete_since_ms
         found = await find(body, registry)
         headers: Headers = [(LOG_COMPLETE_SINCE, b"%d" % complete_since_ms)] if "logs" in found else []
-        first, *rest = _pieces(found)
-        return ApiResponse(first, "success", status, revision, level, headers, rest=rest)
+        return read_response(state, *_pieces(found), headers=headers)
 
     async def _services(self, body: Fields, registry: Registry) -> Row:
         first, last = _range(body)
-        views = [view async for some in parts_of(registry.frozen_services()) for view in some if len(view)][first:last]
-        found = await joined_by_turn(encoded_services(registry, views, self._context.epoch_offset_ms()))
-        return {"services": Pieces(found), "version": self._context.now_ms()}
+        views = [view async for some in slices(registry.frozen_services()) for view in some if len(view)][first:last]
+        found = await joined_by_turn(encoded_services(registry, views, self._deps.layer.clock.offset_ms()))
+        return {"services": Pieces(found), "version": self._deps.layer.clock.now_ms()}
 
     async def _service(self, body: Fields, registry: Registry) -> Row:
         service_id = text(body, "serviceId")
         if not service_id:
-            raise Refused(NO_SERVICE_ID)
+            raise Rejected(NO_SERVICE_ID)
         groups = [
             shown
             for group in registry.management.routing.groups.of_service(canonical(service_id))
@@ -164,13 +143,13 @@ class ManagementRoutes:
         view = registry.whole_service(service_id)
         if view is None:
             return {"groups": groups, "service": orjson.Fragment(JAVA.unknown_service(service_id))}
-        found = await encoded_service(registry, view, self._context.epoch_offset_ms())
+        found = await encoded_service(registry, view, self._deps.layer.clock.offset_ms())
         return {"groups": groups, "service": orjson.Fragment(found)}
 
     async def _read(self, request: ApiRequest) -> Fields:
         if request.method == "GET":
             return read_query(request.query)
-        return read(await request.read_json(self._context.settings.body_bytes_max, ITEMS_MAX))
+        return read(await request.read_json(self._deps.settings.body_bytes_max, ITEMS_MAX))
 
 
 async def _value(query: Query, body: Fields, registry: Registry) -> Row:
@@ -186,18 +165,17 @@ async def _encoded_rows(query: ListQuery, body: Fields, registry: Registry) -> A
     wanted = {name: value for name in query.filters if (value := _filter(body, name)) not in (None, "")}
     first, last = _range(body)
     found: list[bytes] = []
-    position = 0
-    for looked_at, row in enumerate(query.rows(body, registry.management), 1):
+    position, slicer = 0, Slicer(MEDIUM_BATCH_SIZE)
+    for row in query.rows(body, registry.management):
         if row is not None and all(_compared(row[name]) == value for name, value in wanted.items()):
             if first <= position < last:
                 found.append(orjson.dumps(row, option=orjson.OPT_SORT_KEYS))
             position += 1
         if position >= last:
             break
-        if looked_at % ROWS_AT_ONCE == 0:
+        if await slicer.spend():
             yield found
             found = []
-            await asyncio.sleep(0)
     yield found
 
 

@@ -3,13 +3,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable, Set
 
 import msgspec
 
-from artemis.api.http.cache import LINES_AT_ONCE, parts_of, weight_of, with_members
-from artemis.api.http.context import JAVA
+from artemis.api.http.cache import with_members
+from artemis.api.protocols.artemis.dialects.java import JAVA
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices, total_weight
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, encode_instance
 from artemis.registry import Registry
@@ -21,14 +21,12 @@ async def encoded_services(
     """The JSON of each service, those of one turn of the event loop at a time. ``views`` must be frozen, because the
     registry goes on between the turns."""
     found: list[bytes] = []
-    work = 0
+    slicer = Slicer(HEAVY_BATCH_SIZE)
     for view in views:
         found.append(await encoded_service(registry, view, epoch_offset_ms))
-        work += weight_of(view.all_records) + 1
-        if work >= LINES_AT_ONCE:
+        if await slicer.spend(total_weight(view.all_records) + 1):
             yield found
-            found, work = [], 0
-            await asyncio.sleep(0)
+            found = []
     yield found
 
 
@@ -40,7 +38,7 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
     service_id, held, hidden = view.service_id, view.held, frozenset(view.hidden)
     parts = [
         JAVA.service.rows([_with_lease(record, registry, hidden, epoch_offset_ms) for record in some], held)
-        async for some in parts_of(all_records, LINES_AT_ONCE)
+        async for some in slices(all_records, HEAVY_BATCH_SIZE)
     ]
     return JAVA.service.framed(service_id, b",".join(parts), routes)
 

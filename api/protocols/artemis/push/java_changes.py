@@ -15,7 +15,7 @@ from typing import NoReturn
 from starlette.types import Message
 from websockets.frames import CloseCode
 
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
 from artemis.api.protocols.artemis.push.reloads import Cause, Reloads
@@ -28,20 +28,20 @@ from artemis.model import Change
 class ChangeMessages:
     """Changes as messages, each made once for all sessions."""
 
-    def __init__(self, context: HandlerContext, sessions: Sessions) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
+        self._deps = deps
         self._reloads = sessions.reloads
-        self._bytes_max = context.settings.push.message_bytes_max
+        self._bytes_max = deps.settings.push.message_bytes_max
         self._form = self._encode
 
     def of(self, change: Change) -> bytes:
         """Empty if it is too long for the client, who is to look up."""
-        return self._context.changes.one(self._form, change)
+        return self._deps.change_cache.one(self._form, change)
 
     def reload(self, service_id: str, cause: Cause) -> bytes:
         """``service_id`` is canonical."""
         self._reloads[cause] += 1
-        return reload_message(service_id, self._context.now_ms(), self._context.node.registry.revision)
+        return reload_message(service_id, self._deps.layer.clock.now_ms(), self._deps.node.registry.revision)
 
     def lost_canaries(self, changes: Iterable[Change]) -> Iterator[str]:
         """The services whose canary groups lose a member by ``changes``.
@@ -54,28 +54,28 @@ class ChangeMessages:
             if change.type == "delete":
                 deleted.setdefault(change.key.service_id, []).append(change)
         for service_id, gone in deleted.items():
-            view = self._context.node.registry.service(service_id)
+            view = self._deps.node.registry.service(service_id)
             is_member = None if view is None or view.routes is None else view.routes.member_test()
             if is_member is not None and any(is_member(change.instance) for change in gone):
                 yield service_id
 
     def _encode(self, change: Change) -> bytes:
-        return change_message(change, self._context.epoch_offset_ms(), self._bytes_max) or b""
+        return change_message(change, self._deps.layer.clock.offset_ms(), self._bytes_max) or b""
 
 
 class ServiceChanges:
     """The socket instance-change. Each message subscribes to one more service; there is no acknowledgement."""
 
-    def __init__(self, context: HandlerContext, sessions: Sessions, messages: ChangeMessages) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, sessions: Sessions, messages: ChangeMessages) -> None:
+        self._deps = deps
         self._sessions = sessions
-        self._settings = context.settings.push
+        self._settings = deps.settings.push
         self._messages = messages
 
     async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
-        reloads = Reloads(lambda: self._context.node.registry, self._messages.reload)
-        with self._context.feed.subscribe(services=(), client=socket.client_key) as subscription:
+        reloads = Reloads(lambda: self._deps.node.registry, self._messages.reload)
+        with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "discovery") as session:
                 reading = session.read(partial(self._subscribe, subscription, reloads))
                 await session.run(reading, self._push(session, subscription, reloads), reloads.tell(session))
@@ -101,7 +101,7 @@ class ServiceChanges:
             found = await subscription.next()
             if isinstance(found, Behind):
                 # Before the reloads are sent: changes from now on are pushed after them.
-                subscription.seek(self._context.feed.revision)
+                subscription.seek(self._deps.layer.feed.revision)
                 for service_id in subscription.services or ():
                     reloads.add(service_id, "behind")
             else:
@@ -121,14 +121,14 @@ class AllChanges:
     A session that fell behind is closed: services whose last instance is gone could not be named in a reload.
     """
 
-    def __init__(self, context: HandlerContext, sessions: Sessions, messages: ChangeMessages) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, sessions: Sessions, messages: ChangeMessages) -> None:
+        self._deps = deps
         self._sessions = sessions
         self._messages = messages
 
     async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
-        with self._context.feed.subscribe() as subscription:
+        with self._deps.layer.feed.subscribe() as subscription:
             async with self._sessions.accept(socket, "discoveries") as session:
                 await session.run(session.read(self._ignore), self._push(session, subscription))
 

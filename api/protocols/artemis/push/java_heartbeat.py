@@ -14,19 +14,22 @@ from typing import NoReturn
 from starlette.exceptions import HTTPException
 from starlette.types import Message
 
-from artemis.api.http.context import JAVA, HandlerContext
+from artemis.api.http.auth import PRINCIPAL
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.rate_limits import LIMITED
 from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.dialects import Code
 from artemis.api.protocols.artemis.dialects.bodies import read_write
 from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_INSTANCE, bounded
+from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.push.java_messages import heartbeat_answers
 from artemis.api.protocols.artemis.push.sessions import Session, Sessions
-from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
-from artemis.api.protocols.artemis.registry.writes import NOTHING_SENT, Places
-from artemis.api.server.arrivals import budget_left
+from artemis.api.protocols.artemis.registry.routes import JAVA_POLICY, NO_INSTANCES
+from artemis.api.protocols.common.responses import refusal_for
+from artemis.api.server.arrivals import ELAPSED
 from artemis.api.server.limits import Client, LimitReached
-from artemis.api.service.auth import CALLER, Caller
+from artemis.api.service.auth import Principal
+from artemis.api.service.context import CallContext, Deadline
 from artemis.errors import ArtemisError
 
 WAITING_MAX = 4
@@ -36,14 +39,14 @@ WAITING_MAX = 4
 class HeartbeatSocket:
     """Answers heartbeats. A long answer is split into several messages."""
 
-    def __init__(self, context: HandlerContext, sessions: Sessions) -> None:
-        self._context = context
-        self._settings = context.settings.push
-        self._items_max = context.settings.items_max
+    def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
+        self._deps = deps
+        self._settings = deps.settings.push
+        self._items_max = deps.settings.items_max
         self._sessions = sessions
-        self._heartbeats = Heartbeats(context.node, Places(context))
-        self._limit = context.limits.of("heartbeat")
-        self._budgets = context.budgets
+        self._registration = deps.layer.registration
+        self._limit = deps.limits.of("heartbeat")
+        self._budgets = deps.budgets
 
     async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
@@ -82,9 +85,9 @@ class HeartbeatSocket:
             await self._answer(session, await waiting.get())
 
     async def _answer(self, session: Session, message: Message) -> None:
-        caller = session.socket.scope.get(CALLER)  # its rights may have changed
+        principal = session.socket.scope.get(PRINCIPAL)  # its rights may have changed
         try:
-            for number, answer in enumerate(await self._answers(message, caller)):
+            for number, answer in enumerate(await self._answers(message, principal)):
                 if number:
                     # The client registers missing instances in its receiving thread and reads no pong meanwhile.
                     await session.caught_up()
@@ -92,7 +95,7 @@ class HeartbeatSocket:
         finally:
             self._budgets.memory.give(session.socket.client_key, len(message["text"]))
 
-    async def _answers(self, message: Message, caller: Caller | None) -> list[bytes]:
+    async def _answers(self, message: Message, principal: Principal | None) -> list[bytes]:
         text: str = message["text"]
         if text.strip() == "null":
             return self._failed("bad-request", "request is null")
@@ -101,16 +104,16 @@ class HeartbeatSocket:
         except HTTPException as fault:
             return self._failed("bad-request", fault.detail)
         if not body.instances and not body.keys:
-            return self._failed("bad-request", NOTHING_SENT)
+            return self._failed("bad-request", NO_INSTANCES)
         try:
-            left_ms = budget_left(message, self._settings.heartbeat_timeout_ms)
-            beat = await self._heartbeats.beat(body, JAVA, left_ms, caller)
+            call = CallContext(Deadline(self._settings.heartbeat_timeout_ms, message.get(ELAPSED)), principal)
+            result = await self._registration.renew(call, body.items, JAVA_POLICY)
         except ArtemisError as exc:
-            refusal = self._context.refusal(exc, "registry")
+            refusal = refusal_for(self._deps, exc, "registry")
             return self._failed(refusal.code, refusal.message)
-        self._sessions.heartbeats["partial_fail" if beat.failures else "success"] += 1
+        self._sessions.heartbeats["partial_fail" if result.failures else "success"] += 1
         bytes_max = self._settings.message_bytes_max
-        return list(heartbeat_answers(beat.failures, by_key=bool(body.keys), bytes_max=bytes_max))
+        return list(heartbeat_answers(result.failures, by_key=bool(body.keys), bytes_max=bytes_max))
 
     def _failed(self, code: Code, message: str) -> list[bytes]:
         self._sessions.heartbeats[code] += 1

@@ -13,12 +13,11 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
-from artemis.api.http.context import JAVA
-from artemis.api.protocols.artemis.dialects import Failure
 from artemis.api.protocols.artemis.dialects.bounds import bounded
-from artemis.api.protocols.artemis.dialects.java import instance_fields
-from artemis.api.protocols.artemis.dialects.reading import Document, is_blank, parse
-from artemis.api.protocols.artemis.dialects.shapes import SentInstance, SentKey
+from artemis.api.protocols.artemis.dialects.java import JAVA, instance_fields
+from artemis.api.protocols.artemis.dialects.reading import Document, parse
+from artemis.api.service.text import is_blank
+from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
 from artemis.model import Change, canonical, reload_of
 
 
@@ -69,8 +68,8 @@ def heartbeat_answers(failures: Sequence[Failure], *, by_key: bool, bytes_max: i
     encode = partial(JAVA.written, "heartbeat", by_key=by_key)
     if not failures:
         yield encode(())
-    for kind in (SentInstance, SentKey):  # each has a list of its own
-        yield from _split([each for each in failures if isinstance(each.sent, kind)], encode, bytes_max)
+    for kind in (InstanceSpec, InstanceRef):  # each has a list of its own
+        yield from _split([each for each in failures if isinstance(each.item, kind)], encode, bytes_max)
 
 
 def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes], bytes_max: int) -> Iterator[bytes]:

@@ -13,10 +13,10 @@ from typing import Literal, NamedTuple
 import orjson
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.errors import shown
 from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.dialects.reading import Document, parse
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
+from artemis.api.service.text import shown
 from artemis.model import Change, Instance, reload_of
 
 RequestType = Literal["subscribe", "unsubscribe", "ping"]

@@ -10,9 +10,8 @@ from itertools import groupby
 from typing import NoReturn
 
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
-from artemis.api.protocols.artemis.dialects.reading import is_blank
 from artemis.api.protocols.artemis.push.rust_messages import (
     PONG,
     acknowledgement,
@@ -25,6 +24,7 @@ from artemis.api.protocols.artemis.push.rust_messages import (
 from artemis.api.protocols.artemis.push.sessions import Session, Sessions
 from artemis.api.server.limits import LimitReached
 from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.api.service.text import is_blank
 from artemis.model import Change, canonical
 
 CHANGES_PER_MESSAGE = 100
@@ -33,17 +33,17 @@ CHANGES_PER_MESSAGE = 100
 class RustSocket:
     """The endpoint ``/ws``."""
 
-    def __init__(self, context: HandlerContext, sessions: Sessions) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
+        self._deps = deps
         self._sessions = sessions
-        self._subscriptions_max = context.settings.push.subscriptions_max
+        self._subscriptions_max = deps.settings.push.subscriptions_max
         self._form = self._encode
 
     async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
         spelled: dict[str, str] = {}
         """Services of this session: canonical id -> as subscribed."""
-        with self._context.feed.subscribe(services=(), client=socket.client_key) as subscription:
+        with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "rust") as session:
                 await session.run(
                     session.read(lambda message: session.send(self._answer(message["text"], subscription, spelled))),
@@ -84,15 +84,15 @@ class RustSocket:
 
     async def _reload(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> None:
         # Before the reloads are sent: changes from now on are pushed after them.
-        revision = self._context.feed.revision
+        revision = self._deps.layer.feed.revision
         subscription.seek(revision)
         for service_id, as_subscribed in sorted(spelled.items()):
             self._sessions.reloads["behind"] += 1
-            fragment = reload_fragment(service_id, self._context.now_ms(), revision)
+            fragment = reload_fragment(service_id, self._deps.layer.clock.now_ms(), revision)
             await session.send(service_change(as_subscribed, (fragment,)))
 
     async def _changes(self, session: Session, batch: Batch, spelled: dict[str, str]) -> None:
-        one = self._context.changes.one
+        one = self._deps.change_cache.one
         for service_id, group in groupby(batch.changes, key=lambda change: change.key.service_id):
             changes = list(group)
             for start in range(0, len(changes), CHANGES_PER_MESSAGE):
@@ -104,4 +104,4 @@ class RustSocket:
                 await session.send(service_change(as_subscribed, [one(self._form, change) for change in part]))
 
     def _encode(self, change: Change) -> bytes:
-        return change_fragment(change, self._context.epoch_offset_ms())
+        return change_fragment(change, self._deps.layer.clock.offset_ms())

@@ -13,11 +13,13 @@ from http import HTTPStatus
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.cache import joined_by_turn
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.responses import ApiResponse
 from artemis.api.http.routing import Handler
+from artemis.api.protocols.artemis.parsing import parse_scope, parse_write
+from artemis.api.protocols.common.responses import read_response, refusal_for
 from artemis.errors import Unavailable
 
 MARK = b"x-artemis-replication"
@@ -30,8 +32,8 @@ class ReplicationRoutes:
     region, as on the earlier Rust server. The header prevents mistakes; it does not protect.
     """
 
-    def __init__(self, context: HandlerContext, *, marked: bool) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, *, marked: bool) -> None:
+        self._deps = deps
         self._marked = marked
 
     def write(self, handler: Handler) -> Handler:
@@ -45,27 +47,23 @@ class ReplicationRoutes:
 
     async def services(self, request: ApiRequest) -> ApiResponse:
         """Every service of one revision, with all its instances."""
-        context = self._context
-        body = await context.place(request)
+        deps = self._deps
+        body = await parse_scope(request, deps.settings)
         if request.method == "GET" and body.region_id is None and not self._marked:
             raise bad_request("regionId: is required as a query parameter")
         try:
-            status, level = await context.consistency.reach(context.options.read(request))
+            read, services = await deps.layer.discovery.list_services(deps.options.read(request))
         except Unavailable as exc:
-            raise context.refusal(exc, "registry") from exc
-        registry = context.node.registry
-        # On the earlier Rust server, a request without a region meant all regions.
-        misplaced = None if body.region_id is None and self._marked else context.misplaced_region(body.region_id)
-        if misplaced is not None:
-            raise Refusal("no-permission", misplaced)
-        revision, dialect = registry.revision, request.dialect
-        fragments = await joined_by_turn(context.services.many(dialect.listed_service, registry.services()))
-        first, *rest = dialect.listed(fragments)
-        return ApiResponse(first, "success", status, revision, level, rest=rest)
+            raise refusal_for(deps, exc, "registry") from exc
+        # On the Rust server, a request without a region meant all regions.
+        if body.region_id is not None or not self._marked:
+            deps.layer.discovery.check_region(body.region_id)
+        fragments = await joined_by_turn(deps.service_cache.many(request.dialect.listed_service, services))
+        return read_response(read, *request.dialect.listed(fragments))
 
     async def _require_mark(self, request: ApiRequest) -> None:
         if any(name == MARK for name, _ in request.scope["headers"]):
             return
         # Errors of the body come first, as on the earlier server.
-        await self._context.written(request)
+        await parse_write(request, self._deps.settings)
         raise HTTPException(HTTPStatus.BAD_REQUEST, "")

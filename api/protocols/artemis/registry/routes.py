@@ -1,139 +1,133 @@
-"""Writes: register, heartbeat and unregister (``java-http.md`` 4.2 and 4.4, ``rust-http.md`` 1.2).
+"""Handlers of register, heartbeat and unregister (``java-http.md`` 4.2 and 4.4, ``rust-http.md`` 1.2).
 
-Each request becomes at most one command, so its changes appear together. Heartbeats share commands, and may need a
-second one for leases that this node knew and the log no longer has. ``propose`` in ``writes`` hands commands to the
-node, which forwards them to the leader (``consensus/proposals.py``).
+A write can be conditional: each instance or key may have ``expected_revision`` and ``expected_epoch`` (0: must not
+exist). A request with exactly one instance may use ``If-Match: "<revision>"`` or ``If-None-Match: *`` instead.
+
+Responses carry the values to expect next: ``ETag`` and ``x-artemis-lease-epoch`` for a single instance, and the current
+revision and epoch beside each conflict. After a registration of several instances, ``x-artemis-lease-epoch`` belongs to
+the first and ``x-artemis-revision`` to the last. Both increase by one with each instance.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
-from artemis.api.http.context import HandlerContext
+from msgspec.structs import replace
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.options import WriteOptions, call_context
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
-from artemis.api.protocols.artemis.dialects import Dialect, Failure, Kind
+from artemis.api.protocols.artemis.dialects import Dialect, Kind
 from artemis.api.protocols.artemis.dialects.bodies import WriteBody
-from artemis.api.protocols.artemis.dialects.shapes import SentInstance
-from artemis.api.protocols.artemis.registry.heartbeats import Heartbeats
-from artemis.api.protocols.artemis.registry.instances import key_of_sent, name_write, to_instance
-from artemis.api.protocols.artemis.registry.lease_ttl import LeaseTtl
-from artemis.api.protocols.artemis.registry.writes import (
-    NOTHING_SENT,
-    Places,
-    Written,
-    audited,
-    conditions_of,
-    conflicts,
-    nothing_accepted,
-    propose,
-    record_headers,
-)
-from artemis.api.server.arrivals import budget_left
-from artemis.commands import Register, Registration, Unregister
-from artemis.outcomes import Conflict, Registered, Unregistered
+from artemis.api.protocols.artemis.parsing import parse_write
+from artemis.api.service.registration import WriteResult
+from artemis.api.service.validation import PlacementRule, WritePolicy
+
+NO_INSTANCES = "request.instances is null or empty."
+
+JAVA_POLICY = WritePolicy(require_url=True, check_port=False, ttl_field="leaseTtlMs")
+RUST_POLICY = WritePolicy(default_ttl="snake_ttl_ms")
+"""Clients of the Rust server decode 16-bit ports, and may leave the URL empty."""
 
 
 class RegistryRoutes:
-    """Handlers of writes. They raise ``HTTPException`` for requests that cannot be read."""
+    """The write handlers. They raise ``HTTPException`` for malformed requests."""
 
-    def __init__(self, context: HandlerContext, places: Places) -> None:
-        self._context = context
-        self._node = context.node
-        self._ttl = LeaseTtl(context.settings)
-        self._places = places
-        self._heartbeats = Heartbeats(context.node, places)
+    def __init__(self, deps: Dependencies, placement: PlacementRule = "region-and-zone") -> None:
+        self._deps = deps
+        self._registration = deps.layer.registration
+        self._policies = {
+            False: replace(JAVA_POLICY, placement=placement),
+            True: replace(RUST_POLICY, placement=placement),
+        }
+        """By ``Dialect.strict``."""
 
     async def register(self, request: ApiRequest) -> ApiResponse:
-        """Register instances, all in one command."""
-        options = self._context.options.write(request)
-        body = await self._context.written(request)
-        dialect = request.dialect
+        options = self._deps.options.write(request)
+        body = await parse_write(request, self._deps.settings)
         if not body.instances:
-            return self._nothing_sent("register", dialect, body)
-        failures: list[Failure] = []
-        items: list[Registration] = []
-        accepted: list[SentInstance] = []
-        for sent in filter(None, body.instances):
-            if (failure := self._places.failure(sent, dialect, request.caller)) is not None:
-                failures.append(failure)
-            elif isinstance(ttl_ms := self._ttl.of(sent, strict=dialect.strict), str):
-                failures.append(Failure(sent, "bad-request", ttl_ms))
-            else:
-                items.append(Registration(to_instance(sent), ttl_ms))
-                accepted.append(sent)
-        request.audit_fields = partial(audited, accepted, failures)
-        conditions = conditions_of(accepted, body, options.expected_revision)
-        if not items:
-            return self._answer("register", dialect, body, nothing_accepted(self._node, failures))
-        name = name_write(options.request_id, "register", body.instances, (), options.expected_revision)
-        command = Register(tuple(items), conditions)
-        left_ms = budget_left(request.scope, options.timeout_ms)
-        outcome = await propose(self._node, command, Registered, name, left_ms, request.address)
-        if outcome.refused:
-            failures += conflicts(accepted, outcome.refused)
-            headers = _present(outcome.refused, len(items))
-        else:
-            headers = record_headers(outcome.revision, outcome.lease_ids[0])
-            if len(items) > 1:  # no ETag, which would name a single one
+            return self._empty_write("register", request.dialect, body)
+        call, policy = call_context(request, options), self._policies[request.dialect.strict]
+        request.audit_fields = lambda: call.describe()
+        specs = list(filter(None, body.instances))
+        result = await self._registration.register(call, specs, policy, _if_match(options, body))
+        if result.first_epoch:
+            headers = _record_headers(result.revision, result.first_epoch)
+            if result.applied > 1:  # an ETag would describe only one of them
                 headers = headers[1:]
-        written = Written(failures, outcome.revision, len(items) - len(outcome.refused))
-        return self._answer("register", dialect, body, written, headers)
+        else:
+            headers = _conflict_headers(result)
+        return self._respond("register", request.dialect, body, result, headers)
 
     async def unregister(self, request: ApiRequest) -> ApiResponse:
-        """Remove instances, all in one command."""
-        options = self._context.options.write(request)
-        body = await self._context.written(request)
-        dialect = request.dialect
+        options = self._deps.options.write(request)
+        body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:
-            return self._nothing_sent("unregister", dialect, body)
-        accepted, failures = self._places.sort(body, dialect, request.caller)
-        request.audit_fields = partial(audited, accepted, failures)
-        conditions = conditions_of(accepted, body, options.expected_revision)
-        if not accepted:
-            return self._answer("unregister", dialect, body, nothing_accepted(self._node, failures))
-        name = name_write(
-            options.request_id, "unregister", body.instances or (), body.keys or (), options.expected_revision
-        )
-        command = Unregister(tuple(map(key_of_sent, accepted)), conditions)
-        left_ms = budget_left(request.scope, options.timeout_ms)
-        outcome = await propose(self._node, command, Unregistered, name, left_ms, request.address)
-        failures += conflicts(accepted, outcome.refused)
-        # Missing instances are a success too: every Java registration begins with an unregister.
-        written = Written(failures, outcome.revision, len(accepted) - len(outcome.refused))
-        return self._answer("unregister", dialect, body, written, _present(outcome.refused, len(accepted)))
+            return self._empty_write("unregister", request.dialect, body)
+        call, policy = call_context(request, options), self._policies[request.dialect.strict]
+        request.audit_fields = lambda: call.describe()
+        result = await self._registration.unregister(call, body.items, policy, _if_match(options, body))
+        return self._respond("unregister", request.dialect, body, result, _conflict_headers(result))
 
     async def heartbeat(self, request: ApiRequest) -> ApiResponse:
-        """Renew the leases of instances."""
-        options = self._context.options.write(request)
-        body = await self._context.written(request)
-        dialect = request.dialect
+        options = self._deps.options.write(request)
+        body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:
-            return self._nothing_sent("heartbeat", dialect, body)
-        left_ms = budget_left(request.scope, options.timeout_ms)
-        written = await self._heartbeats.beat(body, dialect, left_ms, request.caller, options.expected_revision)
-        return self._answer("heartbeat", dialect, body, written)
+            return self._empty_write("heartbeat", request.dialect, body)
+        call, policy = call_context(request, options), self._policies[request.dialect.strict]
+        result = await self._registration.renew(call, body.items, policy, _if_match(options, body))
+        return self._respond("heartbeat", request.dialect, body, result)
 
-    def _nothing_sent(self, kind: Kind, dialect: Dialect, body: WriteBody) -> ApiResponse:
-        # An empty list of keys belongs to the snake_case contract, in either spelling.
+    def _empty_write(self, kind: Kind, dialect: Dialect, body: WriteBody) -> ApiResponse:
+        # The Rust server accepted an empty list. Lists of keys come from its contract, in either spelling.
         if body.keys is not None or (body.instances is not None and dialect.strict):
-            return self._answer(kind, dialect, body, Written((), self._node.registry.revision, 0, ordered=False))
-        raise Refusal("bad-request", NOTHING_SENT)
+            result = WriteResult((), self._deps.node.registry.revision, 0, committed=False)
+            return self._respond(kind, dialect, body, result)
+        raise Refusal("bad-request", NO_INSTANCES)
 
-    def _answer(
-        self, kind: Kind, dialect: Dialect, body: WriteBody, done: Written, headers: Sequence[tuple[bytes, bytes]] = ()
+    def _respond(
+        self,
+        kind: Kind,
+        dialect: Dialect,
+        body: WriteBody,
+        result: WriteResult,
+        headers: Sequence[tuple[bytes, bytes]] = (),
     ) -> ApiResponse:
         return ApiResponse(
-            dialect.written(kind, done.failures, by_key=bool(body.keys)),
-            "partial_fail" if done.failures else "success",
-            self._node.status(),
-            done.revision,
-            "linearizable" if done.ordered else None,
-            (*NOT_APPLIED, *headers) if done.failures and not done.applied else headers,
+            dialect.written(kind, result.failures, by_key=bool(body.keys)),
+            "partial_fail" if result.failures else "success",
+            self._deps.node.status(),
+            result.revision,
+            "linearizable" if result.committed else None,
+            (*NOT_APPLIED, *headers) if result.failures and not result.applied else headers,
         )
 
 
-def _present(refused: Sequence[Conflict], proposed: int) -> Headers:
-    """Headers with the present record, if the only instance was refused."""
-    return record_headers(refused[0].revision, refused[0].epoch) if proposed == 1 and refused else []
+def _if_match(options: WriteOptions, body: WriteBody) -> int | None:
+    """The revision that the headers expect. Raises ``HTTPException`` (400) if they do not fit the body."""
+    if options.expected_revision is None:
+        return None
+    items = body.items
+    if len(items) != 1:
+        raise bad_request(
+            f"If-Match, If-None-Match: the request must name one instance, not {len(items)}; set expected_revision in "
+            "each instance instead"
+        )
+    if items[0].expected_revision is not None or items[0].expected_epoch is not None:
+        raise bad_request("If-Match, If-None-Match: cannot be combined with expected_revision or expected_epoch")
+    return options.expected_revision
+
+
+def _record_headers(revision: int, epoch: int) -> Headers:
+    """The revision and epoch of one instance, unless it does not exist."""
+    return [(b"etag", b'"%d"' % revision), (b"x-artemis-lease-epoch", b"%d" % epoch)] if epoch else []
+
+
+def _conflict_headers(result: WriteResult) -> Headers:
+    """The current revision and epoch, if only one instance was proposed and its condition failed."""
+    conflicts = [failure.conflict for failure in result.failures if failure.conflict is not None]
+    return (
+        _record_headers(conflicts[0].revision, conflicts[0].epoch) if len(conflicts) == 1 and not result.applied else []
+    )

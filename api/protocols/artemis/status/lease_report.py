@@ -7,7 +7,6 @@ standstill since.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 from datetime import datetime
 from functools import lru_cache
@@ -15,14 +14,11 @@ from typing import NamedTuple
 
 import orjson
 
-from artemis.api.http.cache import weight
 from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.api.protocols.artemis.dialects.java import instance_text
-from artemis.api.protocols.artemis.registry.lease_ttl import is_legacy
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
+from artemis.api.service.validation import is_legacy
 from artemis.registry import Registry
-
-LEASES_AT_ONCE = 500
-"""Leases encoded before other work gets its turn: about 4 ms."""
 
 
 class Leases(NamedTuple):
@@ -44,7 +40,7 @@ async def report(
     named = {view.service_id: view.frozen() for view in views if view is not None}
     pieces: list[bytes] = []
     encoded: list[bytes] = []
-    total = waiting = 0
+    total, slicer = 0, Slicer(MEDIUM_BATCH_SIZE)
     for view in named.values() if views else registry.services():
         # The list of another service is still open if there was one.
         before = b"%b%b:[" % (b"]," if total else b"", orjson.dumps(view.service_id))
@@ -62,12 +58,9 @@ async def report(
                 encoded += (before, dialect.fragment(row))
                 before = b","
                 total += 1
-            waiting += weight(record)
-            if waiting >= LEASES_AT_ONCE:
+            if await slicer.spend(weight(record)):
                 pieces.append(b"".join(encoded))
                 encoded.clear()
-                waiting = 0
-                await asyncio.sleep(0)
     return Leases(total, [*pieces, *encoded, b"]" if total else b""])
 
 

@@ -20,7 +20,7 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.table import ConfigError
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
@@ -29,12 +29,14 @@ from artemis.api.protocols.admin.members import members_of
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
 from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
+from artemis.api.protocols.artemis.parsing import parse_scope, select_dialect
 from artemis.api.protocols.artemis.status.deployment import SOURCES, Deployment
 from artemis.api.protocols.artemis.status.lease_report import report
-from artemis.api.protocols.artemis.status.peer_health import Health, health_of
 from artemis.api.protocols.artemis.status.probes import is_ready, nearly_full
 from artemis.api.protocols.artemis.status.up_nodes import node_fields
+from artemis.api.protocols.common.responses import respond
 from artemis.api.server.logs import recent
+from artemis.api.service.cluster import MemberHealth, health_of
 from artemis.consensus.status import UNKNOWN_MS, NodeStatus
 from artemis.model import Member
 from artemis.registry import Registry
@@ -47,11 +49,11 @@ DEPTH_MAX = 20
 class StatusRoutes:
     """Handlers of the status plane. They raise ``HTTPException`` for requests that cannot be read."""
 
-    def __init__(self, context: HandlerContext, deployment: Deployment, sockets: OpenSockets) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, deployment: Deployment, sockets: OpenSockets) -> None:
+        self._deps = deps
         self._deployment = deployment
         self._sockets = sockets
-        self._bytes_max = context.settings.body_bytes_max
+        self._bytes_max = deps.settings.body_bytes_max
         self._version = version("artemis-registry")
         # One listing at a time: 100,000 leases take some 20 MB.
         self._listing = asyncio.Lock()
@@ -59,27 +61,27 @@ class StatusRoutes:
     async def node(self, request: ApiRequest) -> ApiResponse:
         """This node."""
         own, *_ = await self._nodes(request)
-        return self._context.told(request, {"nodeStatus": own}, "stale")
+        return respond(self._deps.node, request, {"nodeStatus": own}, "stale")
 
     async def cluster(self, request: ApiRequest) -> ApiResponse:
         """Every member, also those that cannot be reached; this node first."""
         nodes = await self._nodes(request)
-        return self._context.told(request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
+        return respond(self._deps.node, request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
 
     async def _nodes(self, request: ApiRequest) -> list[dict[str, object]]:
-        await self._context.place(request)
-        status, any_zone = self._context.node.status(), self._context.settings.any_zone
+        await parse_scope(request, self._deps.settings)
+        status, any_zone = self._deps.node.status(), self._deps.settings.any_zone
         members, health = self._members(status), health_of(status)
         return [_node_status(request.dialect, members[name], health[name], status, any_zone) for name in members]
 
     async def report(self, request: ApiRequest) -> ApiResponse:
         """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
-        registry, status = self._context.node.registry, self._context.node.status()
+        registry, status = self._deps.node.registry, self._deps.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
         answer: dict[str, object] = {
             "nodeId": status.node_id,
             "version": self._version,
-            "ready": is_ready(status, self._context.settings.request_timeout_ms),
+            "ready": is_ready(status, self._deps.settings.request_timeout_ms),
             "reasons": status.reasons,
             "warnings": [*nearly_full(registry), *insecure],
             "role": status.role,
@@ -94,23 +96,23 @@ class StatusRoutes:
             "instances": registry.instance_count,
             "differing": status.differing,
             "protection": registry.protected_scope,
-            **members_of(self._context.node),
+            **members_of(self._deps.node),
         }
-        return self._context.told(request, answer, "stale")
+        return respond(self._deps.node, request, answer, "stale")
 
     async def debug(self, request: ApiRequest) -> ApiResponse:
         """The end of this node's log, and where its tasks are."""
-        return self._context.told(request, {"log": list(recent), "tasks": tasks()}, "stale")
+        return respond(self._deps.node, request, {"log": list(recent), "tasks": tasks()}, "stale")
 
     async def config(self, request: ApiRequest) -> ApiResponse:
         """Every setting, secrets hidden."""
-        await self._context.place(request)
+        await parse_scope(request, self._deps.settings)
         answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
-        return self._context.told(request, answer, "stale")
+        return respond(self._deps.node, request, answer, "stale")
 
     async def deployment(self, request: ApiRequest) -> ApiResponse:
         """The place of this node."""
-        await self._context.place(request)
+        await parse_scope(request, self._deps.settings)
         place = self._deployment.place
         names = {
             "app.id": "appId",
@@ -121,7 +123,7 @@ class StatusRoutes:
         }
         properties = {name: str(place[own]) for name, own in names.items() if place[own] is not None}
         answer = {**place, "properties": Data(properties), "sources": Data(SOURCES)}
-        return self._context.told(request, dict(sorted(answer.items())), "stale")
+        return respond(self._deps.node, request, dict(sorted(answer.items())), "stale")
 
     async def reload(self, request: ApiRequest) -> ApiResponse:
         """Take over changed settings."""
@@ -132,23 +134,23 @@ class StatusRoutes:
         except ConfigError as exc:
             raise bad_request(f"the settings stay as they were: {exc}") from exc
         request.audit_fields = reloaded._asdict
-        return self._context.told(request, reloaded._asdict(), "stale")
+        return respond(self._deps.node, request, reloaded._asdict(), "stale")
 
     async def connections(self, _request: ApiRequest) -> ApiResponse:
         """Open WebSockets of Java clients, as strings and without a response status."""
         count = self._sockets.open
         counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
-        status = self._context.node.status()
-        return ApiResponse(orjson.dumps(counts), "success", status, self._context.node.registry.revision)
+        status = self._deps.node.status()
+        return ApiResponse(orjson.dumps(counts), "success", status, self._deps.node.registry.revision)
 
     async def leases(self, request: ApiRequest, *, legacy: bool = False) -> ApiResponse:
         """Leases of all instances without the ``java_registry`` mark. ``legacy``: of those with it."""
         body = await self._which_leases(request)
-        dialect = self._context.dialect(body.naming, request)
+        dialect = select_dialect(request, body.naming)
         async with self._listing:
-            registry = self._context.node.registry
-            status, revision = self._context.node.status(), registry.revision
-            offset_ms = self._context.epoch_offset_ms()
+            registry = self._deps.node.registry
+            status, revision = self._deps.node.status(), registry.revision
+            offset_ms = self._deps.layer.clock.offset_ms()
             leases = await report(registry, body.service_ids, dialect, offset_ms, legacy=legacy)
             # The two client families use different names for the list.
             name = "leasesStatus" if dialect.strict else "leases"
@@ -165,7 +167,7 @@ class StatusRoutes:
     def _members(self, status: NodeStatus) -> Mapping[str, Member]:
         """Every member. Those that have not announced their address yet have empty strings."""
         nameless = (status.node_id, *(peer.node_id for peer in status.peers))
-        announced = self._context.node.registry.members
+        announced = self._deps.node.registry.members
         return {
             node_id: announced.get(node_id) or Member(node_id=node_id, url="", region_id="", zone_id="")
             for node_id in nameless
@@ -188,7 +190,7 @@ def safety(registry: Registry) -> dict[str, object]:
 
 
 def _node_status(
-    dialect: Dialect, member: Member, health: Health, status: NodeStatus, any_zone: bool
+    dialect: Dialect, member: Member, health: MemberHealth, status: NodeStatus, any_zone: bool
 ) -> dict[str, object]:
     """One member as JSON fields. Java's form has exactly the fields of the earlier Java server.
 

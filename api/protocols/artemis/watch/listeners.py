@@ -5,10 +5,11 @@ from __future__ import annotations
 from ipaddress import IPv6Address, IPv6Network, ip_address
 from itertools import islice
 
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.common.responses import respond
 from artemis.api.server.limits import Client
 from artemis.model import canonical
 
@@ -16,11 +17,11 @@ ROWS_MAX = 1_000
 SERVICES_SHOWN = 20
 
 
-async def listeners(context: HandlerContext, request: ApiRequest) -> ApiResponse:
+async def listeners(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     """The first listeners to ``service``, or of all. Raises ``HTTPException`` for unknown parameters."""
     wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
-    revision, count, rows = context.node.registry.revision, 0, []
-    for reader in context.feed.readers:
+    revision, count, rows = deps.node.registry.revision, 0, []
+    for reader in deps.layer.feed.readers:
         if reader.services is not None and (wanted not in reader.services if wanted else not reader.services):
             continue
         count += 1
@@ -34,7 +35,7 @@ async def listeners(context: HandlerContext, request: ApiRequest) -> ApiResponse
                     "behind": max(0, revision - reader.revision),
                 }
             )
-    return context.told(request, {"count": count, "listeners": rows, "truncated": count > len(rows)})
+    return respond(deps.node, request, {"count": count, "listeners": rows, "truncated": count > len(rows)})
 
 
 def _address(client: Client) -> str | None:

@@ -14,15 +14,18 @@ services and continues from the revision of that answer.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 
 from artemis.api.config.settings import Consistency
-from artemis.api.http.context import HandlerContext
+from artemis.api.http.auth import authorize
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_number, read_parameters
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Dialect
-from artemis.api.protocols.artemis.watch.shared import NOW, Watches, read_asked, read_naming
+from artemis.api.protocols.artemis.watch.shared import BatchEncoder, read_asked, read_naming, subscribe
 from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.api.service.watches import NOW
 
 WAIT_MS = 30_000
 COMPACTED = "changes after since are no longer kept; read the services again"
@@ -33,36 +36,34 @@ _PARAMETERS = ("since", "services", "wait", "naming", "timeout-ms")
 class WatchPoll:
     """Handler of the long poll."""
 
-    def __init__(self, context: HandlerContext, watches: Watches) -> None:
-        self._context = context
-        self._node = context.node
-        self._watches = watches
+    def __init__(self, deps: Dependencies, encoders: Mapping[Dialect, BatchEncoder]) -> None:
+        self._deps = deps
+        self._node = deps.node
+        self._watches = deps.layer.watches
+        self._encoders = encoders
 
     async def get(self, request: ApiRequest) -> ApiResponse:
         """Answer when something has changed, or after ``wait`` milliseconds."""
         given = read_parameters(request.query, _PARAMETERS)
         asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
         request.dialect = read_naming(given.get("naming"), request.dialects)
-        options = self._context.options.read(request, names_revision=True)
-        most = self._context.settings.watch_wait_ms_max
+        options = self._deps.options.read(request, names_revision=True)
+        most = self._deps.settings.watch_wait_ms_max
         wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
         level: Consistency = "linearizable" if asked.since == NOW else "session"
-        since = await self._watches.reach(asked.since, options.timeout_ms)
-        with self._watches.subscribe(request.scope, since, asked.services) as subscription:
+        since = await self._watches.wait_for_revision(asked.since, options.timeout_ms)
+        with subscribe(self._deps, request.scope, since, asked.services) as subscription:
             got = await next_changes(subscription, request, wait_ms)
-        self._context.door.admit(request.scope, "read")  # the token may have ended meanwhile
+        authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have ended meanwhile
         if isinstance(got, Behind):
             return self._compacted(request.dialect, got, level)
-        self._watches.check_ready()
-        if not got.changes:
-            # No changes: either nothing happened, or this node does not hear of changes.
-            self._watches.check_well()
+        self._watches.check_health(idle=not got.changes)
         self._watches.counters.sent("poll", got)
-        body = b"".join(self._watches.encoders[request.dialect].pieces(b"{" + request.dialect.success, got))
+        body = b"".join(self._encoders[request.dialect].pieces(b"{" + request.dialect.success, got))
         return ApiResponse(body, "success", self._node.status(), got.revision, level)
 
     def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> ApiResponse:
-        self._watches.counters.lost(begun=False)
+        self._watches.counters.compacted += 1
         revision = self._node.registry.revision
         body = b'%b,"compacted":true,"oldest":%d,"revision":%d}' % (
             dialect.failed("watch", "data-not-found", COMPACTED)[:-1],

@@ -1,34 +1,27 @@
-"""Parts that the long poll and the stream share: parameters, encoding and counters.
-
-A client names the last revision it has seen (``since``), or ``now``, and the services to watch. It then gets every
-later change once and in order, with all changes of one log entry together. Each answer names the revision to continue
-from, at this node or any other. If this node has not reached ``since``, it catches up with the leader first.
-"""
+"""The parameters and the encoding that the long poll and the WebSocket watch share."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from typing import Literal, NamedTuple
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from typing import NamedTuple
 
 from starlette.types import Scope
 
-from artemis.api.http.cache import BoundedCache
-from artemis.api.http.context import JAVA, RUST, SNAKE, HandlerContext
-from artemis.api.http.errors import bad_request, shown
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.sockets import text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, Spoken, in_pieces
-from artemis.api.protocols.artemis.dialects.reading import whole_number
-from artemis.api.protocols.artemis.dialects.shapes import INT64_MAX
-from artemis.api.service.consistency import require_ready
+from artemis.api.protocols.artemis.dialects.snake import SNAKE
+from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.feed import Batch, Subscription
-from artemis.errors import Unavailable
+from artemis.api.service.text import shown, whole_number
+from artemis.api.service.validation import INT64_MAX
+from artemis.api.service.watches import NOW, Since
 from artemis.model import Change, canonical
 
 SERVICES_MAX = 1_000
 """Maximum number of services in one watch. A client with more has to watch all services."""
-NOW: Literal["now"] = "now"
-Since = int | Literal["now"]
 
 MESSAGES_BYTES_MAX = 1024 * 1024
 """Encoded messages kept: enough for batches that reach fast and slow readers at different times."""
@@ -89,96 +82,26 @@ def read_naming(value: object, spoken: Spoken) -> Dialect:
     raise bad_request(f"naming: must be snake or camel, not {shown(value)}")
 
 
-class WatchCounters:
-    """Counters since the start of the node, for the metrics."""
-
-    def __init__(self) -> None:
-        self.batches = {"poll": 0, "socket": 0}
-        self.changes = {"poll": 0, "socket": 0}
-        self.bookmarks = {"poll": 0, "socket": 0}
-        self.compacted = 0
-        """Watches that started at a compacted revision."""
-        self.resyncs = 0
-        """Watches that fell behind the oldest kept change."""
-
-    def lost(self, *, begun: bool) -> None:
-        """Count a watch that has to read the state again. ``begun``: it had received something before."""
-        if begun:
-            self.resyncs += 1
-        else:
-            self.compacted += 1
-
-    def sent(self, kind: Literal["poll", "socket"], batch: Batch) -> None:
-        """Count an answer or message."""
-        if batch.changes:
-            self.batches[kind] += 1
-            self.changes[kind] += len(batch.changes)
-        else:
-            self.bookmarks[kind] += 1
+def subscribe(
+    deps: Dependencies, scope: Scope, since: int, services: frozenset[str] | None
+) -> AbstractContextManager[Subscription]:
+    """Open the watch of a request or WebSocket. Entering it raises ``LimitReached`` if there is no memory for it."""
+    client = deps.budgets.client_of(scope)
+    return deps.layer.watches.subscribe(since, services, client, reloads=RELOADS in scope["headers"])
 
 
-class Watches:
-    """All watches of one node."""
-
-    def __init__(self, context: HandlerContext) -> None:
-        self._context = context
-        self._node = context.node
-        self.encoders: dict[Dialect, Encoder] = {each: Encoder(context, each) for each in (JAVA, SNAKE, RUST)}
-        self._open = set[Subscription]()
-        self.counters = WatchCounters()
-
-    async def reach(self, since: Since, timeout_ms: int) -> int:
-        """Wait until this node has the revision ``since``, and return where to subscribe. Raises ``Unavailable``."""
-        if since == NOW:
-            await self._node.barrier(timeout_ms=timeout_ms)
-            return self._node.registry.revision
-        self.check_well()
-        if since > self._node.registry.revision:
-            await self._node.barrier(timeout_ms=timeout_ms)
-            self.check_well()
-        # A revision that is missing after a barrier belongs to another cluster. -1 is before all retained changes.
-        return since if since <= self._node.registry.revision else -1
-
-    @contextmanager
-    def subscribe(self, scope: Scope, since: int, services: frozenset[str] | None) -> Iterator[Subscription]:
-        """The subscription of a request or socket. Raises ``LimitReached``."""
-        client, reloads = self._context.budgets.client_of(scope), RELOADS in scope["headers"]
-        with self._context.feed.subscribe(since, services, client, reloads=reloads) as subscription:
-            self._open.add(subscription)
-            try:
-                yield subscription
-            finally:
-                self._open.remove(subscription)
-
-    @property
-    def lag_revisions(self) -> int:
-        """Revisions that the slowest watch is behind."""
-        revision = self._node.registry.revision
-        return max((max(0, revision - subscription.revision) for subscription in self._open), default=0)
-
-    def check_ready(self) -> None:
-        """Raise ``Unavailable`` if the node lags or its state differs from that of its peers."""
-        require_ready(self._node.status())
-
-    def check_well(self) -> None:
-        """As ``check_ready``, and raise ``Unavailable`` without a leader: this node may hear of changes late."""
-        self.check_ready()
-        if not self._node.status().known_leader:
-            raise Unavailable("this node knows no leader", definite=True)
-
-
-class Encoder:
+class BatchEncoder:
     """Encodes changes in one dialect, once for all readers."""
 
-    def __init__(self, context: HandlerContext, dialect: Dialect) -> None:
-        self._context = context
+    def __init__(self, deps: Dependencies, dialect: Dialect) -> None:
+        self._deps = deps
         self._dialect = dialect
         self._messages = BoundedCache[tuple[int, ...], bytes](MESSAGES_BYTES_MAX, lambda _, frame: len(frame))
         self._encode = self._change
 
     def pieces(self, head: bytes, batch: Batch) -> list[bytes]:
         """A JSON object that begins with ``head`` and goes on with the batch."""
-        changes = [self._context.changes.one(self._encode, change) for change in batch.changes]
+        changes = [self._deps.change_cache.one(self._encode, change) for change in batch.changes]
         return in_pieces(head + b',"changes":[', changes, b'],"revision":%d}' % batch.revision)
 
     def message(self, batch: Batch) -> bytes:
@@ -189,11 +112,11 @@ class Encoder:
         message = self._messages.get(key)
         if message is None:
             message = self._message(batch)
-            self._messages.keep(key, message)
+            self._messages.put(key, message)
         return message
 
     def _message(self, batch: Batch) -> bytes:
         return text_frame(*self.pieces(b'{"type":"changes"', batch))
 
     def _change(self, change: Change) -> bytes:
-        return self._dialect.change(change, self._context.epoch_offset_ms())
+        return self._dialect.change(change, self._deps.layer.clock.offset_ms())

@@ -19,6 +19,7 @@ another node from the last revision it got.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from functools import partial
 
 import orjson
@@ -27,16 +28,24 @@ from starlette.types import Message, Scope
 from starlette.websockets import WebSocketDisconnect
 from websockets.frames import CloseCode
 
-from artemis.api.http.context import HandlerContext
-from artemis.api.http.errors import bad_request, shown
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import query_of
 from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, Spoken
 from artemis.api.protocols.artemis.dialects.bounds import bounded
-from artemis.api.protocols.artemis.watch.shared import SERVICES_MAX, Asked, Watches, read_asked, read_naming
+from artemis.api.protocols.artemis.watch.shared import (
+    SERVICES_MAX,
+    Asked,
+    BatchEncoder,
+    read_asked,
+    read_naming,
+    subscribe,
+)
 from artemis.api.server.limits import LimitReached
 from artemis.api.service.feed import Behind, Subscription
+from artemis.api.service.text import shown
 from artemis.errors import Unavailable
 
 _PARAMETERS = ("since", "services", "naming")
@@ -46,9 +55,10 @@ _FIELDS = ("type", "since", "services")
 class WatchSocket:
     """Serves each socket with a task that reads and another that writes."""
 
-    def __init__(self, context: HandlerContext, watches: Watches) -> None:
-        self._context = context
-        self._watches = watches
+    def __init__(self, deps: Dependencies, encoders: Mapping[Dialect, BatchEncoder]) -> None:
+        self._deps = deps
+        self._watches = deps.layer.watches
+        self._encoders = encoders
 
     def handler(self, spoken: Spoken) -> SocketHandler:
         """The handler for a path with these dialects."""
@@ -73,8 +83,8 @@ class WatchSocket:
     async def _write(self, socket: ApiSocket, dialect: Dialect, asked: Asked) -> None:
         """Stream until nothing more can be said of this subscription. The reader then waits for the client."""
         try:
-            since = await self._watches.reach(asked.since, self._context.settings.request_timeout_ms)
-            with self._watches.subscribe(socket.scope, since, asked.services) as subscription:
+            since = await self._watches.wait_for_revision(asked.since, self._deps.settings.request_timeout_ms)
+            with subscribe(self._deps, socket.scope, since, asked.services) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
             socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
@@ -86,25 +96,25 @@ class WatchSocket:
             raise
 
     async def _stream(self, socket: ApiSocket, dialect: Dialect, subscription: Subscription) -> None:
-        feed, watches, since = self._context.feed, self._watches, subscription.revision
-        bookmark_s = self._context.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
+        feed, watches, since = self._deps.layer.feed, self._watches, subscription.revision
+        bookmark_s = self._deps.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
         begun = False
         while not feed.draining:
             got = await subscription.next(bookmark_s if begun else 0)
             if isinstance(got, Behind):
-                watches.counters.lost(begun=begun)
+                watches.counters.resyncs += begun
+                watches.counters.compacted += not begun
                 lost = {"type": "resync" if begun else "compacted", "oldest": got.oldest, "revision": feed.revision}
                 await socket.send_frame(text_frame(orjson.dumps(lost)))
                 return
             if not begun:
                 await socket.send_frame(text_frame(b'{"type":"subscribed","revision":%d}' % since))
-            watches.check_ready()
+            watches.check_health(idle=begun and not got.changes)
             if got.changes:
                 await socket.wait_writable()
-                socket.connection.write_frame(watches.encoders[dialect].message(got))
+                socket.connection.write_frame(self._encoders[dialect].message(got))
                 watches.counters.sent("socket", got)
             elif begun:
-                watches.check_well()
                 await socket.send_frame(text_frame(b'{"type":"bookmark","revision":%d}' % got.revision))
                 watches.counters.sent("socket", got)
             begun = True

@@ -8,16 +8,13 @@ services with a logical instance there. It must not be refused, so they count wh
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Hashable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Hashable, Iterable, Iterator
 from itertools import accumulate
 
 from msgspec.msgpack import encode
 
-from artemis.api.protocols.artemis.management.bodies import Refused
+from artemis.api.service.errors import Rejected
 from artemis.commands import Manage
-from artemis.errors import Unavailable
 from artemis.management.edits import (
     REMOVING,
     Begin,
@@ -40,6 +37,8 @@ from artemis.management.plane import Management
 from artemis.management.routing import Name
 from artemis.model import canonical
 
+ITEMS_MAX = 1_000
+"""Rows that one request may change. Every node applies them without yielding, which takes up to 40 ms."""
 WRITTEN_BYTES_MAX = 2 * 1024 * 1024
 ROUTED_BYTES = 400
 """Counted for each rule, link and logical instance in routes, beside its size."""
@@ -47,29 +46,27 @@ LOGICAL_MAX = 50_000
 """Logical instances of all services. An operation on a machine looks at each."""
 
 
-@asynccontextmanager
-async def in_turn(lock: asyncio.Lock, timeout_ms: int) -> AsyncIterator[None]:
-    """One change at a time: several would be checked against the same state, and applied in the same entry."""
-    try:
-        async with asyncio.timeout(timeout_ms / 1000):
-            await lock.acquire()
-    except TimeoutError:
-        raise Unavailable("other changes of the management plane took the whole time budget", definite=True) from None
-    try:
-        yield
-    finally:
-        lock.release()
+def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
+    """All of ``edits``. Raises ``Rejected`` if they are too many."""
+    found: list[Edit] = []
+    things = 0
+    for edit in edits:
+        things += len(edit.instance_ids) if isinstance(edit, PutMembers | DeleteMembers) else 1
+        if things > ITEMS_MAX:
+            raise Rejected(f"one request must not change more than {ITEMS_MAX} things")
+        found.append(edit)
+    return tuple(found)
 
 
-def check_work(command: Manage, management: Management) -> None:
-    """Raise ``Refused`` if ``command`` would write too much in this state. Nothing is too large to shrink."""
+def check_cost(command: Manage, management: Management) -> None:
+    """Raise ``Rejected`` if ``command`` would write too much in this state. Nothing is too large to shrink."""
     logical = management.routing.logical
     put = [edit for edit in command.edits if isinstance(edit, PutLogical)]
     added = sum(_row_of(edit, management)[0] not in logical for edit in put)
     if added and len(logical) + added > LOGICAL_MAX:
-        raise Refused(f"serviceInstances: the registry has room for {LOGICAL_MAX} logical instances")
+        raise Rejected(f"serviceInstances: the registry has room for {LOGICAL_MAX} logical instances")
     if any(written > WRITTEN_BYTES_MAX for written in accumulate(_written(command, management))):
-        raise Refused(
+        raise Rejected(
             f"one request must not write more than {WRITTEN_BYTES_MAX} bytes, and each change writes the reason, its "
             "whole group, rule or list of operations, and the routes of its service and of all that have logical "
             "instances at the same addresses; send fewer at once"

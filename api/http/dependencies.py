@@ -1,0 +1,40 @@
+"""The objects that the handlers of one node share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.cache import EncodedChanges, EncodedServices
+from artemis.api.http.options import OptionReader
+from artemis.api.http.rate_limits import RateLimits
+from artemis.api.server.limits import Budgets
+from artemis.api.service.auth import Authorizer
+from artemis.api.service.filters import DiscoveryFilters
+from artemis.api.service.layer import ServiceLayer
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+
+
+class Dependencies:
+    """The service layer, and the limits and caches of the HTTP side. It holds no logic."""
+
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        settings: HttpSettings,
+        now_ms: Callable[[], int],
+        filters: DiscoveryFilters | None = None,
+        authorizer: Authorizer | None = None,
+    ) -> None:
+        """``now_ms``: the wall clock."""
+        percent = settings.client_percent_max
+        self.node = node
+        """For reading the applied state and the status. Anything that waits or writes goes through ``layer``."""
+        self.settings = settings
+        self.budgets = Budgets(settings.held_bytes_max, percent, settings.client_percent_exempt)
+        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.budgets.memory)
+        self.options = OptionReader(settings)
+        self.limits = RateLimits(settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent)
+        self.filters = filters
+        self.service_cache = EncodedServices(settings.cache_bytes_max, filters)
+        self.change_cache = EncodedChanges(settings.change_cache_bytes_max)

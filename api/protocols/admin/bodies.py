@@ -1,0 +1,51 @@
+"""Request and response bodies of the operator routes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TypeVar, get_args
+
+import msgspec
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.artemis.dialects.snake import camel
+from artemis.api.protocols.common.responses import read_response
+
+Fields = dict[str, object]
+"""A JSON object with camelCase keys. The dialect of the client respells them."""
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+async def parse_body(request: ApiRequest, settings: HttpSettings, schema: type[S]) -> S:
+    """Parse a body strictly. Raises ``HTTPException`` (400), which names the invalid field.
+
+    Unknown fields are errors: with a misspelled ``dry_run``, a pull-out would be executed.
+    """
+    content = (await request.read_json(settings.body_bytes_max)).content
+    try:
+        return msgspec.json.decode(content, type=schema)
+    except msgspec.ValidationError as exc:
+        problem, _, path = str(exc).partition(" - at `$")
+        where = path.strip("`.")
+        if "unknown field" in problem:
+            inner = next((field.type for field in msgspec.structs.fields(schema) if field.name == where), None)
+            names = (get_args(inner)[0] if inner else schema).__struct_fields__
+            problem += f"; the fields are {', '.join(names)}"
+        raise bad_request(f"{where or 'body'}: {problem[0].lower()}{problem[1:]}") from exc
+    except (msgspec.DecodeError, UnicodeDecodeError) as exc:
+        raise bad_request(f"body: must be a JSON object ({exc})") from exc
+
+
+def to_fields(values: Mapping[str, object]) -> Fields:
+    """Convert the attributes of a result of the service layer to JSON fields."""
+    return {camel(name): value for name, value in values.items()}
+
+
+async def report(deps: Dependencies, request: ApiRequest, query: Callable[[], Awaitable[Fields]]) -> ApiResponse:
+    """Wait for the consistency that ``request`` asks for, then respond with the result of ``query``."""
+    read = await deps.layer.consistency.wait(deps.options.read(request))
+    return read_response(read, request.dialect.reported(await query()))

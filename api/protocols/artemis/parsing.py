@@ -1,0 +1,35 @@
+"""Parses requests in any dialect. The spelling of a request selects the dialect of its response."""
+
+from __future__ import annotations
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.http.requests import ApiRequest
+from artemis.api.protocols.artemis.dialects import Dialect
+from artemis.api.protocols.artemis.dialects.bodies import ServiceBody, WriteBody, read_place, read_query, read_write
+from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
+from artemis.api.protocols.artemis.dialects.reading import Naming
+from artemis.api.protocols.artemis.dialects.snake import SNAKE
+
+
+def select_dialect(request: ApiRequest, naming: Naming | None) -> Dialect:
+    """Set and return the dialect of the response. Without a ``naming``, the default of the path stays."""
+    if naming is not None:
+        request.dialect = SNAKE if naming == "snake" else request.dialects.camel
+    return request.dialect
+
+
+async def parse_scope(request: ApiRequest, settings: HttpSettings) -> ServiceBody:
+    """Parse the client's region and zone from the body or, with GET, the query. Raises ``HTTPException``."""
+    if request.method == "GET":
+        body = read_query(request.query)
+    else:
+        body = read_place(await request.read_json(settings.body_bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
+    select_dialect(request, body.naming)
+    return body
+
+
+async def parse_write(request: ApiRequest, settings: HttpSettings) -> WriteBody:
+    """Parse the instances or keys of a write. Raises ``HTTPException``."""
+    body = await read_write(await request.read_json(settings.body_bytes_max, settings.items_max, VALUES_PER_INSTANCE))
+    select_dialect(request, body.naming)
+    return body

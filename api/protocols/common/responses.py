@@ -1,0 +1,108 @@
+"""Turns results and errors of the service layer into HTTP responses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Literal
+
+from starlette.exceptions import HTTPException
+
+from artemis.api.config.settings import Consistency
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import error_body
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Refusal, write_failed
+from artemis.api.protocols.artemis.dialects import WRITES, Code, Kind
+from artemis.api.protocols.artemis.dialects.java import Java
+from artemis.api.service.cluster import health_of
+from artemis.api.service.consistency import ReadResult
+from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.text import shown
+from artemis.errors import ArtemisError, RequestIdReused, Unavailable
+
+Plane = Literal["registry", "discovery"]
+
+_CODES: Mapping[type[ArtemisError], Code] = {RequestIdReused: "request-id-reused", PermissionDenied: "no-permission"}
+_STATUS_CODES: Mapping[type[Exception], HTTPStatus] = {
+    PermissionDenied: HTTPStatus.FORBIDDEN,
+    NotFound: HTTPStatus.NOT_FOUND,
+    StateConflict: HTTPStatus.CONFLICT,
+}
+
+
+def respond(
+    node: ReplicatedRegistry, request: ApiRequest, fields: Mapping[str, object], level: Consistency | None = None
+) -> ApiResponse:
+    """A success with ``fields`` in the client's dialect, describing the current state of ``node``."""
+    return ApiResponse(request.dialect.reported(fields), "success", node.status(), node.registry.revision, level)
+
+
+def read_response(
+    read: ReadResult, body: bytes, *rest: bytes, headers: Sequence[tuple[bytes, bytes]] = ()
+) -> ApiResponse:
+    """A success whose body, given in one or more pieces, was computed from the state that ``read`` describes."""
+    return ApiResponse(body, "success", read.status, read.revision, read.level, headers, rest=rest)
+
+
+def error_response(deps: Dependencies, kind: Kind, request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
+    """The response to a failed request in a dialect of Artemis: usually HTTP 200 with a code in the body."""
+    is_write, dialect = kind in WRITES, request.dialect
+    if isinstance(exc, ArtemisError):
+        plane: Plane = "registry" if is_write else "discovery"
+        exc = refusal_for(deps, exc, plane if isinstance(dialect, Java) else None)
+    return ApiResponse(
+        dialect.failed(kind, exc.code, exc.message),
+        exc.code,
+        deps.node.status(),
+        deps.node.registry.revision,
+        exc.consistency,
+        exc.headers + (NOT_APPLIED if exc.definite else UNKNOWN) if is_write else exc.headers,
+        dialect.http_statuses.get(exc.code, HTTPStatus.OK),
+    )
+
+
+def status_response(deps: Dependencies, _kind: Kind, request: ApiRequest, exc: ArtemisError) -> ApiResponse:
+    """The response to a failed request where errors are HTTP status codes. May raise ``HTTPException``."""
+    if type(exc) in _STATUS_CODES:
+        raise HTTPException(_STATUS_CODES[type(exc)], exc.message)
+    refusal, node = refusal_for(deps, exc), deps.node
+    status_code = HTTPStatus.SERVICE_UNAVAILABLE if isinstance(exc, Unavailable) else HTTPStatus.BAD_REQUEST
+    body = error_body(HTTPException(status_code, refusal.message), request.scope["path"], deps.layer.clock.now_ms())
+    outcome = NOT_APPLIED if exc.definite else UNKNOWN
+    return ApiResponse(body, refusal.code, node.status(), node.registry.revision, None, outcome, status_code)
+
+
+def http_error(exc: ArtemisError) -> HTTPException:
+    """The HTTP error for a failed administrative change. It says whether the change may still happen."""
+    unavailable = isinstance(exc, Unavailable)
+    status_code = (
+        HTTPStatus.SERVICE_UNAVAILABLE if unavailable else _STATUS_CODES.get(type(exc), HTTPStatus.BAD_REQUEST)
+    )
+    text = exc.message if exc.definite else f"{exc.message}; the change may still happen"
+    return write_failed(status_code, text, definite=exc.definite)
+
+
+def refusal_for(deps: Dependencies, exc: ArtemisError, plane: Plane | None = None) -> Refusal:
+    """The code and message for an error. With a ``plane``, the message starts as Java clients expect."""
+    if not isinstance(exc, Unavailable):
+        return Refusal(_CODES.get(type(exc), "bad-request"), exc.message)
+    message = "; ".join((exc.message, *deps.node.status().reasons))
+    if plane is not None:
+        message = f"{_not_up(deps, plane)} {message}"
+    if not exc.definite:
+        message += "; the outcome is unknown: the write may have happened or may still happen"
+    return Refusal("service-unavailable", message, definite=exc.definite)
+
+
+def _not_up(deps: Dependencies, plane: Plane) -> str:
+    """The message of the Java server, including its typo."""
+    status, settings = deps.node.status(), deps.settings
+    member, health = deps.node.registry.members.get(status.node_id), health_of(status)[status.node_id]
+    node = "/".join(part or "null" for part in (settings.region_id, settings.zone_id, member and member.url))
+    return (
+        f"Serivce {plane} is not in up state. Current status: {{ node: {node}, status: {health.status}, "
+        f"canServiceRegistry: {shown(health.can_service_registry)}, "
+        f"canServiceDiscovery: {shown(health.can_service_discovery)} }}"
+    )

@@ -1,0 +1,84 @@
+"""The members of the cluster: their health as this node sees it (``java-http.md`` 8), changes, and backups.
+
+Of another member, a node knows whether it is connected and what it reports about its state (``consensus.digests``). A
+connection alone is not enough: a member that lags, or whose state has diverged, is connected too.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.service.consistency import LAG_MS_MAX, ReadConsistency, ReadOptions, ReadResult, is_current
+from artemis.api.service.context import CallContext
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.consensus.members import Change
+from artemis.consensus.status import NodeStatus
+from artemis.errors import Unavailable
+from artemis.model import Member
+
+
+class MemberHealth(NamedTuple):
+    """Whether a member serves writes and reads. A flag is None if it is unknown."""
+
+    status: Literal["up", "down", "unknown"]
+    can_service_registry: bool | None
+    can_service_discovery: bool | None
+
+
+UNKNOWN = MemberHealth("unknown", None, None)
+_REPORTED = {True: MemberHealth("up", True, True), False: MemberHealth("down", False, False), None: UNKNOWN}
+
+
+def health_of(status: NodeStatus) -> dict[str, MemberHealth]:
+    """The health of every member by node id, starting with the node whose ``status`` is given."""
+    own = MemberHealth(
+        # Java clients cache a node list for minutes, even one from a partitioned node. They ignore an empty list.
+        "up" if is_current(status) else "down",
+        # Without a leader the node rejects writes but serves stale reads.
+        status.ready and status.known_leader,
+        status.ready,
+    )
+    # Peers are compared with this node. If it is partitioned, those on its side would look current.
+    can_tell = status.known_leader or status.apply_lag_ms <= LAG_MS_MAX
+    peers = {peer.node_id: _REPORTED[peer.serves] if peer.connected and can_tell else UNKNOWN for peer in status.peers}
+    return {status.node_id: own, **peers}
+
+
+class ClusterService:
+    """Operations on the cluster itself."""
+
+    def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, consistency: ReadConsistency) -> None:
+        self._node = node
+        self._settings = settings
+        self._consistency = consistency
+
+    def serving_members(self, region_id: str | None, zone_id: str | None) -> list[Member]:
+        """The members that a client in this region and zone can use, those in the zone of this node first.
+
+        It never waits, because clients ask most when the cluster is unhealthy.
+        """
+        settings = self._settings
+        up = {node_id for node_id, health in health_of(self._node.status()).items() if health.status == "up"}
+        members = [member for node_id, member in self._node.registry.members.items() if node_id in up]
+        if not settings.any_zone:
+            members = [each for each in members if (each.region_id, each.zone_id) == (region_id, zone_id)]
+        return sorted(members, key=lambda member: (member.zone_id != settings.zone_id, member.node_id))
+
+    async def change_members(self, call: CallContext, change: Change) -> None:
+        """Commit a membership change, which is idempotent. Raises ``InvalidInput`` or ``Unavailable``."""
+        await self._node.change_members(change, timeout_ms=call.deadline.remaining_ms())
+
+    async def prepare_backup(self, options: ReadOptions) -> ReadResult:
+        """Wait until the state may be backed up. Raises ``Unavailable``.
+
+        Unlike other reads, a stale backup is allowed on a node that is not ready: it may be the last one with data.
+        """
+        if options.consistency != "stale":
+            return await self._consistency.wait(options)
+        status, registry = self._node.status(), self._node.registry
+        if status.quarantined:
+            raise Unavailable("the state of this node differs from that of the others", definite=True)
+        if not registry.applied_index:
+            raise Unavailable("this node has no data", definite=True)
+        return ReadResult(status, "stale", registry.revision)

@@ -1,0 +1,229 @@
+"""Explains why an instance is missing from lookups, or is not as expected."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from difflib import get_close_matches
+from typing import NamedTuple
+
+from artemis.api.service.clock import WallClock
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.traffic import PULL_OUT
+from artemis.management.model import Operation, Target
+from artemis.model import Change, Instance, InstanceKey, Record, canonical, is_available
+from artemis.registry import Registry
+
+FINDINGS_MAX = 100
+NAME_CHARACTERS_MAX = 100
+"""Longer names are not compared: the time grows with the square of their length."""
+
+
+class Finding(NamedTuple):
+    """One explanation. ``code`` is for programs, ``text`` for people."""
+
+    code: str
+    text: str
+    key: InstanceKey | None = None
+
+
+async def _closest_name(wanted: str, names: Sequence[str]) -> str | None:
+    """The name that is most similar to ``wanted``, if any is close."""
+    if len(wanted) > NAME_CHARACTERS_MAX:
+        return None
+    close: list[str] = []
+    async for some in slices(names, HEAVY_BATCH_SIZE):
+        close += get_close_matches(wanted, [name for name in some if len(name) <= NAME_CHARACTERS_MAX], n=1, cutoff=0.8)
+    return next(iter(get_close_matches(wanted, close, n=1, cutoff=0.8)), None)
+
+
+class Diagnosis:
+    """One search of the applied state. The caller has waited for the consistency that it needs.
+
+    The search stops soon after ``FINDINGS_MAX`` findings, so a longer result is incomplete.
+    """
+
+    def __init__(self, registry: Registry, clock: WallClock, region_id: str | None, zone_id: str | None) -> None:
+        """``region_id`` and ``zone_id``: where the client looks, if that is known."""
+        self._registry = registry
+        self._location = canonical(region_id), canonical(zone_id)
+        self._offset_ms = clock.offset_ms()
+
+    async def of_instance(self, service: str, instance: str) -> list[Finding]:
+        """Everything that is known about an instance, in all regions."""
+        service_id, instance_id = canonical(service), canonical(instance)
+        view = self._registry.whole_service(service_id)
+        records = () if view is None else view.all_records
+        keys = [record.key for record in records if record.instance_id == instance_id]
+        findings = await self._of_registered(keys) or [
+            *await self._removals(lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id)),
+            *self._pending_pull_outs(Target("instance", "", service_id, name=instance_id)),
+        ]
+        if not any(finding.key for finding in findings):
+            findings.insert(0, await self._unknown(service, instance))
+        return findings
+
+    async def of_machine(self, address: str) -> list[Finding]:
+        """Everything that is known about the instances that are or were at an IP address."""
+        ip = canonical(address)
+        findings = await self._of_registered(self._registry.at_machine(ip, FINDINGS_MAX + 1)) or [
+            *await self._moved_from(ip),
+            *await self._removals(lambda _, at: canonical(at) == ip),
+            *self._pending_pull_outs(Target("server", "", name=ip)),
+        ]
+        if not any(finding.key for finding in findings):
+            findings.insert(0, self._never_seen(f"No instance has registered with the address {address}"))
+        return findings
+
+    async def _unknown(self, service: str, instance: str) -> Finding:
+        """The finding for an instance without any trace. Its name may be misspelled."""
+        view = self._registry.whole_service(service)
+        if view is None:
+            names, wanted, what = [each.service_id for each in self._registry.services()], service, "service"
+        else:
+            names = [record.instance_id for record in view.all_records]
+            wanted, what = instance, f"instance of {view.service_id}"
+        if similar := await _closest_name(wanted, names):
+            return Finding("other-spelling", f"There is no {what} {wanted!r}, but {similar!r}.")
+        return self._never_seen(f"No instance {instance!r} of {service!r} has registered")
+
+    def _never_seen(self, sentence: str) -> Finding:
+        since_ms = self._registry.tombstones.complete_since_ms
+        return Finding(
+            "never-seen", f"{sentence}, at least since {_format_time(since_ms)}." if since_ms else f"{sentence}."
+        )
+
+    async def _of_registered(self, keys: Sequence[InstanceKey]) -> list[Finding]:
+        """The findings for registered instances."""
+        some = dict.fromkeys(keys[: FINDINGS_MAX + 1])
+        moves = await self._latest_moves(set(some)) if some else {}
+        records = filter(None, map(self._registry.find, some))  # some may have ended meanwhile
+        return [finding for record in records for finding in self._of_record(record, moves)]
+
+    def _of_record(self, record: Record, moves: Mapping[InstanceKey, str]) -> Iterator[Finding]:
+        """Why a registered instance may not be found. ``moves``: see ``_latest_moves``."""
+        instance, key = record.instance, record.key
+        found = [*self._elsewhere(instance), *self._pull_outs(instance, key)]
+        if not is_available(instance):
+            text = f"Its status is {instance.status!r}, and most clients take only instances that are up."
+            found.append(("not-up", text))
+        listed = "It is listed, " if not found else "It is registered, "
+        term = self._registry.lease(record.lease_id)
+        assert term is not None
+        renewed = self._time(term.renewed_ms)
+        view = self._registry.whole_service(key.service_id)
+        if view is not None and record.lease_id in view.held:
+            text = f"{listed}but silent since {renewed}. Protection against mass eviction keeps it for now."
+            found.append(("held", text))
+        elif key in moves:
+            found.append(("replaced", f"{listed}but not by the process at {moves[key]}"))
+        elif not found:
+            found.append(("listed", f"It is listed at {_address(instance)}, and last renewed its lease at {renewed}."))
+        yield from (Finding(code, text, key) for code, text in found)
+
+    def _elsewhere(self, instance: Instance) -> Iterator[tuple[str, str]]:
+        region_id, zone_id = self._location
+        if region_id and canonical(instance.region_id) != region_id:
+            yield "other-region", f"It is in region {instance.region_id!r}, not {region_id!r}."
+        elif zone_id and canonical(instance.zone_id) != zone_id:
+            yield "other-zone", f"It is in zone {instance.zone_id!r}, not {zone_id!r}."
+
+    def _pull_outs(self, instance: Instance, key: InstanceKey) -> Iterator[tuple[str, str]]:
+        for held in self._registry.management.hiding(instance, key):
+            for operation in held.operations:
+                yield "pulled-out", self._operation(held.target, operation)
+
+    def _pending_pull_outs(self, wanted: Target) -> Iterator[Finding]:
+        """The pull-outs that will apply to an instance when it registers. ``wanted`` is canonical, in any region."""
+        for target, held in self._registry.management.operations.items():
+            if (target.kind, target.service_id, target.name) == (wanted.kind, wanted.service_id, wanted.name):
+                for operation in held.operations:
+                    yield Finding("pulled-out", self._operation(held.target, operation).replace("Its", "The", 1))
+
+    def _operation(self, target: Target, operation: Operation) -> str:
+        by = operation.by
+        what = {
+            "instance": "The instance",
+            "server": f"Its machine {target.name}",
+            "zone": f"Its zone {target.zone_id!r}",
+            "group": f"Its group {target.name!r}",
+        }[target.kind]
+        text = f"{what} was pulled out by {by.operator_id or 'somebody'} at {_format_time(by.at_ms)}"
+        if operation.name != PULL_OUT:
+            text += f" for {operation.name!r}"
+        if operation.until_ms is not None:
+            text += f", until {self._time(operation.until_ms)}"
+        return f"{text}: {by.reason}" if by.reason else f"{text}."
+
+    async def _latest_moves(self, wanted: set[InstanceKey]) -> dict[InstanceKey, str]:
+        """Describe the previous address of each instance whose last change replaced it.
+
+        Removes each key from ``wanted`` once its last change is known.
+        """
+        moves: dict[InstanceKey, str] = {}
+        newer: dict[InstanceKey, Change] = {}
+        async for some in slices(self._registry.history()[::-1]):
+            for change in some:
+                key = change.key
+                if key not in wanted:
+                    continue
+                if key in newer:
+                    by = f" from {newer[key].address}" if newer[key].address else ""
+                    moves[key] = (
+                        f"{_address(change.instance)}: another one registered{by} at {_format_time(newer[key].at_ms)}."
+                    )
+                    wanted.remove(key)
+                elif change.because == "replaced":
+                    newer[key] = change
+                else:
+                    wanted.remove(key)
+            if not wanted:
+                break
+        return moves
+
+    async def _moved_from(self, ip: str) -> list[Finding]:
+        """Instances that were at this address lately and are registered at another one now."""
+        moved: dict[InstanceKey, None] = {}
+        async for some in slices(self._registry.history()):
+            moved.update(
+                [(each.key, None) for each in some if each.type != "reload" and canonical(each.instance.ip) == ip]
+            )
+        findings: list[Finding] = []
+        for key in moved:
+            record = self._registry.find(key)
+            if record is not None:
+                text = f"It was at {ip}. Since then it has registered at {_address(record.instance)}."
+                findings.append(Finding("replaced", text, key))
+        return findings
+
+    async def _removals(self, wanted: Callable[[InstanceKey, str | None], bool]) -> list[Finding]:
+        findings: dict[InstanceKey, Finding] = {}
+        # Before log format 4 a removal left only its change, without a cause.
+        async for some in slices(self._registry.history()):
+            for change in some:
+                findings.pop(change.key, None)
+                if change.type == "delete" and change.because is None and wanted(change.key, change.instance.ip):
+                    text = f"It expired or was unregistered at {self._time(change.clock_ms)}."
+                    findings[change.key] = Finding("removed", text, change.key)
+        for key, row in self._registry.tombstones.items():
+            if not wanted(key, row.ip):
+                continue
+            ended, renewed = _format_time(row.at_ms), _format_time(row.at_ms - row.silent_ms)
+            if row.because == "expired":
+                text = f"Its lease ended at {ended}, because it was last renewed at {renewed}."
+            else:
+                text = f"It was unregistered at {ended} by {row.address or 'its owner'}."
+            findings[key] = Finding(row.because, text, key)
+        return list(findings.values())
+
+    def _time(self, clock_ms: int) -> str:
+        return _format_time(clock_ms + self._offset_ms)
+
+
+def _address(instance: Instance) -> str:
+    return f"{instance.ip}:{instance.port}" if instance.ip else instance.url or "an unknown address"
+
+
+def _format_time(at_ms: int) -> str:
+    """Format a time as ``2026-12-21 05:10:03 UTC``. 0 means that it is unknown."""
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC" if at_ms else "an unknown time"

@@ -1,0 +1,73 @@
+"""Lookups: which services and instances a client sees."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadResult
+from artemis.api.service.errors import PermissionDenied
+from artemis.api.service.placement import Placement
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import slices
+from artemis.catalog.services import ServiceView
+from artemis.model import Change, Compacted
+
+
+class DiscoveryService:
+    """The reads of applications. Methods that take ``ReadOptions`` raise ``Unavailable`` if those cannot be met.
+
+    ``region_id`` and ``zone_id`` are those of the client. They are no filter: a client that this node does not serve
+    gets ``PermissionDenied``, and any other sees all instances.
+    """
+
+    def __init__(self, node: ReplicatedRegistry, consistency: ReadConsistency, placement: Placement) -> None:
+        self._node = node
+        self._consistency = consistency
+        self._placement = placement
+
+    async def lookup(
+        self, options: ReadOptions, service_ids: Sequence[str], region_id: str | None, zone_id: str | None
+    ) -> tuple[ReadResult, dict[str, ServiceView]]:
+        """Frozen views of the services that exist, by the ids as given, without pulled-out instances."""
+        read = await self._consistency.wait(options)
+        self._placement.check(region_id, zone_id)
+        service = self._node.registry.service
+        return read, {name: view.frozen() for name in service_ids if (view := service(name)) is not None}
+
+    async def list_services(self, options: ReadOptions) -> tuple[ReadResult, Iterable[ServiceView]]:
+        """Frozen views of all services, without pulled-out instances."""
+        return await self._consistency.wait(options), self._node.registry.services()
+
+    def check_region(self, region_id: str | None) -> None:
+        """Raise ``PermissionDenied`` unless this node serves the region."""
+        if mismatch := self._placement.region_mismatch(region_id):
+            raise PermissionDenied(mismatch)
+
+    async def changes_since(
+        self, options: ReadOptions, revision: int
+    ) -> tuple[ReadResult, Sequence[Change] | Compacted]:
+        """All changes after ``revision``, in order, or ``Compacted`` if the client has to read the whole state."""
+        if options.consistency == "session" and revision > self._node.registry.revision:
+            # Either this node lags, or the revision belongs to another cluster. Only a barrier tells which.
+            options = options._replace(consistency="linearizable")
+        read = await self._consistency.wait(options)
+        if read.level == "stale":
+            self._consistency.require_revision(revision)
+        registry = self._node.registry
+        # A revision from the future is from another cluster, or is a timestamp as the Java and Rust servers used.
+        return read, registry.changes_since(revision) if 0 < revision <= read.revision else Compacted(
+            registry.changes_oldest
+        )
+
+    async def services_with_pulled_out(self) -> list[ServiceView]:
+        """Frozen views of all services that have instances now, for protocols that show pulled-out instances.
+
+        In these views, ``held`` contains the leases of the pulled-out instances.
+        """
+        services = self._node.registry.frozen_services()
+        return [service.with_hidden() async for chunk in slices(services) for service in chunk if len(service)]
+
+    def service_with_pulled_out(self, service_id: str) -> ServiceView | None:
+        """The view of one service as in ``services_with_pulled_out``, or None if it has no instances."""
+        service = self._node.registry.whole_service(service_id)
+        return service.with_hidden() if service else None

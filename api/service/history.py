@@ -1,0 +1,173 @@
+"""The history of instances and pull-outs, newest first.
+
+It merges three sources with different retention:
+
+- the change log, which is short (``artemis.changes``),
+- the last removal of each instance that is not registered now (``artemis.catalog.tombstones``),
+- the operation log, which is long (``artemis.management.operation_log``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Set
+from operator import attrgetter
+from typing import NamedTuple, TypeVar
+
+from msgspec import UNSET, UnsetType
+
+from artemis.api.service.clock import WallClock
+from artemis.api.service.slicing import Slicer, slices, weight
+from artemis.api.service.traffic import PULL_OUT
+from artemis.catalog.tombstones import Tombstone
+from artemis.management.model import GroupOperation, LogRow, Target
+from artemis.model import Change, InstanceKey, canonical
+from artemis.registry import Registry
+
+_WITHOUT_CAUSE = {"new": "registered", "change": "changed", "delete": "removed"}
+"""Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
+
+R = TypeVar("R")
+
+
+class HistoryQuery(NamedTuple):
+    """Selects events. The ids are canonical, and an empty one matches everything."""
+
+    service_id: str
+    instance_id: str
+    since_ms: int
+    limit: int
+
+    def matches(self, service_id: str, instance_id: str) -> bool:
+        """Whether the query selects an instance. Its ids may be in any case."""
+        return (not self.service_id or canonical(service_id) == self.service_id) and (
+            not self.instance_id or canonical(instance_id) == self.instance_id
+        )
+
+
+class InstanceEvent(NamedTuple):
+    """A registration, change or removal. ``at`` is in milliseconds since 1970, ``address`` is the client's."""
+
+    at: int
+    event: str
+    region_id: str | None
+    zone_id: str | UnsetType | None
+    """Unset if only the record of the removal is left, which has no zone."""
+    service_id: str
+    instance_id: str
+    ip: str | None
+    address: str | None
+    in_traffic: bool
+
+
+class OperatorEvent(NamedTuple):
+    """A pull-out or bring-back. ``operation`` is its name, if that is not the default."""
+
+    at: int
+    event: str
+    target: Target
+    operation: str | None
+    by: str
+    reason: str | None
+    address: str | None
+
+
+Event = InstanceEvent | OperatorEvent
+
+
+class History(NamedTuple):
+    """The newest events that match a query."""
+
+    events: list[Event]
+    truncated: bool
+    complete_since_ms: int
+    """The time from which every change is known; 0 if none was dropped yet."""
+
+
+async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery) -> History:
+    """Search the applied state. The caller has waited for the consistency that it needs."""
+    changes, offset_ms = registry.history(), clock.offset_ms()
+    complete_since_ms = 0
+    if registry.changes_oldest:
+        complete_since_ms = _time_of(changes[0], offset_ms) if changes else clock.now_ms()
+    events = await _events(query, registry, changes, offset_ms)
+    return History(events[: query.limit], len(events) > query.limit, complete_since_ms)
+
+
+async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Change], offset_ms: int) -> list[Event]:
+    """The newest ``limit`` events, and at least one more if there are others."""
+    # Copies, because the registry changes between slices.
+    ended, log = list(registry.tombstones.values()), registry.management.log.rows()
+    view = registry.whole_service(query.service_id) if query.service_id else None
+    records = () if view is None else view.all_records
+    seen: set[InstanceKey] = set()
+    ips: set[str] = set()
+    async for chunk in slices(records):
+        ips.update([canonical(each.instance.ip) for each in chunk if query.instance_id in ("", each.instance_id)])
+
+    def of_change(change: Change) -> Event | None:
+        if change.type == "reload" or not query.matches(change.key.service_id, change.key.instance_id):
+            return None
+        instance = change.instance
+        seen.add(change.key)
+        ips.add(canonical(instance.ip))
+        return InstanceEvent(
+            _time_of(change, offset_ms),
+            change.because or _WITHOUT_CAUSE[change.type],
+            instance.region_id,
+            instance.zone_id,
+            instance.service_id,
+            instance.instance_id,
+            instance.ip,
+            change.address,
+            in_traffic=change.type != "delete" and not change.hidden,
+        )
+
+    def of_end(row: Tombstone) -> Event | None:
+        if not query.matches(row.key.service_id, row.key.instance_id):
+            return None
+        ips.add(canonical(row.ip))
+        key = row.key
+        if key in seen:  # the change log still has this removal
+            return None
+        ids = key.region_id, UNSET, key.service_id, key.instance_id
+        return InstanceEvent(row.at_ms, row.because, *ids, row.ip, row.address, in_traffic=False)
+
+    found = await _newest(changes, of_change, query)
+    found += await _newest(ended, of_end, query)
+    found += await _newest(log, lambda row: _operation(row, query, ips), query)
+    found.sort(key=attrgetter("at"), reverse=True)
+    return found
+
+
+async def _newest(rows: Sequence[R], event_of: Callable[[R], Event | None], query: HistoryQuery) -> list[Event]:
+    found: list[Event] = []
+    slicer = Slicer()
+    for row in reversed(rows):
+        event = event_of(row)
+        if event is not None:
+            if event.at < query.since_ms or len(found) > query.limit:
+                break
+            found.append(event)
+        await slicer.spend(weight(row))
+    return found
+
+
+def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> Event | None:
+    """The event for a row of the operation log, if it concerns the query. ``ips``: of the selected instances."""
+    target = row.subject.target if isinstance(row.subject, GroupOperation) else row.subject
+    if not isinstance(target, Target):
+        return None
+    if query.service_id:
+        if target.kind == "server":
+            if canonical(target.name) not in ips:
+                return None
+        elif not query.matches(target.service_id, target.name if target.kind == "instance" else query.instance_id):
+            return None
+    event, by = "bring-back" if row.complete else "pull-out", row.by
+    operation = None if row.operation == PULL_OUT else row.operation
+    return OperatorEvent(by.at_ms, event, target, operation, by.operator_id, by.reason, by.address or None)
+
+
+def _time_of(change: Change, offset_ms: int) -> int:
+    """The wall clock time of a change. Entries before log format 4 have only a lease clock time."""
+    return change.at_ms or change.clock_ms + offset_ms

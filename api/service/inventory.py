@@ -1,0 +1,220 @@
+"""What is registered, as operators see it: including pulled-out and unavailable instances, and their leases.
+
+The lists are paginated. The caller has waited for the consistency that it needs (``ReadConsistency``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from heapq import merge
+from operator import itemgetter
+from typing import NamedTuple, TypeVar
+
+from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.clock import WallClock
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import (
+    LIGHT_BATCH_SIZE,
+    MEDIUM_BATCH_SIZE,
+    Slicer,
+    chunks,
+    slices,
+    total_weight,
+    weight,
+)
+from artemis.catalog.services import ServiceView
+from artemis.leases.table import NONE_HELD
+from artemis.model import Instance, Record, canonical, is_available
+
+ROWS_MAX = 1_000
+SUMMARY_BYTES = 600
+SUMMARY_CACHE_BYTES_MAX = 8 * 1024 * 1024
+"""Summaries are cached because counting 100,000 instances takes 0.2 s."""
+
+Cursor = tuple[str, ...]
+"""The canonical ids of a row, by which rows are sorted."""
+T = TypeVar("T")
+
+
+class InventoryQuery(NamedTuple):
+    """Selects one page. Strings are canonical, and an empty one matches everything."""
+
+    limit: int
+    after: Cursor = ()
+    text: str = ""
+    service_id: str = ""
+    instance_id: str = ""
+    unhealthy_only: bool = False
+
+
+class ServiceSummary(NamedTuple):
+    """The instance counts of a service."""
+
+    service_id: str
+    registered: int
+    in_traffic: int
+    up: int
+    zones: list[str]
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether clients find instances and all of those are available. A service with only routes is healthy."""
+        return self.up == self.in_traffic and (self.up != 0 or self.registered == 0)
+
+
+class InstanceState(NamedTuple):
+    """The traffic state and the lease of an instance. ``*_at`` are wall clock times in milliseconds."""
+
+    in_traffic: bool
+    held: bool
+    revision: int
+    lease_epoch: int
+    lease_ttl_ms: int
+    lease_left_ms: int
+    registered_at: int
+    renewed_at: int
+
+
+class _CacheEntry(NamedTuple):
+    revision: int
+    held: Set[int]
+    summary: ServiceSummary
+
+
+class InventoryService:
+    """Lists services and instances. Each method returns a page and the cursor of the next one, if there is one."""
+
+    def __init__(self, node: ReplicatedRegistry, clock: WallClock) -> None:
+        self._node = node
+        self._clock = clock
+        self._summaries: BoundedCache[str, _CacheEntry] = BoundedCache(SUMMARY_CACHE_BYTES_MAX, _size_of)
+
+    async def services(self, query: InventoryQuery) -> tuple[list[ServiceSummary], Cursor | None]:
+        """The services whose id contains ``query.text``."""
+
+        def cursor_of(view: ServiceView) -> Cursor | None:
+            service_id = canonical(view.service_id)
+            return (service_id,) if query.text in service_id else None
+
+        views = self._node.registry.frozen_services()
+        if query.unhealthy_only:
+            views = [view async for chunk in slices(views) for view in await self._unhealthy(chunk)]
+        page, following = await _page([views], cursor_of, query)
+        return await self._summarize(page), following
+
+    async def instances(self, query: InventoryQuery) -> tuple[list[tuple[Instance, InstanceState]], Cursor | None]:
+        """The instances whose id, address, machine name or URL contains ``query.text``."""
+
+        def cursor_of(record: Record) -> Cursor | None:
+            instance, key = record.instance, record.key
+            names = f"{instance.instance_id} {instance.ip}:{instance.port} {instance.machine_name} {instance.url}"
+            if query.instance_id not in ("", key.instance_id) or query.text not in canonical(names):
+                return None
+            if query.unhealthy_only and not self._is_unhealthy(record):
+                return None
+            return key.service_id, key.region_id, key.instance_id
+
+        registry = self._node.registry
+        named = registry.whole_service(query.service_id) if query.service_id else None
+        views = registry.frozen_services() if not query.service_id else [] if named is None else [named]
+        ordered = await _sorted_by_id(views, "".join(query.after[:1]))
+        page, following = await _page((view.all_records for view in ordered), cursor_of, query)
+        return [(record.instance, state) for record in page if (state := self._state_of(record))], following
+
+    async def _unhealthy(self, views: Sequence[ServiceView]) -> list[ServiceView]:
+        summaries = zip(views, await self._summarize(views), strict=True)
+        return [view for view, summary in summaries if not summary.is_healthy]
+
+    async def _summarize(self, views: Iterable[ServiceView]) -> list[ServiceSummary]:
+        summaries: list[ServiceSummary] = []
+        slicer = Slicer()
+        for view in views:
+            held, work = self._held(view.service_id), 1
+            entry = self._summaries.get(view.service_id)
+            if entry is None or (entry.revision, entry.held) != (view.revision, held):
+                entry = _CacheEntry(view.revision, held, await _count(view, held))
+                self._summaries.put(view.service_id, entry)
+                work += total_weight(view.all_records)
+            summaries.append(entry.summary)
+            await slicer.spend(work)
+        return summaries
+
+    def _state_of(self, record: Record) -> InstanceState | None:
+        """None if the lease has expired since ``record`` was read."""
+        registry, offset_ms = self._node.registry, self._clock.offset_ms()
+        lease, view = registry.lease(record.lease_id), registry.whole_service(record.place.service_id)
+        if lease is None or view is None:
+            return None
+        return InstanceState(
+            in_traffic=record.lease_id not in view.hidden,
+            held=record.lease_id in view.held,
+            revision=record.revision,
+            lease_epoch=record.lease_id,
+            lease_ttl_ms=lease.ttl_ms,
+            lease_left_ms=max(0, lease.renewed_ms + lease.ttl_ms - registry.clock_ms),
+            registered_at=lease.granted_ms + offset_ms,
+            renewed_at=lease.renewed_ms + offset_ms,
+        )
+
+    def _is_unhealthy(self, record: Record) -> bool:
+        """Whether an instance is in traffic but not available. A pull-out is intended, so it is not a problem."""
+        view = self._node.registry.whole_service(record.place.service_id)
+        if view is None or record.lease_id in view.hidden:
+            return False
+        return not is_available(record.instance, silent=record.lease_id in view.held)
+
+    def _held(self, service_id: str) -> Set[int]:
+        """The overdue leases of a service that protection keeps."""
+        view = self._node.registry.whole_service(service_id)
+        return NONE_HELD if view is None else view.held
+
+
+async def _count(view: ServiceView, held: Set[int]) -> ServiceSummary:
+    zones: set[str] = set()
+    in_traffic = up = 0
+    hidden = frozenset(view.hidden)
+    async for chunk in slices(view.all_records, MEDIUM_BATCH_SIZE):
+        for record in chunk:
+            instance, pulled_out = record.instance, record.lease_id in hidden
+            zones.add(instance.zone_id or "")
+            in_traffic += not pulled_out
+            up += is_available(instance, pulled_out=pulled_out, silent=record.lease_id in held)
+    return ServiceSummary(view.service_id, len(view), in_traffic, up, sorted(zones - {""}))
+
+
+def _size_of(service_id: str, entry: _CacheEntry) -> int:
+    return SUMMARY_BYTES + len(service_id) + 100 * (len(entry.summary.zones) + len(entry.held))
+
+
+async def _sorted_by_id(views: Sequence[ServiceView], first: str) -> Iterator[ServiceView]:
+    """The services by canonical id, starting at ``first``. Sorts in slices, because 100,000 at once take 0.1 s."""
+    runs: list[list[tuple[str, ServiceView]]] = []
+    async for chunk in slices(views):
+        named = [(name, view) for view in chunk if (name := canonical(view.service_id)) >= first]
+        runs.append(sorted(named, key=itemgetter(0)))
+    return (view for _, view in merge(*runs, key=itemgetter(0)))
+
+
+async def _page(
+    groups: Iterable[Sequence[T]], cursor_of: Callable[[T], Cursor | None], query: InventoryQuery
+) -> tuple[list[T], Cursor | None]:
+    """The first ``limit`` rows after ``after``, or fewer if they are large, and the cursor of the next page.
+
+    All rows of a group sort before those of the next group. ``cursor_of`` returns None for rows that do not match.
+    """
+    selected: list[tuple[Cursor, T]] = []
+    slicer = Slicer()
+    for rows in groups:
+        best: list[tuple[Cursor, T]] = []
+        for chunk in chunks(rows, LIGHT_BATCH_SIZE):
+            matching = [(at, row) for row in chunk if (at := cursor_of(row)) is not None and at > query.after]
+            if matching:
+                # One row more than the limit tells whether there is a next page.
+                best = sorted(best + matching, key=itemgetter(0))[: query.limit + 1 - len(selected)]
+            await slicer.spend(sum(map(weight, chunk)))
+        selected += best
+        if len(selected) > query.limit:
+            break
+    await slicer.spend(LIGHT_BATCH_SIZE)  # describing and encoding the page fills a slice of its own
+    page = list(next(chunks([row for _, row in selected[: query.limit]], ROWS_MAX), ()))
+    return page, selected[len(page) - 1][0] if len(selected) > len(page) else None

@@ -1,0 +1,49 @@
+"""Assembles the service layer of one node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.server.limits import Budget
+from artemis.api.service.auth import Authorizer
+from artemis.api.service.clock import WallClock
+from artemis.api.service.cluster import ClusterService
+from artemis.api.service.consistency import ReadConsistency
+from artemis.api.service.discovery import DiscoveryService
+from artemis.api.service.feed import ChangeFeed
+from artemis.api.service.inventory import InventoryService
+from artemis.api.service.placement import Placement
+from artemis.api.service.registration import RegistrationService
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.tokens import TokenService
+from artemis.api.service.traffic import TrafficService
+from artemis.api.service.validation import WriteValidator
+from artemis.api.service.watches import WatchService
+
+
+class ServiceLayer:
+    """The operations of one node, shared by all protocols. It only wires the services together."""
+
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        settings: HttpSettings,
+        now_ms: Callable[[], int],
+        authorizer: Authorizer | None = None,
+        memory: Budget | None = None,
+    ) -> None:
+        """``now_ms``: the wall clock. ``memory``: the limit that subscriptions count towards."""
+        placement = Placement(settings)
+        self.clock = WallClock(node, now_ms)
+        self.authorizer = authorizer or Authorizer(node, settings.access, now_ms)
+        self.consistency = ReadConsistency(node)
+        self.feed = ChangeFeed(node, memory)
+        validator = WriteValidator(settings, placement, self.authorizer)
+        self.registration = RegistrationService(node, settings, validator, self.consistency)
+        self.discovery = DiscoveryService(node, self.consistency, placement)
+        self.watches = WatchService(node, self.feed)
+        self.traffic = TrafficService(node, self.consistency, self.clock)
+        self.inventory = InventoryService(node, self.clock)
+        self.tokens = TokenService(node, self.clock)
+        self.cluster = ClusterService(node, settings, self.consistency)

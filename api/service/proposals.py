@@ -1,0 +1,69 @@
+"""Proposes commands to the replicated log, and turns refusals of the state machine into errors."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import TypeVar
+
+import msgspec
+
+from artemis.api.service.errors import StateConflict
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.auth.tokens import TOKENS_MAX
+from artemis.commands import Command, Manage, PutToken, RequestId
+from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
+from artemis.management.plane import SIZE_BYTES_MAX
+from artemis.outcomes import Refused
+from artemis.registry import Registry
+
+FINGERPRINT_BYTES = 8
+
+T = TypeVar("T")
+_canonical_encoder = msgspec.msgpack.Encoder(order="deterministic")
+
+
+def idempotency_key(request_id: str | None, content: object) -> RequestId | None:
+    """Combine a request id with a fingerprint of ``content``, which tells a retry from a different request.
+
+    Fingerprints are stored in the log and compared across versions, so the ``content`` of a request must not change.
+    """
+    if request_id is None:
+        return None
+    digest = blake2b(_canonical_encoder.encode(content), digest_size=FINGERPRINT_BYTES).digest()
+    return RequestId(request_id, digest)
+
+
+async def propose(
+    node: ReplicatedRegistry,
+    command: Command,
+    expected: type[T],
+    timeout_ms: int,
+    address: str | None = None,
+    key: RequestId | None = None,
+) -> T:
+    """Commit ``command`` and return its outcome. Raises ``ArtemisError`` unless that has the type ``expected``."""
+    outcome = await node.propose(command, request=key, timeout_ms=timeout_ms, address=address)
+    if isinstance(outcome, expected):
+        return outcome
+    raise _error_for(outcome, command, node.registry)
+
+
+def _error_for(outcome: object, command: Command, registry: Registry) -> ArtemisError:
+    # An outcome of another type means that the request id found a different kind of write despite the fingerprints.
+    if not isinstance(outcome, Refused) or outcome.reason == "request-id-reused":
+        return RequestIdReused("x-artemis-request-id: belongs to a different request")
+    quota = registry.quota
+    match outcome.reason, command:
+        case "expired", _:
+            return Unavailable("the time budget ran out before the write was ordered", definite=True)
+        case "instance-size", _:
+            return InvalidInput("instance", f"must not exceed quota_instance_bytes = {quota.instance_bytes}")
+        case "quota", Manage():
+            return InvalidInput("operations", f"the management plane is full: it has {SIZE_BYTES_MAX} bytes")
+        case "quota", PutToken():
+            return StateConflict(f"there are {TOKENS_MAX} tokens; delete some first")
+        case "quota", _:
+            limits = f"quota_instances = {quota.instances} or quota_bytes = {quota.bytes}"
+            return InvalidInput("instances", f"the registry is full: new instances would exceed {limits}")
+        case _:
+            return Unavailable("this node restarted after it accepted the write", definite=True)

@@ -1,0 +1,28 @@
+"""Helpers for text that comes from clients."""
+
+from __future__ import annotations
+
+QUOTED_CHARACTERS_MAX = 60
+_LITERALS = {None: "null", True: "true", False: "false"}
+
+
+def is_blank(text: str | None) -> bool:
+    """Whether ``text`` is None, empty or only white space."""
+    return not text or text.isspace()
+
+
+def whole_number(text: str) -> int | None:
+    """Parse ASCII digits. Returns None for any other text.
+
+    19 digits are enough for 64 bits, and bound the cost of a conversion that is quadratic in the length.
+    """
+    return int(text) if len(text) <= 19 and text.isascii() and text.isdigit() else None
+
+
+def shown(value: object) -> str:
+    """Quote and truncate a client's value for an error message. None and booleans are spelled as in JSON."""
+    if value is None or isinstance(value, bool):
+        return _LITERALS[value]
+    # Truncate first: the text may have megabytes, and repr() would escape all of them.
+    text = repr(value[: QUOTED_CHARACTERS_MAX + 1] if isinstance(value, str) else value)
+    return text if len(text) <= QUOTED_CHARACTERS_MAX else f"{text[:QUOTED_CHARACTERS_MAX]}…"
