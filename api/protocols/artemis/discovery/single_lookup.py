@@ -78,7 +78,7 @@ class SingleLookup:
         return read_response(read, form.picked(picked, held))
 
     async def _up_in(self, service: ServiceView) -> Sequence[Record]:
-        version, kept = self._context.services.version(service), self._up.get(service.service_id)
+        version, kept = self._deps.service_cache.version(service), self._up.get(service.service_id)
         if kept is not None and kept[0] == version:
             return kept[1]
         up = await self._deps.service_cache.chosen(service, is_available)
