@@ -70,15 +70,17 @@ class Application(Starlette):
         sockets.open |= {route.operation: 0 for route in self._socket_routes.values()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        route = self._fast_routes.get(scope["path"])
+        route = self._fast_routes.get(scope["path"]) if scope["type"] == "http" else None
         if (
             route is not None
-            and scope.get("method") in route.methods
+            and scope["method"] in route.methods
             and b"%" not in scope.get("raw_path", b"")
             and not may_be_browser(scope["headers"])
             and (self._probe_port is None or scope["server"][1] != self._probe_port)
         ):
             await self._dispatcher.serve(route, scope, receive, send)
+        elif scope["type"] == "lifespan":
+            await self.router(scope, receive, send)  # our middleware handles only requests and WebSockets
         else:
             await super().__call__(scope, receive, send)
 

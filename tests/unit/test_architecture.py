@@ -109,6 +109,8 @@ LAYERS = {
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above."""
 
+INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "Collector", "Dialect", "Java"}
+
 FUNCTION_LINES_MAX = 70
 LONGER_FUNCTIONS: dict[str, int] = {}
 """Functions over the limit, as ``path:name``, with the length they must not exceed. May only shrink."""
@@ -342,6 +344,55 @@ def test_only_consensus_imports_pysyncobj() -> None:
         if module.split(".")[0] == "pysyncobj"
     ]
     assert not wrong
+
+
+def test_only_the_server_imports_uvicorn() -> None:
+    importers = {
+        path.parent.relative_to(ROOT).as_posix()
+        for path in sources(*PRODUCT)
+        if any(module.split(".")[0] == "uvicorn" for module in imports(parsed(path)))
+    }
+    assert importers == {"api/server"}
+
+
+def interpreter_tricks(tree: ast.AST) -> Iterator[str]:
+    """Code that relies on internals of asyncio, or on objects that their own class has not built."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            of_asyncio = ast.unparse(node.value).split(".")[0] == "asyncio" and node.attr.startswith("_")
+            swaps_class = node.attr == "__class__" and isinstance(node.ctx, ast.Store)
+            if of_asyncio or swaps_class or node.attr.startswith("_asyncio") or isinstance(node.ctx, ast.Del):
+                yield ast.unparse(node)
+        elif isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in ("asyncio", "_asyncio"):
+            yield from (alias.name for alias in node.names if alias.name.startswith("_"))
+        elif isinstance(node, ast.ClassDef) and not all(map(has_no_init, node.bases)):
+            inits = [each for each in node.body if isinstance(each, Function) and each.name == "__init__"]
+            if inits and "super().__init__(" not in ast.unparse(inits[0]):
+                yield f"{node.name}.__init__"
+
+
+def has_no_init(base: ast.expr) -> bool:
+    """Whether a base class is one of the interfaces that have nothing to initialize."""
+    return ast.unparse(base).partition("[")[0] in INTERFACES
+
+
+def test_the_api_uses_no_interpreter_tricks() -> None:
+    assert not {name_of(path): found for path in sources(API) if (found := list(interpreter_tricks(parsed(path))))}
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "awaited._asyncio_future_blocking = False",
+        "asyncio.tasks._enter_task(loop, task)",
+        "from asyncio.tasks import _current_tasks",
+        "cycle.__class__ = Other",
+        "del self.parser",
+        "class Whole(Cycle):\n    def __init__(self): self.body = b''",
+    ],
+)
+def test_an_interpreter_trick_is_seen(code: str) -> None:
+    assert list(interpreter_tricks(ast.parse(code)))
 
 
 def caches(tree: ast.Module) -> Iterator[str]:

@@ -40,6 +40,7 @@ class Unreadable(Exception):
     """No question that can be answered."""
 
     def __init__(self, rcode: Rcode) -> None:
+        super().__init__()
         self.rcode = rcode
 
 
