@@ -25,11 +25,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import httptools
-from uvicorn._types import ASGI3Application
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from artemis.api.server.arrivals import CERTIFICATE, ELAPSED
@@ -37,6 +36,7 @@ from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
 from artemis.api.server.header_cache import HEAD_END
 from artemis.api.server.http_cycle import WHOLE_RESPONSE, BoundedFlowControl, RequestCycle
+from artemis.api.server.runner import RequestRunner
 from artemis.consensus.links.tls import names_of
 
 HEAD_BYTES_MAX: Final = 32 * 1024
@@ -97,6 +97,7 @@ class HttpProtocol(HttpToolsProtocol):
         self._age_tracker, self._limiter = self.config.age_tracker, self.config.limiter
         self._header_cache = self.config.header_cache
         self._account = self.config.scheduler.account(self.client)
+        self._runner = RequestRunner(self.loop, self.tasks, self._account)
         self._accepted_at = self._age_tracker.now()
         self._connection_scope: dict[str, Any] = {}
         """The keys that are the same in every scope of this connection."""
@@ -238,6 +239,7 @@ class HttpProtocol(HttpToolsProtocol):
         self.headers[:] = [header for header in self.headers if header[0] != b"upgrade"]
         self.headers.append((b"upgrade", b"websocket"))
         super().handle_websocket_upgrade()
+        self._runner.close()
         # uvicorn's connection_lost breaks the reference cycle with the parser, but is not called after an upgrade.
         self.parser = None  # type: ignore[assignment]
 
@@ -324,14 +326,10 @@ class HttpProtocol(HttpToolsProtocol):
         return buffered if buffered is not None and buffered() > elapsed() else elapsed
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-        account = self._account
         if cycle.scope["path"] in ALWAYS_SERVED:
-            account = self.config.scheduler.account(self.client, probes=True)
-        elif self._refusal is not None:
-            app = refusal_response(self._refusal)
-        task = self.loop.create_task(account.run_coroutine(cycle.run_asgi(cast(ASGI3Application, app))))
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
+            self._runner.start_apart(cycle.run_asgi(app), self.config.scheduler.account(self.client, probes=True))
+        else:
+            self._runner.start(cycle.run_asgi(app if self._refusal is None else refusal_response(self._refusal)))
 
     @property
     def idle(self) -> bool:
@@ -380,6 +378,7 @@ class HttpProtocol(HttpToolsProtocol):
         super().connection_lost(exc)
         self._unset_keepalive_if_required()
         self._limiter.remove(self.transport)
+        self._runner.close()
         # Requests that never started refer to this object: a reference cycle until the next full garbage collection.
         self.pipeline.clear()
         self.cycle = None

@@ -384,3 +384,33 @@ def test_an_answer_that_waits_behind_an_unread_one_takes_memory_too() -> None:
         assert (stalled, scene.limiter.memory.used) == (2 * len(LONG), 0)
 
     play(story)
+
+
+def test_the_requests_of_a_connection_share_one_task_that_ends_with_it() -> None:
+    async def story(scene: Scene) -> None:
+        tasks = set()
+        for count in (1, 2, 3):
+            scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
+            await until(lambda count=count: scene.answered == count)
+            tasks |= scene.protocol.tasks
+        assert len(tasks) == 1
+        scene.sent(b"GET /x HTTP/1.1\r\n\r\n" * 5, PIECE)
+        await until(lambda: scene.answered == 8 and len(scene.protocol.tasks) == 1)
+        scene.protocol.connection_lost(None)
+        await until(lambda: not scene.protocol.tasks)
+
+    play(story)
+
+
+@pytest.mark.parametrize("idle", [True, False])
+def test_the_task_of_a_connection_ends_when_the_server_cancels_it(idle: bool) -> None:
+    async def story(scene: Scene) -> None:
+        if not idle:
+            scene.answer.clear()
+        scene.sent(b"GET /x HTTP/1.1\r\n\r\n", PIECE)
+        await until(lambda: len(scene.ages_s) == 1)
+        (task,) = scene.protocol.tasks
+        task.cancel()
+        await until(task.done)
+
+    play(story)

@@ -1,0 +1,58 @@
+"""Runs the requests of one connection in a task that is reused.
+
+Creating, registering and finishing an asyncio task for each request would add about 8% to the cost of a lookup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+from artemis.api.server.scheduler import ClientAccount
+
+Work = Coroutine[Any, Any, None]
+
+
+class RequestRunner:
+    """Keeps at most one idle task, from the first request of a connection until ``close``."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, tasks: set[asyncio.Task[None]], account: ClientAccount) -> None:
+        """``tasks``: those that the server waits for, and then cancels, when it shuts down."""
+        self._loop = loop
+        self._tasks = tasks
+        self._account = account
+        self._idle: asyncio.Future[Work | None] | None = None
+        """The future on which the idle task waits for its next request."""
+        self._closed = False
+
+    def start(self, work: Work) -> None:
+        """Run ``work``, charged to the connection's client."""
+        idle, self._idle = self._idle, None
+        if idle is None or idle.cancelled():
+            self.start_apart(self._serve(work), self._account)
+        else:
+            idle.set_result(work)
+
+    def start_apart(self, work: Work, account: ClientAccount) -> None:
+        """Run ``work`` in a task of its own, charged to ``account``."""
+        task = self._loop.create_task(account.run_coroutine(work))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def close(self) -> None:
+        """End the idle task. A request in progress continues."""
+        self._closed = True
+        if self._idle is not None and not self._idle.done():
+            self._idle.set_result(None)
+
+    async def _serve(self, work: Work | None) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        while work is not None:
+            await work
+            # uvicorn swallows a cancellation. Another task is idle if pipelined requests have overlapped.
+            if self._closed or task.cancelling() or self._idle is not None:
+                return
+            self._idle = self._loop.create_future()
+            work = await self._idle
