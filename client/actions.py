@@ -33,7 +33,7 @@ class Timeouts(msgspec.Struct, frozen=True):
         return self.connect_s + self.read_s
 
 
-class Send(msgspec.Struct, frozen=True, kw_only=True):
+class SendRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Send one request to one node."""
 
     method: Literal["GET", "POST"]
@@ -57,11 +57,11 @@ class Done(msgspec.Struct, Generic[T_co], frozen=True):
     value: T_co
 
 
-Action = Send | Done[T] | float
+Action = SendRequest | Done[T] | float
 """A number is a pause in seconds."""
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
+class HttpResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A complete HTTP answer. Header names are lower case."""
 
     status: int
@@ -69,11 +69,11 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     body: bytes
 
 
-class Failure(msgspec.Struct, frozen=True):
+class TransportFailure(msgspec.Struct, frozen=True):
     """No complete answer came. ``definite`` means that no byte of the request left this machine."""
 
     reason: str
     definite: bool
 
 
-Event = Answer | Failure
+AttemptResult = HttpResponse | TransportFailure

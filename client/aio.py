@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable
 
 import httpx
 
-from artemis.client.actions import Answer, Send
+from artemis.client.actions import HttpResponse, SendRequest
 from artemis.client.errors import ClientClosed
-from artemis.client.operations import Operations
+from artemis.client.operations import ClientOperations
 from artemis.client.registrations import RegistrationView
 
 logger = logging.getLogger("artemis.client")
 
-LAST_CALLBACKS_S = 1.0
+FINAL_CALLBACKS_TIMEOUT_S = 1.0
 """Time for callbacks when the event loop ends, in seconds."""
 
 
@@ -38,10 +38,10 @@ class AsyncRegistration(RegistrationView):
         Returns False if that took more than ``timeout_s`` seconds, or if the registration has ended. ``last_error``
         gives the reason.
         """
-        return await self._owner._settled(self._lease, timeout_s)
+        return await self._owner._wait_registered(self._lease, timeout_s)
 
 
-async def _contained(result: Awaitable[object]) -> None:
+async def _suppress_exit(result: Awaitable[object]) -> None:
     try:
         await result
     except SystemExit as exc:  # would end the event loop
@@ -53,14 +53,14 @@ def _log_error(task: asyncio.Future[object]) -> None:
         logger.error("a callback raised an exception; heartbeats continue", exc_info=task.exception())
 
 
-class _Lent(httpx.AsyncBaseTransport):
+class _BorrowedTransport(httpx.AsyncBaseTransport):
     """The transport of the client's owner. Closing an httpx client does not close it."""
 
     def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
         self.handle_async_request = transport.handle_async_request  # type: ignore[method-assign]
 
 
-class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport, AsyncRegistration]):
+class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTransport, AsyncRegistration]):
     """An asyncio client for one cluster.
 
     It belongs to the event loop that first uses it. If that loop has been closed, another one may use it. Create a new
@@ -80,17 +80,17 @@ class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport,
         if not self._closed and self._loop is not None and os.getpid() == self._pid:
             warnings.warn("an AsyncArtemisClient was not closed", ResourceWarning, stacklevel=2, source=self)
 
-    def _start_in_this_process(self) -> None:
-        super()._start_in_this_process()
+    def _init_process_state(self) -> None:
+        super()._init_process_state()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
-        self._feeder: asyncio.Task[None] | None = None
-        self._others = set[asyncio.Future[object]]()
+        self._watcher: asyncio.Task[None] | None = None
+        self._background_tasks = set[asyncio.Future[object]]()
         """Callbacks that run, and connections that are being closed."""
-        self._polls = set[asyncio.Timeout]()
+        self._interruptible = set[asyncio.Timeout]()
         """Time limits of the long polls that wait."""
 
-    def _check_home(self) -> None:
+    def _check_context(self) -> None:
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:  # views and new watches may be used outside of it
@@ -104,43 +104,43 @@ class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport,
         elif not self._loop.is_closed():
             raise ClientClosed("the client belongs to another event loop; create one client for each loop")
         else:
-            self._start_in_this_process()
+            self._init_process_state()
         self._loop = loop
-        if self._core.plan.leases:
+        if self._core.scheduler.leases:
             self._start_heartbeats()
 
     def _new_http(self) -> httpx.AsyncClient:
         if self._transport is not None:
-            return httpx.AsyncClient(transport=_Lent(self._transport), **self._http_options)
-        from artemis.client.connections import AwaitingTransport
+            return httpx.AsyncClient(transport=_BorrowedTransport(self._transport), **self._http_options)
+        from artemis.client.async_http import AsyncTransport
 
-        return httpx.AsyncClient(transport=AwaitingTransport(self._tls, self._names), **self._http_options)
+        return httpx.AsyncClient(transport=AsyncTransport(self._tls, self._resolver), **self._http_options)
 
-    async def _send(self, http: httpx.AsyncClient, send: Send, timeout: httpx.Timeout) -> Answer:
+    async def _send(self, http: httpx.AsyncClient, send: SendRequest, timeout: httpx.Timeout) -> HttpResponse:
         request = http.build_request(send.method, send.url, content=send.body, headers=send.headers, timeout=timeout)
         limit = asyncio.timeout(send.timeouts.total_s)
         if send.interruptible:
-            self._polls.add(limit)
+            self._interruptible.add(limit)
         try:
             async with limit:
                 response = await http.send(request)
         finally:
-            self._polls.discard(limit)
-        return Answer(status=response.status_code, headers=dict(response.headers), body=response.content)
+            self._interruptible.discard(limit)
+        return HttpResponse(status=response.status_code, headers=dict(response.headers), body=response.content)
 
     async def _close_http(self, http: httpx.AsyncClient) -> None:
         """In a task of its own: the present one may be cancelled."""
-        await asyncio.shield(self._aside(http.aclose()))
+        await asyncio.shield(self._spawn(http.aclose()))
 
-    def _end_polls(self) -> None:
-        for limit in self._polls:
+    def _interrupt_requests(self) -> None:
+        for limit in self._interruptible:
             if not limit.expired():
                 limit.reschedule(0.0)
 
     async def _close_transport(self) -> None:
-        if self._feeder is not None and self._feed_runs():
-            self._feeder.cancel()
-            await asyncio.wait({self._feeder})
+        if self._watcher is not None and self._watcher_is_running():
+            self._watcher.cancel()
+            await asyncio.wait({self._watcher})
         if self._transport is not None:
             await self._transport.aclose()
 
@@ -153,10 +153,12 @@ class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport,
 
     def _start_heartbeats(self) -> None:
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._keep_leases(), name="artemis-client-heartbeats")
+            self._task = asyncio.create_task(self._run_heartbeats(), name="artemis-client-heartbeats")
 
-    async def _end_heartbeats(self, timeout_s: float) -> None:
-        running = {task for task in (self._task, *self._others) if task is not None} - {asyncio.current_task()}
+    async def _join_heartbeats(self, timeout_s: float) -> None:
+        running = {task for task in (self._task, *self._background_tasks) if task is not None} - {
+            asyncio.current_task()
+        }
         if not running:
             return
         _, late = await asyncio.wait(running, timeout=timeout_s)
@@ -165,38 +167,38 @@ class AsyncArtemisClient(Operations[httpx.AsyncClient, httpx.AsyncBaseTransport,
         if late:
             await asyncio.wait(late, timeout=timeout_s)
 
-    def _feed_runs(self) -> bool:
-        return self._feeder is not None and not (self._feeder.done() or self._feeder.get_loop().is_closed())
+    def _watcher_is_running(self) -> bool:
+        return self._watcher is not None and not (self._watcher.done() or self._watcher.get_loop().is_closed())
 
-    def _start_feed(self, feed: object) -> None:
+    def _start_watcher(self, token: object) -> None:
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             return  # used outside of an event loop: the next use inside one starts it
-        if self._feeder is not None and self._feed_runs():
-            self._feeder.cancel()
-        self._feeder = loop.create_task(self._keep_tables(feed), name="artemis-client-feed")
+        if self._watcher is not None and self._watcher_is_running():
+            self._watcher.cancel()
+        self._watcher = loop.create_task(self._run_watcher(token), name="artemis-client-feed")
 
-    async def _use_files(self, work: Callable[[], None]) -> None:
+    async def _run_file_io(self, work: Callable[[], None]) -> None:
         await asyncio.to_thread(work)
 
-    async def _finish_callback(self, result: Awaitable[object]) -> None:
+    async def _await_callback(self, result: Awaitable[object]) -> None:
         """Heartbeats do not wait for it, except for the last callbacks before the event loop ends."""
-        task = self._aside(_contained(result))
+        task = self._spawn(_suppress_exit(result))
         task.add_done_callback(_log_error)
-        keeper = asyncio.current_task()
-        if keeper is not None and keeper.cancelling():
-            await asyncio.wait({task}, timeout=LAST_CALLBACKS_S)
+        heartbeat_task = asyncio.current_task()
+        if heartbeat_task is not None and heartbeat_task.cancelling():
+            await asyncio.wait({task}, timeout=FINAL_CALLBACKS_TIMEOUT_S)
 
-    def _must_end(self, exc: BaseException) -> bool:
+    def _is_cancellation(self, exc: BaseException) -> bool:
         """A callback or a transport may raise ``CancelledError`` too. Only a cancelled task has to end."""
         if isinstance(exc, asyncio.CancelledError):
             task = asyncio.current_task()
             return task is not None and task.cancelling() > 0
         return isinstance(exc, GeneratorExit | KeyboardInterrupt)
 
-    def _aside(self, work: Awaitable[object]) -> asyncio.Future[object]:
+    def _spawn(self, work: Awaitable[object]) -> asyncio.Future[object]:
         task = asyncio.ensure_future(work)
-        self._others.add(task)
-        task.add_done_callback(self._others.discard)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
         return task

@@ -27,7 +27,7 @@ POLL_S = 0.05
 """Pause between two attempts to connect to the own port, in seconds."""
 CONNECT_S = 1.0
 """Limit of one attempt in seconds."""
-PATIENCE_S = 10.0
+WARN_AFTER_S = 10.0
 """After so many seconds without an open port the log says what the application waits for."""
 
 
@@ -59,22 +59,22 @@ def lifespan(
     async def run(app: object) -> AsyncIterator[None]:
         own = instance.replace(instance_id=f"{instance.instance_id}-{os.getpid()}")
         async with client:
-            listing = asyncio.create_task(_list(client, own, ttl_ms, hosts, own_port))
+            registering = asyncio.create_task(_register_when_listening(client, own, ttl_ms, hosts, own_port))
             try:
-                with _Stop(listing, drain_s).before_the_server():
+                with _SigtermDrain(registering, drain_s).installed():
                     yield
             finally:
-                listing.cancel()
+                registering.cancel()
 
     return run
 
 
-async def _list(
+async def _register_when_listening(
     client: AsyncArtemisClient, instance: Instance, ttl_ms: int | None, hosts: Sequence[str], port: int
 ) -> AsyncRegistration:
     """Register ``instance`` as soon as ``port`` accepts connections on one of ``hosts``."""
     loop = asyncio.get_running_loop()
-    warn_at = loop.time() + PATIENCE_S
+    warn_at = loop.time() + WARN_AFTER_S
     while not any([await _accepts(host, port) for host in hosts]):
         if loop.time() > warn_at:
             logger.warning("%r is not registered yet: port %d accepts no connections", instance.instance_id, port)
@@ -93,22 +93,22 @@ async def _accepts(host: str, port: int) -> bool:
     return True
 
 
-class _Stop:
+class _SigtermDrain:
     """Handles SIGTERM: unregister, wait for ``drain_s`` seconds, then let the server stop."""
 
-    def __init__(self, listing: asyncio.Task[AsyncRegistration], drain_s: float) -> None:
-        self._listing = listing
+    def __init__(self, registering: asyncio.Task[AsyncRegistration], drain_s: float) -> None:
+        self._registering = registering
         self._drain_s = drain_s
         self._loop = asyncio.get_running_loop()
         self._draining: asyncio.Task[None] | None = None
-        self._was_asked = False
-        self._of_server: Callable[[int, FrameType | None], object] | int | None = None
+        self._signal_received = False
+        self._server_handler: Callable[[int, FrameType | None], object] | int | None = None
 
     @contextmanager
-    def before_the_server(self) -> Iterator[None]:
+    def installed(self) -> Iterator[None]:
         """Take SIGTERM from the server. Python allows that only in the main thread."""
-        self._of_server = signal.getsignal(signal.SIGTERM)
-        if threading.current_thread() is not threading.main_thread() or self._of_server is None:
+        self._server_handler = signal.getsignal(signal.SIGTERM)
+        if threading.current_thread() is not threading.main_thread() or self._server_handler is None:
             yield
             return
         signal.signal(signal.SIGTERM, self._on_signal)
@@ -116,32 +116,32 @@ class _Stop:
             yield
         finally:
             if signal.getsignal(signal.SIGTERM) == self._on_signal:
-                signal.signal(signal.SIGTERM, self._of_server)
+                signal.signal(signal.SIGTERM, self._server_handler)
             if self._draining is not None:
                 self._draining.cancel()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if self._was_asked:
-            self._pass_on(number)
+        if self._signal_received:
+            self._forward(number)
         else:
-            self._was_asked = True
-            self._loop.call_soon_threadsafe(self._begin, number)
+            self._signal_received = True
+            self._loop.call_soon_threadsafe(self._start_drain, number)
 
-    def _begin(self, number: int) -> None:
+    def _start_drain(self, number: int) -> None:
         self._draining = asyncio.create_task(self._drain(number))
 
     async def _drain(self, number: int) -> None:
-        if not self._listing.cancel():  # it is done, so callers know this instance
+        if not self._registering.cancel():  # it is done, so callers know this instance
             try:
-                await self._listing.result().unregister()
+                await self._registering.result().unregister()
                 await asyncio.sleep(self._drain_s)
             except ArtemisError as exc:
                 logger.warning("stopping, although the instance could not be unregistered: %s", exc)
-        self._pass_on(number)
+        self._forward(number)
 
-    def _pass_on(self, number: int) -> None:
-        if callable(self._of_server):
-            self._of_server(number, None)
+    def _forward(self, number: int) -> None:
+        if callable(self._server_handler):
+            self._server_handler(number, None)
         else:
-            signal.signal(number, self._of_server or signal.SIG_DFL)
+            signal.signal(number, self._server_handler or signal.SIG_DFL)
             signal.raise_signal(number)

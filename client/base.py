@@ -25,34 +25,34 @@ from typing import Any, Generic, TypeVar
 
 import httpx
 
-from artemis.client.actions import Answer, Done, Event, Failure, Send
-from artemis.client.cache import Cache
+from artemis.client.actions import AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
 from artemis.client.call import Call
 from artemis.client.certificates import Cert, Verify, tls_context
-from artemis.client.core import DEFAULT_TTL_MS, Core
+from artemis.client.core import DEFAULT_TTL_MS, ClientCore
+from artemis.client.disk_cache import DiskCache
 from artemis.client.errors import ClientClosed
 from artemis.client.leases import Lease
-from artemis.client.names import Names
 from artemis.client.policy import RetryPolicy
 from artemis.client.registrations import RegistrationView
+from artemis.client.resolver import Resolver
 from artemis.client.results import WatchEvent
-from artemis.client.sockets import KEEP_ALIVE_S
-from artemis.client.tables import Tables
-from artemis.client.watching import Watching
+from artemis.client.service_cache import ServiceCache
+from artemis.client.sync_http import KEEP_ALIVE_S
+from artemis.client.watch_cursor import WatchCursor
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 logger = logging.getLogger("artemis.client")
 
 T = TypeVar("T")
-Http = TypeVar("Http")
+HttpT = TypeVar("HttpT")
 """One httpx client with its connections."""
-Transport = TypeVar("Transport")
-AnyRegistration = TypeVar("AnyRegistration", bound=RegistrationView)
+TransportT = TypeVar("TransportT")
+RegistrationT = TypeVar("RegistrationT", bound=RegistrationView)
 
 IDLE_MAX = 20
 """httpx clients that are kept for later requests."""
 # No connection means that no byte was sent. After any other failure the node may have read the request.
-_NOTHING_LEFT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
+_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -66,12 +66,12 @@ class Runtime:
     """Seed of all random choices. None: a random one."""
 
 
-class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
+class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
     """A client for one cluster, without its public operations."""
 
     _event_type: Callable[[], Any]
     """``set``, ``clear`` and ``is_set`` as in ``threading.Event``."""
-    _registration_type: type[AnyRegistration]
+    _registration_type: type[RegistrationT]
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
         headers: Mapping[str, str] | None = None,
         auth: httpx.Auth | tuple[str, str] | None = None,
         token: str | None = None,
-        transport: Transport | None = None,
+        transport: TransportT | None = None,
         cache_dir: str | os.PathLike[str] | None = None,
         runtime: Runtime | None = None,
     ) -> None:
@@ -109,7 +109,7 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
         runtime = runtime or Runtime()
         self._clock = runtime.clock
         self._runtime_wait = runtime.wait
-        self._core = Core(
+        self._core = ClientCore(
             nodes,
             region_id=region_id,
             zone_id=zone_id,
@@ -121,44 +121,48 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
         # Reading the certificates takes 10 ms, so only clients that need them do it.
         uses_tls = any(node.startswith("https:") for node in self._core.nodes.nodes)
         self._tls = tls_context(verify, cert) if uses_tls else httpx.create_ssl_context(verify=False)
-        own = {} if token is None else _authorization(token)
-        self._http_options: dict[str, Any] = {"headers": {**(headers or {}), **own}, "auth": auth, "trust_env": False}
+        token_header = {} if token is None else _authorization(token)
+        self._http_options: dict[str, Any] = {
+            "headers": {**(headers or {}), **token_header},
+            "auth": auth,
+            "trust_env": False,
+        }
         self._transport = transport
-        self._tables = Tables(self._core)
-        self._cache = None if cache_dir is None else Cache(cache_dir)
-        self._start_in_this_process()
+        self._services = ServiceCache(self._core)
+        self._disk_cache = None if cache_dir is None else DiskCache(cache_dir)
+        self._init_process_state()
         self._closed = False
 
-    def _start_in_this_process(self) -> None:
+    def _init_process_state(self) -> None:
         self._pid = os.getpid()
         self._lock = threading.RLock()
         """Protects the core, and is never held across an ``await``. Reentrant, because a signal handler may use the
         client while its thread holds the lock."""
-        self._names = Names()
-        self._idle = deque[tuple[float, Http]]()
+        self._resolver = Resolver()
+        self._idle = deque[tuple[float, HttpT]]()
         """httpx clients that no request uses, with the time of their last request."""
         self._stopping = self._event_type()
         self._wake = self._event_type()
         self._registering = set[Lease]()
-        self._none_registering = self._event_type()
+        self._registrations_drained = self._event_type()
         """Set when the last registration has ended after ``close``."""
-        self._late: list[Lease] = []
+        self._registered_during_close: list[Lease] = []
         """Leases that were registered during ``close``."""
 
     @abstractmethod
-    def _new_http(self) -> Http:
+    def _new_http(self) -> HttpT:
         """An httpx client without connections."""
 
     @abstractmethod
-    async def _send(self, http: Http, send: Send, timeout: httpx.Timeout) -> Answer:
+    async def _send(self, http: HttpT, send: SendRequest, timeout: httpx.Timeout) -> HttpResponse:
         """Send a request and read the whole answer. Raises ``TimeoutError`` and the exceptions of httpx."""
 
     @abstractmethod
-    async def _close_http(self, http: Http) -> None:
+    async def _close_http(self, http: HttpT) -> None:
         """Close the connections of ``http``, also after an interrupted request."""
 
     @abstractmethod
-    def _end_polls(self) -> None:
+    def _interrupt_requests(self) -> None:
         """End the long polls that wait. This is not possible with every transport of an owner."""
 
     @abstractmethod
@@ -173,23 +177,23 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
         """Wait until ``event`` is set, at most ``timeout_s`` seconds."""
 
     @abstractmethod
-    def _check_home(self) -> None:
+    def _check_context(self) -> None:
         """Called before each use: the process or the event loop may be another one."""
 
     def _check_usable(self) -> None:
-        self._check_home()
+        self._check_context()
         if self._closed:
             raise ClientClosed("the client is closed")
 
     async def _drive(self, call: Call[T], interrupt: Any = None) -> T:
-        event: Event | None = None
+        event: AttemptResult | None = None
         while True:
             with self._lock:
                 action = call.step(event, self._clock())
             match action:
                 case Done():
                     return action.value
-                case Send():
+                case SendRequest():
                     event = await self._exchange(action)
                 case pause_s:
                     event = None
@@ -200,37 +204,37 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
     async def _read(self, call: Call[T], interrupt: Any = None) -> T:
         """Drive a call that changes nothing. Now and then, ask for the other nodes too."""
         value = await self._drive(call, interrupt)
-        await self._learn_nodes()
+        await self._discover_nodes()
         return value
 
-    async def _exchange(self, send: Send) -> Answer | Failure:
+    async def _exchange(self, send: SendRequest) -> HttpResponse | TransportFailure:
         limits = send.timeouts
         timeout = httpx.Timeout(
             connect=limits.connect_s, read=limits.read_s, write=limits.read_s, pool=limits.connect_s
         )
         with self._lock:
             http = self._idle.pop()[1] if self._idle else self._new_http()
-        is_intact = False  # an exception from a signal handler, or a cancelled task, can interrupt a request anywhere
+        is_reusable = False  # an exception from a signal handler, or a cancelled task, can interrupt a request anywhere
         try:
-            answer = await self._send(http, send, timeout)
-            is_intact = True
+            response = await self._send(http, send, timeout)
+            is_reusable = True
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as exc:
             if (cause := raised_by_signal_handler(exc)) is not None:
                 raise cause from None
             if isinstance(exc, TimeoutError):
-                return Failure("no complete answer in time", definite=False)
-            is_intact = True
-            return Failure(_reason(exc), definite=isinstance(exc, _NOTHING_LEFT))
+                return TransportFailure("no complete answer in time", definite=False)
+            is_reusable = True
+            return TransportFailure(_describe_failure(exc), definite=isinstance(exc, _NOT_SENT_ERRORS))
         finally:
-            if is_intact:
-                await self._put_back(http)
+            if is_reusable:
+                await self._return_to_pool(http)
             else:
                 await self._close_http(http)
-        return answer
+        return response
 
-    async def _put_back(self, http: Http) -> None:
+    async def _return_to_pool(self, http: HttpT) -> None:
         now = time.monotonic()
-        surplus: list[Http] = []
+        surplus: list[HttpT] = []
         with self._lock:
             self._idle.append((now, http))
             while self._idle and (self._closed or len(self._idle) > IDLE_MAX or self._idle[0][0] < now - KEEP_ALIVE_S):
@@ -238,29 +242,29 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
         for each in surplus:
             await self._close_http(each)
 
-    async def _events(self, watching: Watching) -> AsyncIterator[WatchEvent]:
+    async def _watch_events(self, cursor: WatchCursor) -> AsyncIterator[WatchEvent]:
         while not self._closed:
-            if pause_s := watching.take_pause_s():
+            if pause_s := cursor.take_pause_s():
                 await self._wait(self._stopping, pause_s)
                 continue
-            self._check_home()
+            self._check_context()
             event: WatchEvent | None
             try:
-                event = watching.answered(await self._read(watching.next_call(), self._stopping))
+                event = cursor.on_response(await self._read(cursor.next_call(), self._stopping))
             except Unavailable as exc:
-                event = watching.failed(exc)
+                event = cursor.on_unavailable(exc)
             except InvalidInput as exc:
-                watching.refused(exc)
+                cursor.on_invalid_input(exc)
                 continue
             except ClientClosed:
                 return
             if event is not None and not self._closed:
                 yield event
 
-    async def _learn_nodes(self) -> bool:
+    async def _discover_nodes(self) -> bool:
         """Ask for the members now and then, if the client was given only some of them. False if it was not the time."""
         with self._lock:
-            call = self._core.learning(self._clock())
+            call = self._core.discovery(self._clock())
         if call is None:
             return False
         try:
@@ -269,7 +273,7 @@ class BaseClient(ABC, Generic[Http, Transport, AnyRegistration]):
             logger.debug("the other nodes are not known yet: %s", exc)
         else:
             with self._lock:
-                self._core.nodes.learn(member.url for member in members)
+                self._core.nodes.set_discovered(member.url for member in members)
         return True
 
 
@@ -292,17 +296,17 @@ def raised_by_signal_handler(exc: Exception) -> BaseException | None:
     return cause if any(frame.f_code in handlers for frame, _ in frames) else None
 
 
-def _reason(exc: Exception) -> str:
+def _describe_failure(exc: Exception) -> str:
     text = str(exc)
     if isinstance(exc, httpx.ConnectError) and "refused" in text.lower():
         return "refused"
     return f"{type(exc).__name__}: {text}" if text else type(exc).__name__
 
 
-def _is_worth_a_line(record: logging.LogRecord) -> bool:
+def _keep_httpx_record(record: logging.LogRecord) -> bool:
     """httpx logs each request at INFO. A heartbeat every few seconds would fill the log of an application."""
-    about_us = isinstance(record.args, tuple) and any("/artemis/api/" in str(each) for each in record.args)
-    return not about_us or logger.isEnabledFor(logging.DEBUG)
+    is_registry_request = isinstance(record.args, tuple) and any("/artemis/api/" in str(each) for each in record.args)
+    return not is_registry_request or logger.isEnabledFor(logging.DEBUG)
 
 
-logging.getLogger("httpx").addFilter(_is_worth_a_line)
+logging.getLogger("httpx").addFilter(_keep_httpx_record)

@@ -20,11 +20,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Generic, NoReturn, TypeVar
 
-from artemis.client.actions import Action, Answer, Done, Event, Failure, Send
-from artemis.client.answers import Accepted, Interpret, TryElsewhere, surely_not_applied
+from artemis.client.actions import Action, AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
 from artemis.client.errors import Attempt, ClusterUnavailable
-from artemis.client.nodes import NodeChooser
+from artemis.client.nodes import NodeSelector
 from artemis.client.policy import RetryBudget, RetryPolicy
+from artemis.client.responses import Accepted, Parser, Retryable, is_not_applied
 from artemis.client.results import Provenance
 from artemis.errors import ArtemisError, InvalidInput
 
@@ -34,7 +34,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 NODE_BUDGET_MS_MAX = 30_000
 """The longest time budget that nodes accept by default."""
-NODE_BUDGET_FIELD = "x-artemis-timeout-ms"
+TIMEOUT_HEADER = "x-artemis-timeout-ms"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Operation(Generic[T_co]):
     body: bytes
     """Empty for a GET request."""
     headers: Mapping[str, str]
-    interpret: Interpret[T_co]
+    parse: Parser[T_co]
     changes: bool
     """True for a write. A failed read is always definite, because it changes nothing."""
     node_budget_ms: int | None = None
@@ -56,7 +56,7 @@ class Operation(Generic[T_co]):
     """Closing the client aborts the request."""
 
 
-class Session:
+class ClientSession:
     """Facts that a client has learned about its cluster."""
 
     def __init__(self) -> None:
@@ -64,37 +64,37 @@ class Session:
         """The highest revision this client has seen. No session read may return an older one."""
         self.node_budget_ms_max = NODE_BUDGET_MS_MAX
         """Lowered when a node rejects a budget: its operator may allow as little as a millisecond."""
-        self.outage_of: str | None = None
+        self.outage_call: str | None = None
         """The call whose failure began an outage; None if the cluster serves."""
         self._outage_began = self._outage_ended = -math.inf
 
     def failed(self, what: str, error: ArtemisError, started_at: float, now: float) -> None:
         """A call got no usable answer. The first one is logged, unless it belongs to an outage that has ended."""
-        if self.outage_of is None and started_at >= self._outage_ended:
-            self.outage_of, self._outage_began = what, now
+        if self.outage_call is None and started_at >= self._outage_ended:
+            self.outage_call, self._outage_began = what, now
             logger.warning("the registry does not answer; the client keeps trying: %s", error)
 
-    def served(self, what: str, consistency: str | None, now: float) -> None:
+    def succeeded(self, what: str, consistency: str | None, now: float) -> None:
         """A call succeeded. That ends an outage, unless it needed less: without a majority, nodes still answer stale
         reads."""
-        if self.outage_of == what or (self.outage_of is not None and consistency in ("linearizable", None)):
-            self.outage_of, self._outage_ended = None, now
+        if self.outage_call == what or (self.outage_call is not None and consistency in ("linearizable", None)):
+            self.outage_call, self._outage_ended = None, now
             logger.warning("the registry answers again after %.1f s", now - self._outage_began)
 
-    def saw(self, provenance: Provenance, *, floor: int, current: bool) -> None:
+    def observe_revision(self, provenance: Provenance, *, revision_at_start: int, current: bool) -> None:
         """Note the revision of an answer.
 
-        ``floor``: the session's revision when the call began. ``current``: the answer is linearizable, so it includes
+        ``revision_at_start``: the session's revision when the call began. ``current``: the answer is linearizable, so it includes
         every write acknowledged before the call. If such an answer is below the floor, the cluster lost its history:
         its data was wiped, or a backup restored. With the old revision every session read would fail until the new
         history reaches it.
         """
         if provenance.revision is None:
             return
-        if current and provenance.revision < floor:
+        if current and provenance.revision < revision_at_start:
             logger.warning(
                 "the registry went back from revision %d to %d, so it was rebuilt; starting a new session",
-                floor,
+                revision_at_start,
                 provenance.revision,
             )
             self.revision = provenance.revision
@@ -110,9 +110,9 @@ class Call(Generic[T_co]):
         operation: Operation[T_co],
         *,
         policy: RetryPolicy,
-        nodes: NodeChooser,
+        nodes: NodeSelector,
         retries: RetryBudget,
-        session: Session,
+        session: ClientSession,
         rng: random.Random,
     ) -> None:
         self._operation = operation
@@ -121,12 +121,12 @@ class Call(Generic[T_co]):
         self._retries = retries
         self._session = session
         self._rng = rng
-        self._floor = session.revision
+        self._revision_at_start = session.revision
         self._deadline = 0.0
         self._node = ""
         self._node_budget_ms = 0
         self._attempts: list[Attempt] = []
-        self._refusals: dict[str, ArtemisError] = {}
+        self._token_rejections: dict[str, ArtemisError] = {}
         """By node that refused the token. These attempts do not count towards ``attempts_max``."""
         self.started_at = 0.0
         """Start of the first attempt, in seconds of the client's clock."""
@@ -146,16 +146,16 @@ class Call(Generic[T_co]):
         """False if a failed attempt may have been applied, or still may be."""
         return all(attempt.definite for attempt in self._attempts)
 
-    def step(self, event: Event | None, now: float) -> Action[T_co]:
+    def step(self, event: AttemptResult | None, now: float) -> Action[T_co]:
         """The next action. ``event``: what came of the last request; None at the beginning and after a pause.
 
         Raises the error of the call, after which there is no further action.
         """
         match event:
-            case Answer():
-                return self._answered(event, now)
-            case Failure():
-                return self._failed(event.reason, event.definite, now, reached=not event.definite)
+            case HttpResponse():
+                return self._on_response(event, now)
+            case TransportFailure():
+                return self._on_failure(event.reason, event.definite, now, reached=not event.definite)
         if not self._node:
             self.started_at = now
             self._deadline = now + self._policy.budget_s
@@ -165,20 +165,20 @@ class Call(Generic[T_co]):
     def _send(self, now: float) -> Action[T_co]:
         remaining_s = self._deadline - now
         if remaining_s <= 0:
-            self._out_of_time(now)
-        self._node = self._nodes.pick(now, but=self._refusals)
+            self._fail_deadline(now)
+        self._node = self._nodes.pick(now, avoid=self._token_rejections)
         self.attempt_started_at = now
         timeouts = self._policy.timeouts(remaining_s)
         # The node gives up a little earlier than the client. So its answer arrives before the timeout, and says
         # whether the write may still happen.
         wanted_ms = self._operation.node_budget_ms or int(min(timeouts.read_s * 900, timeouts.read_s * 1000 - 50))
         self._node_budget_ms = max(1, min(self._session.node_budget_ms_max, wanted_ms))
-        return Send(
+        return SendRequest(
             method="POST" if self._operation.body else "GET",
             node=self._node,
             path=self._operation.path,
             headers={
-                NODE_BUDGET_FIELD: str(self._node_budget_ms),
+                TIMEOUT_HEADER: str(self._node_budget_ms),
                 **self._operation.headers,
                 **self._nodes.credentials(self._node),
             },
@@ -187,43 +187,43 @@ class Call(Generic[T_co]):
             interruptible=self._operation.interruptible,
         )
 
-    def _answered(self, answer: Answer, now: float) -> Action[T_co]:
-        verdict = self._operation.interpret(answer, self._node)
-        match verdict:
+    def _on_response(self, response: HttpResponse, now: float) -> Action[T_co]:
+        result = self._operation.parse(response, self._node)
+        match result:
             case Accepted():
                 self._nodes.succeeded(self._node)
-                given = verdict.provenance
+                provenance = result.provenance
                 # A repeated write may be answered with its first outcome and the revision of that time.
                 is_repeated_write = self._operation.changes and bool(self._attempts)
-                current = given.consistency == "linearizable" and not is_repeated_write
-                self._session.saw(given, floor=self._floor, current=current)
-                self._session.served(self._operation.what, given.consistency, now)
-                return Done(verdict.value)
-            case ArtemisError() if answer.status == 401:
-                self._refusals[self._node] = verdict
-                self._note(verdict.message, True, now, reached=True)
+                current = provenance.consistency == "linearizable" and not is_repeated_write
+                self._session.observe_revision(provenance, revision_at_start=self._revision_at_start, current=current)
+                self._session.succeeded(self._operation.what, provenance.consistency, now)
+                return Done(result.value)
+            case ArtemisError() if response.status == 401:
+                self._token_rejections[self._node] = result
+                self._record_attempt(result.message, True, now, reached=True)
                 return self._send(now)
             case ArtemisError():
                 self._nodes.succeeded(self._node)
-                if self._asked_for_too_much(verdict):
+                if self._is_timeout_rejected(result):
                     self._session.node_budget_ms_max = self._node_budget_ms // 2
                     return self._send(now)
-                if self._operation.changes and answer.headers.get("x-artemis-outcome") == "unknown":
-                    verdict.definite = False
-                raise self._final(verdict)
-            case TryElsewhere():
-                return self._failed(verdict.reason, surely_not_applied(answer), now, reached=True)
+                if self._operation.changes and response.headers.get("x-artemis-outcome") == "unknown":
+                    result.definite = False
+                raise self._with_definite(result)
+            case Retryable():
+                return self._on_failure(result.reason, is_not_applied(response), now, reached=True)
 
-    def _asked_for_too_much(self, error: ArtemisError) -> bool:
+    def _is_timeout_rejected(self, error: ArtemisError) -> bool:
         """True if the node accepts only smaller time budgets. Happens at most 15 times per client."""
-        about_budget = isinstance(error, InvalidInput) and error.field == NODE_BUDGET_FIELD
+        about_budget = isinstance(error, InvalidInput) and error.field == TIMEOUT_HEADER
         return about_budget and self._node_budget_ms > 1
 
-    def _final(self, error: ArtemisError) -> ArtemisError:
+    def _with_definite(self, error: ArtemisError) -> ArtemisError:
         error.definite = error.definite and self.definite
         return error
 
-    def _note(self, reason: str, definite: bool, now: float, *, reached: bool) -> None:
+    def _record_attempt(self, reason: str, definite: bool, now: float, *, reached: bool) -> None:
         """Note an attempt that failed. Raises the refusal of the token if no node is left that could accept it."""
         took_s = max(0.0, now - self.attempt_started_at)
         definite = definite or not self._operation.changes
@@ -231,24 +231,24 @@ class Call(Generic[T_co]):
             Attempt(node=self._node, reason=reason, definite=definite, took_s=took_s, reached=reached)
         )
         logger.debug("%s at %s: %s", self._operation.path, self._node, reason)
-        away = {attempt.node for attempt in self._attempts if not attempt.reached}
-        if self._refusals and away.union(self._refusals).issuperset(self._nodes.nodes):
-            raise self._final(next(iter(self._refusals.values())))
+        unreachable = {attempt.node for attempt in self._attempts if not attempt.reached}
+        if self._token_rejections and unreachable.union(self._token_rejections).issuperset(self._nodes.nodes):
+            raise self._with_definite(next(iter(self._token_rejections.values())))
 
-    def _failed(self, reason: str, definite: bool, now: float, *, reached: bool) -> Action[T_co]:
+    def _on_failure(self, reason: str, definite: bool, now: float, *, reached: bool) -> Action[T_co]:
         self._nodes.failed(self._node, now)
-        self._note(reason, definite, now, reached=reached)
-        failures = len(self._attempts) - len(self._refusals)
+        self._record_attempt(reason, definite, now, reached=reached)
+        failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts are used up", now)
         delay_s = self._policy.backoff_s(failures, self._rng)
         if now + delay_s >= self._deadline:
-            self._out_of_time(now)
+            self._fail_deadline(now)
         if not self._retries.withdraw(now):
             self._give_up("the client's retry budget is used up", now)
         return delay_s
 
-    def _out_of_time(self, now: float) -> NoReturn:
+    def _fail_deadline(self, now: float) -> NoReturn:
         self._give_up(f"the time budget of {self._policy.budget_s:g} s is used up", now)
 
     def _give_up(self, stopped_by: str, now: float) -> NoReturn:

@@ -25,37 +25,37 @@ def tls_context(verify: Verify, cert: Cert) -> ssl.SSLContext:
         if certificate:
             context.load_cert_chain(*certificate)
         return context
-    return _FromFiles(verify, certificate)
+    return _ReloadingContext(verify, certificate)
 
 
-class _FromFiles(ssl.SSLContext):
+class _ReloadingContext(ssl.SSLContext):
     """Each connection uses the files as they are when it begins; if they are broken, as they were before."""
 
-    def __new__(cls, verify: str | bool, certificate: tuple[str, ...]) -> _FromFiles:
+    def __new__(cls, verify: str | bool, certificate: tuple[str, ...]) -> _ReloadingContext:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, verify: str | bool, certificate: tuple[str, ...]) -> None:
         self._verify = verify
         self._certificate = certificate
-        self._stamps = self._look()
-        self._present = self._load()
+        self._stamps = self._stat_files()
+        self._context = self._load()
 
     def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
-        return self._renewed().wrap_bio(*args, **options)
+        return self._current_context().wrap_bio(*args, **options)
 
     def wrap_socket(self, *args: Any, **options: Any) -> ssl.SSLSocket:
-        return self._renewed().wrap_socket(*args, **options)
+        return self._current_context().wrap_socket(*args, **options)
 
-    def _renewed(self) -> ssl.SSLContext:
+    def _current_context(self) -> ssl.SSLContext:
         try:
-            stamps = self._look()
+            stamps = self._stat_files()
             if stamps != self._stamps:
-                self._present, self._stamps = self._load(), stamps
+                self._context, self._stamps = self._load(), stamps
         except InvalidInput as exc:
             logger.warning("changed certificates are not used: %s", exc)
-        return self._present
+        return self._context
 
-    def _look(self) -> list[tuple[int, ...]]:
+    def _stat_files(self) -> list[tuple[int, ...]]:
         """What tells whether a file has changed."""
         stamps: list[tuple[int, ...]] = []
         paths = [("verify", self._verify)] if isinstance(self._verify, str) else []

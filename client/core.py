@@ -13,13 +13,13 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from artemis.client import answers, sharing, traffic, wire
-from artemis.client.actions import Answer
-from artemis.client.answers import FailedInstance, Found, Interpret, failures_of, interpreter
-from artemis.client.call import Call, Operation, Session
-from artemis.client.leases import Batch, HeartbeatPlan, Lease, Notice
-from artemis.client.nodes import NodeChooser, without_secrets
+from artemis.client import responses, sharing, traffic, wire
+from artemis.client.actions import HttpResponse
+from artemis.client.call import Call, ClientSession, Operation
+from artemis.client.leases import HeartbeatBatch, HeartbeatScheduler, Lease, LeaseEvent
+from artemis.client.nodes import NodeSelector, redact_credentials
 from artemis.client.policy import RetryBudget, RetryPolicy
+from artemis.client.responses import FailedInstance, Parser, PollResult, decode_failures, make_parser
 from artemis.client.results import CONSISTENCIES, Consistency, Provenance, Reply, Service, Services
 from artemis.client.sharing import InstancePage
 from artemis.errors import InvalidInput
@@ -32,7 +32,7 @@ DEFAULT_TTL_MS = 20_000
 one."""
 STALE_BUDGET_S = 1.0
 """Time for a read that any node can answer, after none could answer a better one."""
-LEARN_BUDGET_S = 1.0
+DISCOVERY_BUDGET_S = 1.0
 """Time for learning the other nodes, in seconds. It is part of an ordinary call."""
 WATCHED_CHARACTERS_MAX = 60_000
 """Limit of the service IDs of a watch, encoded for a URL. Nodes and httpx accept URLs up to 64 KiB."""
@@ -42,10 +42,10 @@ class BatchResult(NamedTuple):
     """The answer to a batch of heartbeats."""
 
     failed: tuple[FailedInstance, ...]
-    answer: Answer
+    response: HttpResponse
 
 
-class Core:
+class ClientCore:
     """State and calls of one client. Its methods check their arguments and raise ``InvalidInput``."""
 
     def __init__(
@@ -60,7 +60,7 @@ class Core:
         new_request_id: Callable[[], str],
     ) -> None:
         if isinstance(nodes, str) or not isinstance(nodes, Iterable):
-            raise InvalidInput("nodes", f"must be a list of URLs, not {without_secrets(repr(nodes))}")
+            raise InvalidInput("nodes", f"must be a list of URLs, not {redact_credentials(repr(nodes))}")
         for field, value in (("region_id", region_id), ("zone_id", zone_id)):
             if value is not None and not isinstance(value, str):
                 raise InvalidInput(field, f"must be a string, not {value!r}")
@@ -72,25 +72,25 @@ class Core:
         self.policy = policy
         self._rng = rng
         self._new_request_id = new_request_id
-        self.nodes = NodeChooser(nodes, rng)
+        self.nodes = NodeSelector(nodes, rng)
         self._retries = RetryBudget()
         # Heartbeats have their own budget: look-ups that retry during an outage must not cost a lease.
         self._lease_retries = RetryBudget()
         # So do watches, which never stop trying and would use up the budget of other calls.
         self._watch_retries = RetryBudget()
-        self.session = Session()
-        self.plan = HeartbeatPlan(rng)
+        self.session = ClientSession()
+        self.scheduler = HeartbeatScheduler(rng)
 
-    def forget_leases(self) -> None:
+    def reset_after_fork(self) -> None:
         """Begin anew after a fork: the leases stay with the parent, and the child needs its own random numbers."""
         self._rng.seed()
-        self.plan = HeartbeatPlan(self._rng)
+        self.scheduler = HeartbeatScheduler(self._rng)
 
     def new_lease(
         self,
         instance: Instance,
         ttl_ms: int | None,
-        expected: wire.Expected = wire.ANYTHING,
+        expected: wire.Precondition = wire.UNCONDITIONAL,
         *,
         shared: bool = False,
         wait: bool = True,
@@ -105,14 +105,14 @@ class Core:
         for field, value in (("expected_revision", expected.revision), ("expected_epoch", expected.epoch)):
             if value is not None:
                 _check_count(field, value)
-        if shared and expected != wire.ANYTHING:
+        if shared and expected != wire.UNCONDITIONAL:
             raise InvalidInput("shared", "cannot be combined with expected_revision or expected_epoch")
-        if not wait and expected != wire.ANYTHING:
+        if not wait and expected != wire.UNCONDITIONAL:
             raise InvalidInput("wait", "must be True with expected_revision or expected_epoch")
         return Lease(
             instance=instance,
             ttl_ms=self._default_ttl_ms if ttl_ms is None else _checked_ttl("ttl_ms", ttl_ms),
-            conditional=expected != wire.ANYTHING,
+            conditional=expected != wire.UNCONDITIONAL,
             shared=shared,
             state="registering",
         )
@@ -122,7 +122,7 @@ class Core:
         return self._call(
             what,
             wire.REGISTER_PATH,
-            _BATCH_RESULT,
+            _parse_batch,
             wire.encode_instances(items),
             changes=True,
             budget_s=budget_s or math.inf,
@@ -133,7 +133,7 @@ class Core:
         """Unregister the instances of ``leases``, within ``budget_s`` seconds."""
         body = wire.encode_instances([(lease.instance, None, lease.expected) for lease in leases])
         what = f"unregistration of {describe(leases)}"
-        return self._call(what, wire.UNREGISTER_PATH, _BATCH_RESULT, body, changes=True, budget_s=budget_s)
+        return self._call(what, wire.UNREGISTER_PATH, _parse_batch, body, changes=True, budget_s=budget_s)
 
     def stored_registrations(self, leases: Sequence[Lease], after: str | None, budget_s: float) -> Call[InstancePage]:
         """Read one page of the registrations of ``leases``, which all belong to one service."""
@@ -144,14 +144,14 @@ class Core:
         if after is not None:
             query["after"] = after
         what, path = f"lookup of {describe(leases)}", f"{sharing.INSTANCES_PATH}?{urlencode(query)}"
-        headers, retries = self._level("linearizable"), self._lease_retries
-        return self._call(what, path, sharing.INSTANCE_PAGE, headers=headers, budget_s=budget_s, retries=retries)
+        headers, retries = self._consistency_headers("linearizable"), self._lease_retries
+        return self._call(what, path, sharing.parse_instance_page, headers=headers, budget_s=budget_s, retries=retries)
 
-    def changes_since(self, lease: Lease, revision: int, budget_s: float) -> Call[Found]:
+    def changes_since(self, lease: Lease, revision: int, budget_s: float) -> Call[PollResult]:
         """Read the changes to the service of ``lease`` after ``revision``, without waiting for new ones."""
         query = urlencode({"since": revision, "wait": 0, "services": lease.key.service_id})
         return self._call(
-            f"changes of {describe([lease])}", f"{wire.WATCH_PATH}?{query}", answers.FOUND, budget_s=budget_s
+            f"changes of {describe([lease])}", f"{wire.WATCH_PATH}?{query}", responses.parse_poll, budget_s=budget_s
         )
 
     def lookup(
@@ -164,20 +164,27 @@ class Core:
 
         def accept(response: wire.ServicesResponse, provenance: Provenance, _: object) -> Service:
             found = response.services or ()
-            return answers.service_of(found[0] if found else wire.WireService(service_id), provenance)
+            return responses.decode_service(found[0] if found else wire.WireService(service_id), provenance)
 
-        headers = self._level(consistency, max_stale_ms)
+        headers = self._consistency_headers(consistency, max_stale_ms)
         if versions:
             headers["x-artemis-instance-revisions"] = "true"
-        what, interpret = f"look-up of {service_id!r}", interpreter(wire.ServicesResponse, accept)
-        return self._call(what, wire.LOOKUP_PATH, interpret, body, headers=headers)
+        what, parse = f"look-up of {service_id!r}", make_parser(wire.ServicesResponse, accept)
+        return self._call(what, wire.LOOKUP_PATH, parse, body, headers=headers)
 
     def services(self, consistency: Consistency, max_stale_ms: int | None) -> Call[Services]:
         """Look up all services."""
-        body, headers = wire.encode_scope(self._region_id, self._zone_id), self._level(consistency, max_stale_ms)
-        return self._call("look-up of all services", wire.SERVICES_PATH, answers.SERVICES, body, headers=headers)
+        body, headers = (
+            wire.encode_scope(self._region_id, self._zone_id),
+            self._consistency_headers(consistency, max_stale_ms),
+        )
+        return self._call(
+            "look-up of all services", wire.SERVICES_PATH, responses.parse_services, body, headers=headers
+        )
 
-    def poll(self, names: Sequence[str] | None, revision: int, wait_ms: int, *, reloads: bool = False) -> Call[Found]:
+    def poll(
+        self, names: Sequence[str] | None, revision: int, wait_ms: int, *, reloads: bool = False
+    ) -> Call[PollResult]:
         """A long poll for the changes of some services after ``revision``. None: of all services.
 
         ``reloads``: also the changes of their routes.
@@ -193,9 +200,9 @@ class Core:
             read_timeout_s=self.policy.read_timeout_s + wait_ms / 1000,
         )
         return self._call(
-            _watch_of(names),
+            _describe_watch(names),
             f"{wire.WATCH_PATH}?since={revision}&wait={wait_ms}{filtered}",
-            answers.FOUND,
+            responses.parse_poll,
             headers={"x-artemis-reloads": "true"} if reloads else {},
             policy=policy,
             retries=self._watch_retries,
@@ -203,21 +210,23 @@ class Core:
             interruptible=True,
         )
 
-    def state(self, names: Sequence[str] | None, consistency: Consistency = "linearizable") -> Call[Services]:
+    def read_services(self, names: Sequence[str] | None, consistency: Consistency = "linearizable") -> Call[Services]:
         """Read some services as a whole. None: all services."""
         if names is None:
             path, body = wire.SERVICES_PATH, wire.encode_scope(self._region_id, self._zone_id)
         else:
             path, body = wire.LOOKUP_PATH, wire.encode_lookup(names, self._region_id, self._zone_id)
         budget_s = STALE_BUDGET_S if consistency == "stale" else math.inf
-        what, headers, retries = _watch_of(names), self._level(consistency), self._watch_retries
-        return self._call(what, path, answers.SERVICES, body, headers=headers, retries=retries, budget_s=budget_s)
+        what, headers, retries = _describe_watch(names), self._consistency_headers(consistency), self._watch_retries
+        return self._call(
+            what, path, responses.parse_services, body, headers=headers, retries=retries, budget_s=budget_s
+        )
 
     def pause_s(self) -> float:
         """A random pause after a failed call that is repeated for ever, in seconds."""
         return self._rng.uniform(0.5, 1.0) * self.policy.backoff_max_s
 
-    def operate(
+    def override(
         self,
         path: str,
         target: traffic.Target,
@@ -228,35 +237,35 @@ class Core:
         dry_run: bool,
     ) -> Call[traffic.Effect]:
         """Take ``target`` out of traffic, or bring it back."""
-        body = traffic.encode_order(target, self._region_id, by, reason, until, dry_run=dry_run)
+        body = traffic.encode_override(target, self._region_id, by, reason, until, dry_run=dry_run)
         what = f"{path.rpartition('/')[2]} of {target!r}"
-        return self._call(what, path, traffic.EFFECT, body, changes=not dry_run)
+        return self._call(what, path, traffic.parse_effect, body, changes=not dry_run)
 
-    def ask(self, path: str, parameters: Mapping[str, str | int | None], interpret: Interpret[T]) -> Call[T]:
+    def get(self, path: str, parameters: Mapping[str, str | int | None], parse: Parser[T]) -> Call[T]:
         """A GET request with those ``parameters`` that have a value."""
-        given = {name: value for name, value in parameters.items() if value is not None}
-        return self._call(f"request for {path}", f"{path}?{urlencode(given)}", interpret, interruptible=True)
+        merged = {name: value for name, value in parameters.items() if value is not None}
+        return self._call(f"request for {path}", f"{path}?{urlencode(merged)}", parse, interruptible=True)
 
     def post(self, path: str, body: Mapping[str, object], *, changes: bool, request_id: str | None) -> Call[Reply]:
         """A POST request. ``request_id``: None for another one."""
         what, content = f"request to {path}", msgspec.json.encode(body)
         headers = {} if request_id is None else {"x-artemis-request-id": request_id}
-        return self._call(what, path, answers.REPLY, content, changes=changes, headers=headers)
+        return self._call(what, path, responses.parse_reply, content, changes=changes, headers=headers)
 
     def members(self, budget_s: float = math.inf, retries: RetryBudget | None = None) -> Call[tuple[Member, ...]]:
         """List the nodes of all regions and zones that serve now."""
         body = wire.encode_scope(None, None)
         return self._call(
-            "list of members", wire.MEMBERS_PATH, answers.MEMBERS, body, budget_s=budget_s, retries=retries
+            "list of members", wire.MEMBERS_PATH, responses.parse_members, body, budget_s=budget_s, retries=retries
         )
 
-    def learning(self, now: float) -> Call[tuple[Member, ...]] | None:
+    def discovery(self, now: float) -> Call[tuple[Member, ...]] | None:
         """A short call for the members, if it is time to learn the other nodes."""
-        if not self.nodes.should_learn(now):
+        if not self.nodes.discovery_is_due(now):
             return None
-        return self.members(LEARN_BUDGET_S, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
+        return self.members(DISCOVERY_BUDGET_S, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
 
-    def lease_call(self, batch: Batch) -> Call[BatchResult]:
+    def heartbeat(self, batch: HeartbeatBatch) -> Call[BatchResult]:
         """Send a batch of renewals or unregistrations.
 
         A renewal carries no request ID, because it is idempotent. The registry remembers a limited number of request
@@ -266,7 +275,7 @@ class Core:
         return self._call(
             f"heartbeat ({batch.kind}) for {describe(batch.leases)}",
             _BATCH_PATHS[batch.kind],
-            _BATCH_RESULT,
+            _parse_batch,
             body,
             changes=True,
             idempotent=batch.kind == "renew",
@@ -274,24 +283,24 @@ class Core:
             retries=self._lease_retries,
         )
 
-    def log_lines(self, notices: Sequence[Notice]) -> Iterator[tuple[int, str]]:
+    def log_lines(self, events: Sequence[LeaseEvent]) -> Iterator[tuple[int, str]]:
         """Levels and texts of log lines, one for each kind of news.
 
         A loss during an outage is not worth a line: the outage has one.
         """
-        for kind, level, text in _LINES:
-            leases = [notice.lease for notice in notices if notice.kind == kind]
+        for kind, level, text in _LOG_MESSAGES:
+            leases = [event.lease for event in events if event.kind == kind]
             if not leases:
                 continue
             if kind == "lost":
                 for lease in leases:
-                    lease.was_logged = self.session.outage_of is None
+                    lease.was_logged = self.session.outage_call is None
             if kind != "refused" and not any(lease.was_logged for lease in leases):
                 level = logging.DEBUG
-            reason = next(notice.text for notice in notices if notice.kind == kind)
+            reason = next(event.text for event in events if event.kind == kind)
             yield level, f"{text} {describe(leases)}: {reason}"
 
-    def _level(self, consistency: Consistency, max_stale_ms: int | None = None) -> dict[str, str]:
+    def _consistency_headers(self, consistency: Consistency, max_stale_ms: int | None = None) -> dict[str, str]:
         """Headers that ask for a consistency."""
         if consistency not in CONSISTENCIES:
             raise InvalidInput("consistency", f"must be one of {', '.join(CONSISTENCIES)}, not {consistency!r}")
@@ -309,7 +318,7 @@ class Core:
         self,
         what: str,
         path: str,
-        interpret: Interpret[T],
+        parse: Parser[T],
         body: bytes = b"",
         *,
         changes: bool = False,
@@ -323,13 +332,13 @@ class Core:
     ) -> Call[T]:
         """``body``: none for a GET request. ``changes``: a write; it gets a request ID unless it is ``idempotent``.
         ``policy``: None for that of the client, within ``budget_s`` seconds."""
-        given = {"accept": "application/json", **headers}
+        merged = {"accept": "application/json", **headers}
         if body:
-            given["content-type"] = "application/json"
-        if changes and not idempotent and "x-artemis-request-id" not in given:
-            given["x-artemis-request-id"] = self._new_request_id()
+            merged["content-type"] = "application/json"
+        if changes and not idempotent and "x-artemis-request-id" not in merged:
+            merged["x-artemis-request-id"] = self._new_request_id()
         return Call(
-            Operation(what, path, body, given, interpret, changes, node_budget_ms, interruptible),
+            Operation(what, path, body, merged, parse, changes, node_budget_ms, interruptible),
             policy=policy or self.policy.within(budget_s),
             nodes=self.nodes,
             retries=retries or self._retries,
@@ -338,7 +347,7 @@ class Core:
         )
 
 
-def _watch_of(names: Sequence[str] | None) -> str:
+def _describe_watch(names: Sequence[str] | None) -> str:
     if names is None:
         return "watch of all services"
     first, *others = names
@@ -362,11 +371,11 @@ def describe(leases: Sequence[Lease]) -> str:
     return repr(leases[0].name) + (f" and {others} other{'s' if others > 1 else ''}" if others else "")
 
 
-_BATCH_RESULT = interpreter(
-    wire.RegistryResponse, lambda response, _, answer: BatchResult(failures_of(response), answer)
+_parse_batch = make_parser(
+    wire.RegistryResponse, lambda body, _, response: BatchResult(decode_failures(body), response)
 )
 _BATCH_PATHS = {"unregister": wire.UNREGISTER_PATH, "renew": wire.HEARTBEAT_PATH}
-_LINES: tuple[tuple[str, int, str], ...] = (
+_LOG_MESSAGES: tuple[tuple[str, int, str], ...] = (
     ("lost", logging.WARNING, "lost the lease of"),
     ("refused", logging.WARNING, "the registry refuses"),
     ("back", logging.INFO, "registered again:"),

@@ -51,14 +51,14 @@ class ClusterUnavailable(Unavailable):
         text = f"{what} failed: {_summary(attempts, took_s) or stopped_by}"
         if changes:
             text += "; nothing was changed" if definite else "; the change may still be applied"
-        if attempts and not _is_running(attempts):
+        if attempts and not _reached_a_node(attempts):
             text += "; is the registry running?"
         super().__init__(text, definite=definite)
         self.attempts = attempts
         self.add_note("\n".join([f"Stopped because {stopped_by}. Attempts:", *map(str, attempts)]))
 
 
-def _is_running(attempts: tuple[Attempt, ...]) -> bool:
+def _reached_a_node(attempts: tuple[Attempt, ...]) -> bool:
     """True if a node accepted a connection, also if the TLS handshake then failed."""
     return any(attempt.reached or "[SSL:" in attempt.reason for attempt in attempts)
 
@@ -72,7 +72,7 @@ def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
     reasons = Counter(re.sub(r"; state is up to \d+ ms old", "", attempt.reason) for attempt in attempts).most_common(3)
     why = reasons[0][0] if len(reasons) == 1 else ", ".join(f"{count} x {reason}" for reason, count in reasons)
     who = f"none of {len(nodes)} nodes" if len(nodes) > 1 else attempts[0].node
-    if _is_running(attempts):
+    if _reached_a_node(attempts):
         did = "gave a usable answer" if len(nodes) > 1 else "gave no usable answer"
     else:
         did = "accepts connections" if len(nodes) > 1 else "accepts no connections"

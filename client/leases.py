@@ -20,11 +20,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from artemis.client.answers import FailedInstance
 from artemis.client.errors import Refused
+from artemis.client.responses import FailedInstance
 from artemis.client.results import InstanceVersion
 from artemis.client.sharing import StoredRegistration, WorkerDetector
-from artemis.client.wire import ANYTHING, Expected
+from artemis.client.wire import UNCONDITIONAL, Precondition
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, key_of
 
@@ -37,7 +37,7 @@ BATCH_INSTANCES_MAX = 500
 
 @dataclass(eq=False, kw_only=True, slots=True)
 class Lease:
-    """One registration and its heartbeats. Only ``HeartbeatPlan`` changes it. Times are seconds of the client's
+    """One registration and its heartbeats. Only ``HeartbeatScheduler`` changes it. Times are seconds of the client's
     clock."""
 
     instance: Instance
@@ -61,9 +61,9 @@ class Lease:
     """The version that the registry returned. None if it is unknown."""
     was_registered: bool = False
     """The registry has accepted it at least once."""
-    settled: Any = None
+    registration_done: Any = None
     """An event of the client: the first registration has succeeded, or will not be tried any more."""
-    is_given_up: bool = False
+    is_abandoned: bool = False
     """Lost for good: another owner has its place, or its condition no longer holds."""
     was_logged: bool = False
     """The last loss was logged, so the end of it will be too."""
@@ -89,14 +89,14 @@ class Lease:
         return self.ttl_ms / 1000
 
     @property
-    def expected(self) -> Expected:
+    def expected(self) -> Precondition:
         """Condition of its renewals and its unregistration: they affect only this registration, never another
         owner's."""
-        return ANYTHING if self.shared or self.version is None else Expected(epoch=self.version.epoch)
+        return UNCONDITIONAL if self.shared or self.version is None else Precondition(epoch=self.version.epoch)
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class LeaseEvent:
     """News for the owner of a lease. The client logs it and runs the callback, without holding a lock."""
 
     kind: Literal["lost", "back", "refused"]
@@ -111,7 +111,7 @@ class Notice:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class HeartbeatBatch:
     """One heartbeat request for several leases."""
 
     kind: BatchKind
@@ -119,7 +119,7 @@ class Batch:
     budget_s: float
 
 
-class HeartbeatPlan:
+class HeartbeatScheduler:
     """All leases of one client. One batch is in flight at a time: ``take``, send, then ``settle`` or ``fail``."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -151,7 +151,7 @@ class HeartbeatPlan:
 
         It replaces an earlier lease of the same key, as in the registry. Closing the earlier one has no effect then.
         """
-        self._renewed(lease, registered_at, self._beat_factor())
+        self._schedule_renewal(lease, registered_at, self._jitter())
         lease.state = "active"
         self._put(lease)
 
@@ -186,14 +186,14 @@ class HeartbeatPlan:
         self._orphans.clear()
         return closed
 
-    def lose_all(self, reason: str) -> list[Notice]:
+    def mark_all_lost(self, reason: str) -> list[LeaseEvent]:
         """Nobody renews the leases any more. If the heartbeats begin again, they try to get them back."""
-        notices = []
+        events = []
         for lease in self._leases.values():
-            notices += self._lost_once(lease, reason)
-            if not lease.is_given_up:
+            events += self._mark_lost_if_active(lease, reason)
+            if not lease.is_abandoned:
                 lease.due_at = -math.inf
-        return notices
+        return events
 
     def delay_s(self, now: float) -> float | None:
         """Seconds until the next heartbeat or loss; None if there will be none."""
@@ -202,7 +202,7 @@ class HeartbeatPlan:
         next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
         return max(0.0, next_at - now) if next_at < math.inf else None
 
-    def take(self, now: float) -> Batch | None:
+    def take(self, now: float) -> HeartbeatBatch | None:
         """The next batch, if one is due. It includes renewals that are due soon, so leases that were registered one by
         one end up in one request."""
         orphans = [lease for lease in self._orphans if lease.key not in self._leases]
@@ -222,98 +222,100 @@ class HeartbeatPlan:
         ]
         return self._batch("renew", due + soon)
 
-    def expire(self, now: float) -> list[Notice]:
+    def expire(self, now: float) -> list[LeaseEvent]:
         """Notices for leases without an acknowledged renewal for a whole TTL. They may still exist, because the
         registry's clock stops while it has no majority."""
         return [
-            self._lost(lease, f"no renewal was acknowledged for {lease.ttl_ms} ms ({lease.last_error or 'no answer'})")
+            self._mark_lost(
+                lease, f"no renewal was acknowledged for {lease.ttl_ms} ms ({lease.last_error or 'no answer'})"
+            )
             for lease in self._leases.values()
             if lease.lost_at <= now
         ]
 
-    def settle(
+    def complete(
         self,
-        batch: Batch,
+        batch: HeartbeatBatch,
         failed: Sequence[FailedInstance],
         began_at: float,
         now: float,
         of_workers: Mapping[Lease, StoredRegistration] = {},
-    ) -> list[Notice]:
+    ) -> list[LeaseEvent]:
         """The registry answered ``batch``.
 
         ``began_at``: start of the answered attempt for a renewal. For a registration, start of the first attempt: the
         registry answers a repeated request ID with the first outcome.
         ``of_workers``: for leases whose renewal conflicted with another worker, that worker's registration.
         """
-        by_lease = matched(failed, batch.leases)
-        factor = self._beat_factor()
-        notices: list[Notice] = []
+        by_lease = match_failures(failed, batch.leases)
+        jitter = self._jitter()
+        events: list[LeaseEvent] = []
         for lease in batch.leases:
             if lease.state == "closed":
-                self._settle_closed(lease, batch, now)
+                self._complete_closed(lease, batch, now)
                 continue
             failure = by_lease.get(lease)
             if failure is None:
-                notices += self._kept(lease, batch, began_at, factor)
+                events += self._acknowledged(lease, batch, began_at, jitter)
             elif lease in of_workers:
                 self._join(lease, of_workers[lease], now)
             elif failure.is_replaced or (lease.conditional and failure.is_gone):
                 lease.due_at = math.inf
-                lease.is_given_up = True
+                lease.is_abandoned = True
                 taken = "another registration has taken its place; " if failure.is_replaced else ""
-                notices += self._lost_once(lease, taken + failure.message)
+                events += self._mark_lost_if_active(lease, taken + failure.message)
             elif failure.is_gone and batch.kind == "renew":
                 lease.must_register = True
                 lease.due_at = now
-                notices += self._lost_once(lease, failure.message)
+                events += self._mark_lost_if_active(lease, failure.message)
             else:
                 if lease.state == "registering" and not lease.failures:
-                    notices.append(Notice("refused", lease, failure.message))
+                    events.append(LeaseEvent("refused", lease, failure.message))
                 self._retry_later(lease, f"{failure.code}: {failure.message}", now)
         if batch.kind == "register":
             self._register_max = min(self.batch_max, 2 * self._register_max)
-        return notices
+        return events
 
-    def fail(self, batch: Batch, error: BaseException, now: float) -> list[Notice]:
+    def fail(self, batch: HeartbeatBatch, error: BaseException, now: float) -> list[LeaseEvent]:
         """No node answered ``batch``, or the whole batch was rejected."""
         too_large = is_too_large(error)
         was_rejected = batch.kind == "register" and isinstance(error, Refused | InvalidInput)
-        cut = (too_large or was_rejected) and len(batch.leases) > 1
-        if cut and too_large:
+        split = (too_large or was_rejected) and len(batch.leases) > 1
+        if split and too_large:
             self.batch_max = len(batch.leases) // 2
-        if cut:
+        if split:
             self._register_max = len(batch.leases) // 2
-        notices = []
+        events = []
         for lease in batch.leases:
             if lease.state == "closed":
                 if batch.kind == "register":
                     lease.version = None  # the registry may have given it a new one
-                self._settle_closed(lease, batch, now)
-            elif cut:
+                self._complete_closed(lease, batch, now)
+            elif split:
                 lease.due_at = now
             else:
                 if was_rejected and lease.state == "registering" and not lease.failures:
-                    notices.append(Notice("refused", lease, str(error)))
+                    events.append(LeaseEvent("refused", lease, str(error)))
                 self._retry_later(lease, str(error), now)
-        return notices
+        return events
 
-    def _batch(self, kind: BatchKind, leases: Sequence[Lease]) -> Batch:
+    def _batch(self, kind: BatchKind, leases: Sequence[Lease]) -> HeartbeatBatch:
         taken = tuple(leases[: self._register_max if kind == "register" else self.batch_max])
         if kind == "unregister":
             self._orphans += leases[self.batch_max :]
         else:
             for lease in taken:
                 lease.due_at = math.inf
-        return Batch(kind, taken, min(lease.ttl_s for lease in taken) / 6)
+        return HeartbeatBatch(kind, taken, min(lease.ttl_s for lease in taken) / 6)
 
-    def _kept(self, lease: Lease, batch: Batch, began_at: float, factor: float) -> list[Notice]:
+    def _acknowledged(self, lease: Lease, batch: HeartbeatBatch, began_at: float, jitter: float) -> list[LeaseEvent]:
         was_lost = lease.state == "lost"
-        self._renewed(lease, began_at, factor)
+        self._schedule_renewal(lease, began_at, jitter)
         lease.state = "active"
         if not was_lost:
             return []
         how = "is registered again" if batch.kind == "register" else "was still registered and is renewed again"
-        return [Notice("back", lease, how)]
+        return [LeaseEvent("back", lease, how)]
 
     def _join(self, lease: Lease, stored: StoredRegistration, now: float) -> None:
         """Renew another worker's registration from now on, or replace it if its TTL is too short for our heartbeats."""
@@ -322,7 +324,7 @@ class HeartbeatPlan:
         lease.must_register = stored.lease_ttl_ms < lease.ttl_ms
         lease.due_at = now
 
-    def _settle_closed(self, lease: Lease, batch: Batch, now: float) -> None:
+    def _complete_closed(self, lease: Lease, batch: HeartbeatBatch, now: float) -> None:
         """The owner unregistered during a registration. The registry may have applied the registration last.
 
         So unregister again, or an instance without an owner would stay for a TTL. If a new lease has the key, register
@@ -345,24 +347,24 @@ class HeartbeatPlan:
         lease.failures += 1
         lease.due_at = now + self._rng.uniform(ceiling_s / 2, ceiling_s)
 
-    def _renewed(self, lease: Lease, began_at: float, factor: float) -> None:
+    def _schedule_renewal(self, lease: Lease, began_at: float, jitter: float) -> None:
         lease.last_renewed = began_at
         lease.last_error = None
         lease.must_register = False
         lease.failures = 0
-        lease.due_at = began_at + lease.ttl_s / 3 * factor
+        lease.due_at = began_at + lease.ttl_s / 3 * jitter
 
-    def _beat_factor(self) -> float:
+    def _jitter(self) -> float:
         """Random, once per batch, so that leases of one batch stay in one batch."""
         return self._rng.uniform(0.8, 1.0)
 
-    def _lost_once(self, lease: Lease, reason: str) -> list[Notice]:
-        return [self._lost(lease, reason)] if lease.state == "active" else []
+    def _mark_lost_if_active(self, lease: Lease, reason: str) -> list[LeaseEvent]:
+        return [self._mark_lost(lease, reason)] if lease.state == "active" else []
 
-    def _lost(self, lease: Lease, reason: str) -> Notice:
+    def _mark_lost(self, lease: Lease, reason: str) -> LeaseEvent:
         lease.state = "lost"
         lease.last_error = reason
-        return Notice("lost", lease, reason)
+        return LeaseEvent("lost", lease, reason)
 
 
 def is_too_large(error: BaseException) -> bool:
@@ -370,7 +372,7 @@ def is_too_large(error: BaseException) -> bool:
     return isinstance(error, Refused) and error.code == "http-413"
 
 
-def matched(failed: Sequence[FailedInstance], leases: Sequence[Lease]) -> dict[Lease, FailedInstance]:
+def match_failures(failed: Sequence[FailedInstance], leases: Sequence[Lease]) -> dict[Lease, FailedInstance]:
     """The failure of each failed lease.
 
     Regions are compared only if both sides have one, because a node may fill in its own. A failure that matches no
@@ -380,14 +382,16 @@ def matched(failed: Sequence[FailedInstance], leases: Sequence[Lease]) -> dict[L
     for lease in leases:
         by_ids.setdefault(_ids(lease.key), []).append(lease)
     found: dict[Lease, FailedInstance] = {}
-    stray: FailedInstance | None = None
+    unmatched: FailedInstance | None = None
     for failure in failed:
         key = failure.key
-        fitting = [] if key is None else [lease for lease in by_ids.get(_ids(key), ()) if _same_region(lease.key, key)]
-        found.update((lease, failure) for lease in fitting)
-        if not fitting:
-            stray = failure
-    return found if stray is None else {lease: found.get(lease, stray) for lease in leases}
+        candidates = (
+            [] if key is None else [lease for lease in by_ids.get(_ids(key), ()) if _same_region(lease.key, key)]
+        )
+        found.update((lease, failure) for lease in candidates)
+        if not candidates:
+            unmatched = failure
+    return found if unmatched is None else {lease: found.get(lease, unmatched) for lease in leases}
 
 
 def _ids(key: InstanceKey) -> tuple[str, str]:

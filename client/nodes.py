@@ -16,21 +16,21 @@ AVOID_BASE_S = 1.0
 """A node is avoided for up to this many seconds after its first failure. Each further failure doubles them."""
 AVOID_MAX_S = 30.0
 """The longest time for which a node is avoided, in seconds."""
-KNOWN_MIN = 3
+DISCOVERY_BELOW_NODES = 3
 """A client with fewer nodes learns the others from the cluster."""
-LEARN_S = 60.0
+DISCOVERY_INTERVAL_S = 60.0
 """Pause between two questions for the members, in seconds."""
-LEARNED_MAX = 50
+DISCOVERED_MAX = 50
 """More nodes are not remembered."""
 
 
 @dataclass(slots=True)
-class _Health:
+class _NodeHealth:
     failures: int = 0
     avoid_until: float = float("-inf")
 
 
-class NodeChooser:
+class NodeSelector:
     """Picks one node and stays with it while it works. Failed nodes are avoided for a while.
 
     Staying reuses the connection and makes session reads cheap: the node that applied a client's write has it. The
@@ -38,17 +38,17 @@ class NodeChooser:
     """
 
     def __init__(self, nodes: Sequence[str], rng: random.Random) -> None:
-        given = dict(map(_parsed, nodes))
-        self._credentials = next(filter(None, given.values()), {})
+        configured = dict(map(_parse_node_url, nodes))
+        self._credentials = next(filter(None, configured.values()), {})
         """Those of the first node that has some. Learned nodes get them too."""
-        self._given = given
-        self._order = list(given)
-        self._learn_at = -math.inf if len(given) < KNOWN_MIN else math.inf
+        self._configured = configured
+        self._order = list(configured)
+        self._discover_at = -math.inf if len(configured) < DISCOVERY_BELOW_NODES else math.inf
         if not self._order:
             raise InvalidInput("nodes", "must contain at least one URL such as http://127.0.0.1:8081")
         rng.shuffle(self._order)
         self._rng = rng
-        self._health = {node: _Health() for node in self._order}
+        self._health = {node: _NodeHealth() for node in self._order}
         self._current = 0
 
     @property
@@ -58,41 +58,41 @@ class NodeChooser:
 
     def credentials(self, node: str) -> Mapping[str, str]:
         """Headers from ``user:password@`` in the URL of ``node``."""
-        return self._given.get(node, self._credentials)
+        return self._configured.get(node, self._credentials)
 
-    def should_learn(self, now: float) -> bool:
+    def discovery_is_due(self, now: float) -> bool:
         """True once a minute, if the client was given only some of the nodes."""
-        if now < self._learn_at:
+        if now < self._discover_at:
             return False
-        self._learn_at = now + LEARN_S
+        self._discover_at = now + DISCOVERY_INTERVAL_S
         return True
 
-    def learn(self, urls: Iterable[str]) -> None:
+    def set_discovered(self, urls: Iterable[str]) -> None:
         """Replace the nodes learned before by the present members. The nodes that were given stay.
 
         A client that speaks TLS does not take an address without it.
         """
         scheme = self._order[0].partition(":")[0]
-        learned = [url.rstrip("/") for url in urls if url.startswith(f"{scheme}://")]
+        discovered = [url.rstrip("/") for url in urls if url.startswith(f"{scheme}://")]
         current = self._order[self._current]
-        wanted = dict.fromkeys([*self._given, *learned[:LEARNED_MAX]])
+        wanted = dict.fromkeys([*self._configured, *discovered[:DISCOVERED_MAX]])
         self._order = [node for node in self._order if node in wanted or node == current]
         self._order += [node for node in wanted if node not in self._order]
-        self._health = {node: self._health.get(node) or _Health() for node in self._order}
+        self._health = {node: self._health.get(node) or _NodeHealth() for node in self._order}
         self._current = self._order.index(current)
 
-    def pick(self, now: float, but: Container[str] = ()) -> str:
+    def pick(self, now: float, avoid: Container[str] = ()) -> str:
         """The current node while it works, else the next one that has not failed since its last success.
 
         If all have failed: a node that is no longer avoided, else the one that is avoided for the shortest time. There
-        is always a node to ask. Otherwise three short failures would become an outage. ``but``: the last choice.
+        is always a node to ask. Otherwise three short failures would become an outage. ``avoid``: the last choice.
         """
         count = len(self._order)
 
         def preference(position: int) -> tuple[bool, bool, float, int]:
             node = self._order[position]
             health = self._health[node]
-            return node in but, health.failures > 0, max(now, health.avoid_until), (position - self._current) % count
+            return node in avoid, health.failures > 0, max(now, health.avoid_until), (position - self._current) % count
 
         self._current = min(range(count), key=preference)
         return self._order[self._current]
@@ -100,17 +100,17 @@ class NodeChooser:
     def succeeded(self, node: str) -> None:
         """``node`` answered, so its earlier failures no longer count."""
         if node in self._health:
-            self._health[node] = _Health()
+            self._health[node] = _NodeHealth()
 
     def failed(self, node: str, now: float) -> None:
         """``node`` gave no usable answer, so it is avoided for a random time that doubles with each failure."""
-        health = self._health.get(node) or _Health()  # the node may have left the cluster
+        health = self._health.get(node) or _NodeHealth()  # the node may have left the cluster
         ceiling_s = min(AVOID_MAX_S, AVOID_BASE_S * 2.0 ** min(health.failures, 30))
         health.failures += 1
         health.avoid_until = now + self._rng.uniform(ceiling_s / 2, ceiling_s)
 
 
-def _parsed(node: str) -> tuple[str, Mapping[str, str]]:
+def _parse_node_url(node: str) -> tuple[str, Mapping[str, str]]:
     """The URL ``http(s)://host[:port][/prefix]`` without credentials, and the header that replaces these."""
     try:
         parts = urlsplit(node)
@@ -118,15 +118,15 @@ def _parsed(node: str) -> tuple[str, Mapping[str, str]]:
     except ValueError:
         port_is_valid = False
     if not port_is_valid or parts.scheme not in ("http", "https") or not parts.hostname or parts.query or " " in node:
-        shown = without_secrets(repr(node))
+        shown = redact_credentials(repr(node))
         raise InvalidInput("nodes", f"{shown} is not a URL such as http://127.0.0.1:8081")
-    secret, at, place = parts.netloc.rpartition("@")
-    url = urlunsplit((parts.scheme, place, parts.path.rstrip("/"), "", ""))
-    user, _, password = secret.partition(":")
+    userinfo, at, netloc = parts.netloc.rpartition("@")
+    url = urlunsplit((parts.scheme, netloc, parts.path.rstrip("/"), "", ""))
+    user, _, password = userinfo.partition(":")
     encoded = b64encode(unquote_to_bytes(user) + b":" + unquote_to_bytes(password)).decode()
     return url, {"authorization": f"Basic {encoded}"} if at else {}
 
 
-def without_secrets(text: str) -> str:
+def redact_credentials(text: str) -> str:
     """``text`` without anything that could be a password in a URL."""
     return re.sub(r".*@", "…@", text, flags=re.DOTALL)

@@ -6,22 +6,22 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 
 from artemis.client import traffic
-from artemis.client.answers import REPLY
-from artemis.client.base import AnyRegistration, Http, Transport
+from artemis.client.base import HttpT, RegistrationT, TransportT
 from artemis.client.errors import ClientClosed
-from artemis.client.following import FollowingClient
-from artemis.client.keeping import CLOSE_STEP_S
+from artemis.client.keepalive import CLOSE_STEP_S
+from artemis.client.responses import parse_reply
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.traffic import Effect, History, Reason, Target
 from artemis.client.views import ServiceView
-from artemis.client.watching import WAIT_S, Watching
-from artemis.client.wire import ANYTHING, Expected
+from artemis.client.watch_cursor import WAIT_S, WatchCursor
+from artemis.client.watcher import ServiceWatcher
+from artemis.client.wire import UNCONDITIONAL, Precondition
 from artemis.errors import ArtemisError
 from artemis.model import Instance, Member
 
 
-class Operations(FollowingClient[Http, Transport, AnyRegistration]):
-    """The public operations. They may use only members of ``FollowingClient``, because ``ArtemisClient`` wraps them
+class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
+    """The public operations. They may use only members of ``ServiceWatcher``, because ``ArtemisClient`` wraps them
     without inheriting from this class."""
 
     async def register(
@@ -33,9 +33,9 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         expected_epoch: int | None = None,
         shared: bool = False,
         wait: bool = True,
-        on_lease_lost: Callable[[AnyRegistration], object] | None = None,
-        on_reregistered: Callable[[AnyRegistration], object] | None = None,
-    ) -> AnyRegistration:
+        on_lease_lost: Callable[[RegistrationT], object] | None = None,
+        on_reregistered: Callable[[RegistrationT], object] | None = None,
+    ) -> RegistrationT:
         """Register ``instance`` and keep its lease alive. Returns when a majority of the nodes has stored it.
 
         - ``ttl_ms``: TTL of the lease in milliseconds; None for the client's default.
@@ -54,7 +54,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         not definite, the instance may still appear. It then expires with its TTL.
         """
         self._check_usable()
-        expected = Expected(expected_revision, expected_epoch)
+        expected = Precondition(expected_revision, expected_epoch)
         lease = self._core.new_lease(instance, ttl_ms, expected, shared=shared, wait=wait)
         registration = self._registration_type(lease, self, on_lease_lost, on_reregistered)
         await self._register([lease], expected, wait=wait)
@@ -67,9 +67,9 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         *,
         shared: bool = False,
         wait: bool = True,
-        on_lease_lost: Callable[[AnyRegistration], object] | None = None,
-        on_reregistered: Callable[[AnyRegistration], object] | None = None,
-    ) -> list[AnyRegistration]:
+        on_lease_lost: Callable[[RegistrationT], object] | None = None,
+        on_reregistered: Callable[[RegistrationT], object] | None = None,
+    ) -> list[RegistrationT]:
         """Register many instances, up to 500 in one request. Options and errors are as in ``register``.
 
         If one is refused, its error is raised, and those that were already registered are unregistered.
@@ -77,15 +77,15 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         self._check_usable()
         leases = [self._core.new_lease(instance, ttl_ms, shared=shared, wait=wait) for instance in instances]
         registrations = [self._registration_type(lease, self, on_lease_lost, on_reregistered) for lease in leases]
-        size = self._core.plan.batch_max
+        size = self._core.scheduler.batch_max
         try:
             for begin in range(0, len(leases), size):
-                await self._register(leases[begin : begin + size], ANYTHING, wait=wait)
+                await self._register(leases[begin : begin + size], UNCONDITIONAL, wait=wait)
         except ArtemisError:
             registered = [lease for lease in leases if lease.was_registered]
             with self._lock:
                 for lease in registered:
-                    self._core.plan.close(lease)
+                    self._core.scheduler.close(lease)
             await self._unregister_all(registered, self._clock() + CLOSE_STEP_S)
             raise
         return registrations
@@ -132,7 +132,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         least every ``policy.budget_s`` plus twice ``wait_s``. Raises ``InvalidInput`` or ``Refused``.
         """
         self._check_usable()
-        return self._events(Watching(self._core, services, since, wait_s))
+        return self._watch_events(WatchCursor(self._core, services, since, wait_s))
 
     async def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
         """Keep the instances of a service in memory and up to date, for as long as the client is open.
@@ -142,7 +142,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
 
         Raises ``InvalidInput``.
         """
-        return await self._view(service_id, any_status)
+        return await self._follow(service_id, any_status)
 
     async def pull_out(
         self, target: Target, *, by: str, reason: str, until: datetime | None = None, dry_run: bool = False
@@ -153,7 +153,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         ``dry_run``: only say what it would do. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         self._check_usable()
-        return await self._drive(self._core.operate(traffic.PULL_OUT_PATH, target, by, reason, until, dry_run=dry_run))
+        return await self._drive(self._core.override(traffic.PULL_OUT_PATH, target, by, reason, until, dry_run=dry_run))
 
     async def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
         """End all operations on ``target``. Instances that are also out for another target stay out.
@@ -161,7 +161,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         Options and errors are as in ``pull_out``.
         """
         self._check_usable()
-        return await self._drive(self._core.operate(traffic.BRING_BACK_PATH, target, by, reason, dry_run=dry_run))
+        return await self._drive(self._core.override(traffic.BRING_BACK_PATH, target, by, reason, dry_run=dry_run))
 
     async def history(
         self,
@@ -177,8 +177,8 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         """
         self._check_usable()
         since_ms = None if since is None else int(since.timestamp() * 1000)
-        asked = {"service": service_id, "instance": instance_id, "since": since_ms, "limit": limit}
-        return await self._drive(self._core.ask(traffic.HISTORY_PATH, asked, traffic.HISTORY))
+        query = {"service": service_id, "instance": instance_id, "since": since_ms, "limit": limit}
+        return await self._drive(self._core.get(traffic.HISTORY_PATH, query, traffic.parse_history))
 
     async def why(
         self, service_id: str | None = None, instance_id: str | None = None, *, ip: str | None = None
@@ -188,8 +188,8 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         Raises ``InvalidInput`` or ``Unavailable``.
         """
         self._check_usable()
-        asked = {"service": service_id, "instance": instance_id, "ip": ip}
-        return await self._drive(self._core.ask(traffic.WHY_PATH, asked, traffic.REASONS))
+        query = {"service": service_id, "instance": instance_id, "ip": ip}
+        return await self._drive(self._core.get(traffic.WHY_PATH, query, traffic.parse_reasons))
 
     async def members(self) -> tuple[Member, ...]:
         """List the nodes of the cluster that serve now. Raises ``Unavailable``."""
@@ -217,7 +217,7 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
         """
         self._check_usable()
         if body is None:
-            return await self._drive(self._core.ask(path, query or {}, REPLY))
+            return await self._drive(self._core.get(path, query or {}, parse_reply))
         return await self._drive(self._core.post(path, body, changes=changes, request_id=request_id))
 
     async def close(self) -> None:
@@ -231,20 +231,20 @@ class Operations(FollowingClient[Http, Transport, AnyRegistration]):
             return
         with self._lock:
             self._closed = True
-            leases = self._core.plan.close_all()
+            leases = self._core.scheduler.close_all()
         for lease in leases:
-            if lease.settled is not None:
-                lease.settled.set()
+            if lease.registration_done is not None:
+                lease.registration_done.set()
         self._stopping.set()
         self._wake.set()
-        self._end_polls()
+        self._interrupt_requests()
         try:
             deadline = self._clock() + CLOSE_STEP_S
-            await self._end_heartbeats(CLOSE_STEP_S)
+            await self._join_heartbeats(CLOSE_STEP_S)
             if self._registering:
                 # If it were applied after the unregistration, its instance would stay for a TTL without an owner.
-                await self._wait(self._none_registering, max(0.0, deadline - self._clock()))
-            await self._unregister_all((*leases, *self._late), self._clock() + CLOSE_STEP_S)
+                await self._wait(self._registrations_drained, max(0.0, deadline - self._clock()))
+            await self._unregister_all((*leases, *self._registered_during_close), self._clock() + CLOSE_STEP_S)
         finally:
             while self._idle:
                 await self._close_http(self._idle.popleft()[1])

@@ -7,25 +7,25 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from artemis.client.answers import FailedInstance, versions_of
-from artemis.client.base import AnyRegistration, BaseClient, Http, Transport
+from artemis.client.base import BaseClient, HttpT, RegistrationT, TransportT
 from artemis.client.core import describe
 from artemis.client.errors import Refused
-from artemis.client.leases import Batch, Lease, matched
+from artemis.client.leases import HeartbeatBatch, Lease, match_failures
+from artemis.client.responses import FailedInstance, decode_versions
 from artemis.client.results import WatchChanges
 from artemis.client.sharing import RELEASE_TTL_MS_MIN, StoredRegistration, WorkerDetector
-from artemis.client.wire import ANYTHING, Expected, WriteItem, instance_of
+from artemis.client.wire import UNCONDITIONAL, Precondition, WriteItem, from_wire
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import key_of
 
 logger = logging.getLogger("artemis.client")
 
 
-class Registrar(BaseClient[Http, Transport, AnyRegistration]):
+class Registrar(BaseClient[HttpT, TransportT, RegistrationT]):
     """The client layer that writes registrations and tells workers from successors."""
 
     async def _write_registrations(
-        self, leases: Sequence[Lease], expected: Expected = ANYTHING, budget_s: float | None = None
+        self, leases: Sequence[Lease], expected: Precondition = UNCONDITIONAL, budget_s: float | None = None
     ) -> tuple[Sequence[FailedInstance], float]:
         """Register ``leases``. Return the rejected instances and the start time of the request that counts.
 
@@ -35,22 +35,26 @@ class Registrar(BaseClient[Http, Transport, AnyRegistration]):
         deadline = self._clock() + (budget_s or self._core.policy.budget_s)
         interrupt = None if budget_s is None else self._stopping
 
-        async def send(some: Sequence[Lease], conditions: Iterable[Expected]) -> tuple[Sequence[FailedInstance], float]:
-            items = [(one.instance, one.ttl_ms, condition) for one, condition in zip(some, conditions, strict=True)]
-            call = self._core.register(items, f"registration of {describe(some)}", budget_s)
+        async def send(
+            subset: Sequence[Lease], conditions: Iterable[Precondition]
+        ) -> tuple[Sequence[FailedInstance], float]:
+            items = [
+                (each.instance, each.ttl_ms, condition) for each, condition in zip(subset, conditions, strict=True)
+            ]
+            call = self._core.register(items, f"registration of {describe(subset)}", budget_s)
             result = await self._drive(call, interrupt)
-            rejected = matched(result.failed, some)
-            registered = [lease for lease in some if lease not in rejected]
-            for lease, version in zip(registered, versions_of(result.answer, len(registered)), strict=True):
+            rejected = match_failures(result.failed, subset)
+            registered = [lease for lease in subset if lease not in rejected]
+            for lease, version in zip(registered, decode_versions(result.response, len(registered)), strict=True):
                 lease.version, lease.was_registered = version, True
             return [replace(failure, definite=call.definite) for failure in result.failed], call.applied_not_before
 
-        if expected != ANYTHING:
+        if expected != UNCONDITIONAL:
             return await send(leases, [expected])
         failed, started_at = await send(leases, [self._first_condition(lease) for lease in leases])
         if not any(failure.is_conflict for failure in failed):
             return failed, started_at
-        occupied = {lease: failure for lease, failure in matched(failed, leases).items() if failure.is_replaced}
+        occupied = {lease: failure for lease, failure in match_failures(failed, leases).items() if failure.is_replaced}
         superseded: dict[Lease, FailedInstance] = {}
         for lease, stored in (await self._try_read_stored(occupied, (self._clock() + deadline) / 2)).items():
             if stored.has_address_of(lease.instance):
@@ -62,33 +66,33 @@ class Registrar(BaseClient[Http, Transport, AnyRegistration]):
         if not rest:
             return failed, started_at
         try:
-            failed, started_at = await send(rest, [ANYTHING] * len(rest))
+            failed, started_at = await send(rest, [UNCONDITIONAL] * len(rest))
         except ArtemisError as exc:
             if len(failed) < len(leases):
                 exc.definite = False  # the first request registered some
             raise
         return [*failed, *superseded.values()], started_at
 
-    def _first_condition(self, lease: Lease) -> Expected:
+    def _first_condition(self, lease: Lease) -> Precondition:
         """The condition that holds unless another process has registered the instance of ``lease``."""
         if lease.shared:
-            return ANYTHING
+            return UNCONDITIONAL
         with self._lock:
-            own = self._core.plan.predecessor(lease)
+            own = self._core.scheduler.predecessor(lease)
         if own is None or own.version is None or own.state == "lost":
-            return Expected(epoch=0)
+            return Precondition(epoch=0)
         if own.instance.url == lease.instance.url:
             lease.workers = own.workers
-        return Expected(epoch=own.version.epoch)
+        return Precondition(epoch=own.version.epoch)
 
     async def _resolve_conflicts(
-        self, batch: Batch, failed: Sequence[FailedInstance]
+        self, batch: HeartbeatBatch, failed: Sequence[FailedInstance]
     ) -> tuple[Sequence[FailedInstance], dict[Lease, StoredRegistration]]:
         """Find out whose registrations the renewals in ``batch`` conflicted with.
 
         Returns the failures, corrected by what was read, and the registrations that belong to other workers.
         """
-        failures = matched(failed, batch.leases)
+        failures = match_failures(failed, batch.leases)
         conflicts = [lease for lease, failure in failures.items() if failure.is_replaced and not lease.conditional]
         if batch.kind != "renew" or not conflicts:
             return failed, {}
@@ -135,7 +139,7 @@ class Registrar(BaseClient[Http, Transport, AnyRegistration]):
                 lease.workers.observe(stored, self._clock())
                 is_last = lease.workers.is_alone and stored.version == lease.version
             else:
-                is_last = is_released and await self._had_one_visitor(lease, stored, deadline)
+                is_last = is_released and await self._only_other_worker_left(lease, stored, deadline)
             short_ttl_ms = max(RELEASE_TTL_MS_MIN, stored.lease_ttl_ms // 2)
             if is_last:
                 lease.version = stored.version
@@ -143,29 +147,33 @@ class Registrar(BaseClient[Http, Transport, AnyRegistration]):
             elif lease.workers is not None and short_ttl_ms < stored.lease_ttl_ms == lease.ttl_ms:
                 # A longer TTL is not ours to shorten: it may come from ``artemis register``.
                 # With the stored data, not ours: after a rolling restart that is the newer one.
-                releases.append((instance_of(stored), short_ttl_ms, Expected(epoch=stored.lease_epoch)))
+                releases.append((from_wire(stored), short_ttl_ms, Precondition(epoch=stored.lease_epoch)))
         await self._remove(last, deadline)
         if releases:
             # Rejections need no handling: another worker was faster, or the nodes allow no TTL this short.
-            await self._drive(self._core.register(releases, f"release of {describe(shared)}", self._left_s(deadline)))
+            await self._drive(
+                self._core.register(releases, f"release of {describe(shared)}", self._remaining_s(deadline))
+            )
 
     async def _remove(self, leases: Sequence[Lease], deadline: float) -> list[Lease]:
         """Unregister ``leases``. Return the unconditional ones that another process has registered meanwhile."""
         if not leases:
             return []
-        call = self._core.unregister(leases, self._left_s(deadline))
+        call = self._core.unregister(leases, self._remaining_s(deadline))
         failed = (await self._drive(call)).failed
         for failure in failed:
             if not failure.is_conflict:
                 raise replace(failure, definite=call.definite).to_error()
-        conflicts = matched(failed, leases).items()
-        return [one for one, failure in conflicts if failure.is_replaced and not (one.conditional or one.is_given_up)]
+        conflicts = match_failures(failed, leases).items()
+        return [
+            each for each, failure in conflicts if failure.is_replaced and not (each.conditional or each.is_abandoned)
+        ]
 
-    async def _had_one_visitor(self, lease: Lease, released: StoredRegistration, deadline: float) -> bool:
+    async def _only_other_worker_left(self, lease: Lease, released: StoredRegistration, deadline: float) -> bool:
         """Whether exactly one other worker registered and released the instance since ``lease`` was registered."""
         with suppress(ArtemisError):
             since = lease.version.revision if lease.version else 0
-            found = await self._drive(self._core.changes_since(lease, since, self._left_s(deadline)))
+            found = await self._drive(self._core.changes_since(lease, since, self._remaining_s(deadline)))
             changes = found.changes if isinstance(found, WatchChanges) else ()
             revisions = [change.revision for change in changes if key_of(change.instance) == lease.key]
             return revisions[1:] == [released.revision]
@@ -191,13 +199,13 @@ class Registrar(BaseClient[Http, Transport, AnyRegistration]):
             by_key = {lease.key: lease for lease in group}
             after = None
             while True:
-                page = await self._drive(self._core.stored_registrations(group, after, self._left_s(deadline)))
+                page = await self._drive(self._core.stored_registrations(group, after, self._remaining_s(deadline)))
                 for stored in page.instances or ():
-                    if (owner := by_key.get(key_of(instance_of(stored)))) is not None:
+                    if (owner := by_key.get(key_of(from_wire(stored)))) is not None:
                         found[owner] = stored
                 if (after := page.next) is None:
                     break
 
-    def _left_s(self, deadline: float) -> float:
+    def _remaining_s(self, deadline: float) -> float:
         # Never zero: a call without remaining time should fail with the usual error.
         return max(0.001, deadline - self._clock())

@@ -11,7 +11,7 @@ from artemis.client.results import InstanceVersion
 from artemis.model import Instance
 
 if TYPE_CHECKING:
-    from artemis.client.keeping import LeaseKeeper
+    from artemis.client.keepalive import LeaseKeeper
 
 Callback = Callable[[Any], object] | None
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from artemis.client import wire
-from artemis.client.answers import interpreter
+from artemis.client.responses import make_parser
 from artemis.client.results import InstanceVersion
 from artemis.model import Instance
 
@@ -45,14 +45,14 @@ class StoredRegistration(wire.WireInstance, rename="camel"):
         return (self.url, self.ip or "", self.port or 0) == (instance.url, instance.ip or "", instance.port)
 
 
-class InstancePage(wire.Response, rename="camel"):
+class InstancePage(wire.BaseResponse, rename="camel"):
     """One page of the instance listing. ``next`` is the cursor of the following page."""
 
     instances: list[StoredRegistration] | None = None
     next: str | None = None
 
 
-INSTANCE_PAGE = interpreter(InstancePage, lambda page, *_: page)
+parse_instance_page = make_parser(InstancePage, lambda page, *_: page)
 
 
 @dataclass(slots=True)

@@ -14,25 +14,25 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import httpx
 
-from artemis.client.actions import Answer, Send
+from artemis.client.actions import HttpResponse, SendRequest
 from artemis.client.aio import AsyncRegistration
 from artemis.client.exits import close_at_exit
-from artemis.client.flag import Flag
-from artemis.client.following import FollowingClient
-from artemis.client.keeping import CLOSE_STEP_S
-from artemis.client.operations import Operations
+from artemis.client.keepalive import CLOSE_STEP_S
+from artemis.client.operations import ClientOperations
 from artemis.client.registrations import RegistrationView
-from artemis.client.sockets import BlockingTransport, Polls
+from artemis.client.signal_safe_event import SignalSafeEvent
+from artemis.client.sync_http import InterruptibleSockets, SyncTransport
+from artemis.client.watcher import ServiceWatcher
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_of_parents: list[object] = []
+_inherited_connections: list[object] = []
 """Connections that a forked child inherited. They stay open: closing a TLS connection may write to the parent's
 socket."""
 
 
-def finish(work: Awaitable[T]) -> T:
+def run_sync(work: Awaitable[T]) -> T:
     """Run a coroutine that never suspends, and return its result. Blocking IO never suspends one."""
     try:
         next(work.__await__())
@@ -47,18 +47,20 @@ def blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Co
 
     @wraps(method)
     def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> T:
-        return finish(method(self, *arguments, **options))
+        return run_sync(method(self, *arguments, **options))
 
     return call
 
 
-def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
+def blocking_iterator(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Any, P], Iterator[T]]:
     """Turn a method that returns an asynchronous iterator into one that returns a blocking iterator."""
 
     def each(events: AsyncIterator[T]) -> Iterator[T]:
         while True:
             try:
-                event = finish(anext(events))
+                event = run_sync(anext(events))
             except StopAsyncIteration:
                 return
             yield event
@@ -72,8 +74,8 @@ def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callab
     return call
 
 
-def _in_background(name: str, work: Callable[[], Awaitable[None]]) -> threading.Thread:
-    thread = threading.Thread(target=lambda: finish(work()), name=f"artemis-client-{name}", daemon=True)
+def _start_thread(name: str, work: Callable[[], Awaitable[None]]) -> threading.Thread:
+    thread = threading.Thread(target=lambda: run_sync(work()), name=f"artemis-client-{name}", daemon=True)
     thread.start()
     return thread
 
@@ -85,14 +87,14 @@ class Registration(RegistrationView):
     wait = blocking(AsyncRegistration.wait)
 
 
-class _Lent(httpx.BaseTransport):
+class _BorrowedTransport(httpx.BaseTransport):
     """The transport of the client's owner. Closing an httpx client does not close it."""
 
     def __init__(self, transport: httpx.BaseTransport) -> None:
         self.handle_request = transport.handle_request  # type: ignore[method-assign]
 
 
-class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registration]):
+class ArtemisClient(ServiceWatcher[httpx.Client, httpx.BaseTransport, Registration]):
     """A blocking client for one cluster. Threads may share it.
 
     It also works in a forked child, with its own connections; the registrations stay with the parent. A custom
@@ -101,24 +103,24 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
     At the end of the program it is closed if that was forgotten, with a ``ResourceWarning``.
     """
 
-    _event_type = Flag
+    _event_type = SignalSafeEvent
     _registration_type = Registration
     _thread: threading.Thread | None
-    _feeder: threading.Thread | None
+    _watcher: threading.Thread | None
 
-    register = blocking(Operations[httpx.Client, httpx.BaseTransport, Registration].register)
-    register_all = blocking(Operations[httpx.Client, httpx.BaseTransport, Registration].register_all)
-    lookup = blocking(Operations.lookup)
-    services = blocking(Operations.services)
-    watch = iterating(Operations.watch)
-    follow = blocking(Operations.follow)
-    members = blocking(Operations.members)
-    pull_out = blocking(Operations.pull_out)
-    bring_back = blocking(Operations.bring_back)
-    history = blocking(Operations.history)
-    why = blocking(Operations.why)
-    request = blocking(Operations.request)
-    close = blocking(Operations.close)
+    register = blocking(ClientOperations[httpx.Client, httpx.BaseTransport, Registration].register)
+    register_all = blocking(ClientOperations[httpx.Client, httpx.BaseTransport, Registration].register_all)
+    lookup = blocking(ClientOperations.lookup)
+    services = blocking(ClientOperations.services)
+    watch = blocking_iterator(ClientOperations.watch)
+    follow = blocking(ClientOperations.follow)
+    members = blocking(ClientOperations.members)
+    pull_out = blocking(ClientOperations.pull_out)
+    bring_back = blocking(ClientOperations.bring_back)
+    history = blocking(ClientOperations.history)
+    why = blocking(ClientOperations.why)
+    request = blocking(ClientOperations.request)
+    close = blocking(ClientOperations.close)
 
     def __enter__(self) -> ArtemisClient:
         return self
@@ -131,26 +133,28 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
             warnings.warn("an ArtemisClient was not closed", ResourceWarning, stacklevel=2, source=self)
             self.close()
 
-    def _start_in_this_process(self) -> None:
-        super()._start_in_this_process()
-        self._thread = self._feeder = None
-        self._polls = Polls()
+    def _init_process_state(self) -> None:
+        super()._init_process_state()
+        self._thread = self._watcher = None
+        self._interruptible = InterruptibleSockets()
         close_at_exit(self)
 
-    def _check_home(self) -> None:
+    def _check_context(self) -> None:
         """In a forked child begin anew, with a new lock and new connections. A thread that does not exist here may hold
         the old lock, and answers on the old sockets may reach either process."""
         if os.getpid() != self._pid:
-            _of_parents.append(self._idle)
-            self._core.forget_leases()
-            self._start_in_this_process()
+            _inherited_connections.append(self._idle)
+            self._core.reset_after_fork()
+            self._init_process_state()
 
     def _new_http(self) -> httpx.Client:
-        own = self._transport
-        transport = _Lent(own) if own else BlockingTransport(self._tls, self._names, self._polls)
+        custom = self._transport
+        transport = (
+            _BorrowedTransport(custom) if custom else SyncTransport(self._tls, self._resolver, self._interruptible)
+        )
         return httpx.Client(transport=transport, **self._http_options)
 
-    async def _send(self, http: httpx.Client, send: Send, timeout: httpx.Timeout) -> Answer:
+    async def _send(self, http: httpx.Client, send: SendRequest, timeout: httpx.Timeout) -> HttpResponse:
         deadline = time.monotonic() + send.timeouts.total_s
         request = http.build_request(send.method, send.url, content=send.body, headers=send.headers, timeout=timeout)
         request.extensions["interruptible"] = send.interruptible
@@ -164,46 +168,46 @@ class ArtemisClient(FollowingClient[httpx.Client, httpx.BaseTransport, Registrat
                     raise TimeoutError
         finally:
             response.close()
-        return Answer(status=response.status_code, headers=dict(response.headers), body=bytes(body))
+        return HttpResponse(status=response.status_code, headers=dict(response.headers), body=bytes(body))
 
     async def _close_http(self, http: httpx.Client) -> None:
         http.close()  # noqa: ASYNC212 - this client blocks
 
-    def _end_polls(self) -> None:
-        self._polls.end()
+    def _interrupt_requests(self) -> None:
+        self._interruptible.interrupt_all()
 
     async def _close_transport(self) -> None:
         if self._transport is not None:
             self._transport.close()
-        elif self._feeder is not None and self._feeder is not threading.current_thread():
-            self._feeder.join(CLOSE_STEP_S)
+        elif self._watcher is not None and self._watcher is not threading.current_thread():
+            self._watcher.join(CLOSE_STEP_S)
 
-    async def _wait_for(self, event: Flag, timeout_s: float | None) -> None:
+    async def _wait_for(self, event: SignalSafeEvent, timeout_s: float | None) -> None:
         event.wait(timeout_s)
 
     def _start_heartbeats(self) -> None:
         if self._thread is None or not self._thread.is_alive():
-            self._thread = _in_background("heartbeats", self._keep_leases)
+            self._thread = _start_thread("heartbeats", self._run_heartbeats)
 
-    async def _end_heartbeats(self, timeout_s: float) -> None:
+    async def _join_heartbeats(self, timeout_s: float) -> None:
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
 
-    def _feed_runs(self) -> bool:
-        return self._feeder is not None and self._feeder.is_alive()
+    def _watcher_is_running(self) -> bool:
+        return self._watcher is not None and self._watcher.is_alive()
 
-    def _start_feed(self, feed: object) -> None:
-        self._feeder = _in_background("feed", lambda: self._keep_tables(feed))
+    def _start_watcher(self, token: object) -> None:
+        self._watcher = _start_thread("feed", lambda: self._run_watcher(token))
 
-    async def _use_files(self, work: Callable[[], None]) -> None:
+    async def _run_file_io(self, work: Callable[[], None]) -> None:
         work()
 
-    async def _finish_callback(self, result: Awaitable[object]) -> None:
+    async def _await_callback(self, result: Awaitable[object]) -> None:
         async def wait() -> None:
             await result
 
         asyncio.run(wait())
 
-    def _must_end(self, exc: BaseException) -> bool:
+    def _is_cancellation(self, exc: BaseException) -> bool:
         """Never: exceptions from outside reach the main thread only."""
         return False

@@ -87,7 +87,7 @@ class MemoryRegistry:
         """Begin to answer ``request`` on the thread of the registry. Raises ``httpx.ConnectError`` in an outage."""
         if not self.available:
             raise httpx.ConnectError("the registry in memory is not available", request=request)
-        return asyncio.run_coroutine_threadsafe(self._answer(request, body), self._loop)
+        return asyncio.run_coroutine_threadsafe(self._handle(request, body), self._loop)
 
     async def _cancel_all(self) -> None:
         waiting = asyncio.all_tasks() - {asyncio.current_task()}
@@ -95,7 +95,7 @@ class MemoryRegistry:
             task.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
 
-    async def _answer(self, request: httpx.Request, body: bytes) -> httpx.Response:
+    async def _handle(self, request: httpx.Request, body: bytes) -> httpx.Response:
         sent = httpx.Request(request.method, request.url, headers=request.headers, content=body)
         response = await self._app.handle_async_request(sent)
         assert isinstance(response.stream, httpx.AsyncByteStream)

@@ -7,8 +7,8 @@ from datetime import datetime
 
 import msgspec
 
-from artemis.client.answers import Interpret, interpreter
-from artemis.client.wire import Response
+from artemis.client.responses import Parser, make_parser
+from artemis.client.wire import BaseResponse
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 
@@ -109,16 +109,16 @@ class Reason(msgspec.Struct, frozen=True, rename="camel"):
     instance_id: str | None = None
 
 
-class _Reasons(Response):
+class _ReasonsResponse(BaseResponse):
     reasons: tuple[Reason, ...] = ()
 
 
-EFFECT = interpreter(Response, lambda _response, _, answer: msgspec.json.decode(answer.body, type=Effect))
-HISTORY = interpreter(Response, lambda _response, _, answer: msgspec.json.decode(answer.body, type=History))
-REASONS: Interpret[tuple[Reason, ...]] = interpreter(_Reasons, lambda response, *_: response.reasons)
+parse_effect = make_parser(BaseResponse, lambda _response, _, raw: msgspec.json.decode(raw.body, type=Effect))
+parse_history = make_parser(BaseResponse, lambda _response, _, raw: msgspec.json.decode(raw.body, type=History))
+parse_reasons: Parser[tuple[Reason, ...]] = make_parser(_ReasonsResponse, lambda response, *_: response.reasons)
 
 
-def encode_order(
+def encode_override(
     target: Target, region_id: str | None, by: str, reason: str, until: datetime | None, *, dry_run: bool
 ) -> bytes:
     """The body of an order. ``region_id``: the default. Raises ``InvalidInput``."""
@@ -135,7 +135,7 @@ def encode_order(
         fields = msgspec.to_builtins(target)
         if region_id is not None:
             fields = {"region_id": region_id, **fields}
-    order = {type(target).__name__.lower(): fields, "by": by, "reason": reason, "dry_run": dry_run}
+    override = {type(target).__name__.lower(): fields, "by": by, "reason": reason, "dry_run": dry_run}
     if until is not None:
-        order["until"] = int(until.timestamp() * 1000)
-    return msgspec.json.encode(order)
+        override["until"] = int(until.timestamp() * 1000)
+    return msgspec.json.encode(override)

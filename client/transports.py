@@ -23,8 +23,8 @@ from urllib.parse import unquote
 import httpx
 
 from artemis.client.aio import AsyncArtemisClient
-from artemis.client.choice import Strategy
-from artemis.client.sync import ArtemisClient, finish
+from artemis.client.balancer import Strategy
+from artemis.client.sync import ArtemisClient, run_sync
 from artemis.client.views import ServiceView
 from artemis.errors import ArtemisError
 from artemis.model import Instance, InstanceKey, key_of
@@ -33,12 +33,12 @@ from artemis.model import Instance, InstanceKey, key_of
 _LIMITS = httpx.Limits(max_connections=100, max_keepalive_connections=20, keepalive_expiry=4.0)
 
 _PORT_MAX = 65_535
-_HARMLESS = ("GET", "HEAD", "OPTIONS")
+_SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.UnsupportedProtocol)
-_BLAMELESS = (httpx.PoolTimeout, httpx.UnsupportedProtocol)
+_LOCAL_ERRORS = (httpx.PoolTimeout, httpx.UnsupportedProtocol)
 
-Follow = Callable[[str], Awaitable[ServiceView]]
-Send = Callable[[httpx.Request], Awaitable[httpx.Response]]
+FollowFunction = Callable[[str], Awaitable[ServiceView]]
+SendFunction = Callable[[httpx.Request], Awaitable[httpx.Response]]
 
 
 class ServiceTransport(httpx.BaseTransport):
@@ -57,14 +57,14 @@ class ServiceTransport(httpx.BaseTransport):
         transport: httpx.BaseTransport | None = None,
     ) -> None:
         self._client = client
-        self._given = transport
+        self._custom_transport = transport
         self._prefer_zone = prefer_zone
         self._strategy = strategy
         self._open()
 
     def _open(self) -> None:
         self._pid = os.getpid()
-        self._transport = self._given or httpx.HTTPTransport(limits=_LIMITS)
+        self._transport = self._custom_transport or httpx.HTTPTransport(limits=_LIMITS)
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
@@ -75,10 +75,10 @@ class ServiceTransport(httpx.BaseTransport):
         async def follow(service_id: str) -> ServiceView:
             return self._client.follow(service_id)
 
-        async def send(readdressed: httpx.Request) -> httpx.Response:
-            return self._transport.handle_request(readdressed)
+        async def send(rewritten: httpx.Request) -> httpx.Response:
+            return self._transport.handle_request(rewritten)
 
-        return finish(_call(request, follow, send, self._prefer_zone, self._strategy))
+        return run_sync(_send_by_name(request, follow, send, self._prefer_zone, self._strategy))
 
     def close(self) -> None:
         """Close the connections to services."""
@@ -104,15 +104,15 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
         send = self._transport.handle_async_request
-        return await _call(request, self._client.follow, send, self._prefer_zone, self._strategy)
+        return await _send_by_name(request, self._client.follow, send, self._prefer_zone, self._strategy)
 
     async def aclose(self) -> None:
         """Close the connections to services."""
         await self._transport.aclose()
 
 
-async def _call(
-    request: httpx.Request, follow: Follow, send: Send, prefer_zone: str | None, strategy: Strategy
+async def _send_by_name(
+    request: httpx.Request, follow: FollowFunction, send: SendFunction, prefer_zone: str | None, strategy: Strategy
 ) -> httpx.Response:
     if _is_address(request.url):
         return await send(request)
@@ -122,24 +122,24 @@ async def _call(
     except ArtemisError as exc:
         raise httpx.ConnectError(str(exc)) from exc
     connect_s = request.extensions.get("timeout", {}).get("connect")
-    connected_by = math.inf if connect_s is None else time.monotonic() + connect_s
+    connect_deadline = math.inf if connect_s is None else time.monotonic() + connect_s
     tried: set[InstanceKey] = set()
     while True:
         tried.add(key_of(instance))
         try:
-            readdressed = _readdressed(request, instance, connected_by - time.monotonic())
-            response = await send(readdressed)
+            rewritten = _rewrite_request(request, instance, connect_deadline - time.monotonic())
+            response = await send(rewritten)
         except httpx.TransportError as exc:
-            if not isinstance(exc, _BLAMELESS):
+            if not isinstance(exc, _LOCAL_ERRORS):
                 service.report_failure(instance)
-            may_repeat = _may_repeat(request, exc) and time.monotonic() < connected_by
-            other = service.pick_untried(prefer_zone, strategy, tried) if may_repeat else None
+            may_retry = _may_retry(request, exc) and time.monotonic() < connect_deadline
+            other = service.pick_untried(prefer_zone, strategy, tried) if may_retry else None
             if other is None:
                 text = f"service {service.service_id!r}, instance {instance.instance_id!r}, attempt {len(tried)}: {exc}"
                 raise type(exc)(text) from exc
             instance = other
         else:
-            _redirect_by_name(response, readdressed.url, request.url)
+            _rewrite_redirect(response, rewritten.url, request.url)
             return response
 
 
@@ -151,15 +151,15 @@ def _is_address(url: httpx.URL) -> bool:
     return True
 
 
-def _may_repeat(request: httpx.Request, error: httpx.TransportError) -> bool:
+def _may_retry(request: httpx.Request, error: httpx.TransportError) -> bool:
     """True if nothing was sent, or if a second request does no harm and can be sent again."""
     if isinstance(error, _NOT_SENT):
         return True
     is_broken = isinstance(error, httpx.NetworkError | httpx.RemoteProtocolError)
-    return is_broken and request.method in _HARMLESS and isinstance(request.stream, httpx.ByteStream)
+    return is_broken and request.method in _SAFE_METHODS and isinstance(request.stream, httpx.ByteStream)
 
 
-def _readdressed(request: httpx.Request, instance: Instance, connect_s: float) -> httpx.Request:
+def _rewrite_request(request: httpx.Request, instance: Instance, connect_s: float) -> httpx.Request:
     """The same request to ``instance``. Raises ``httpx.UnsupportedProtocol`` if its URL does not fit."""
     try:
         base = httpx.URL(instance.url or "")
@@ -167,7 +167,9 @@ def _readdressed(request: httpx.Request, instance: Instance, connect_s: float) -
         base = httpx.URL()
     if base.scheme not in ("https", request.url.scheme) or not base.host or (base.port or 0) > _PORT_MAX:
         raise httpx.UnsupportedProtocol(f"it has no {request.url.scheme} URL")
-    url = httpx.URL(scheme=base.scheme, host=base.host, port=base.port, raw_path=_path(base) + request.url.raw_path)
+    url = httpx.URL(
+        scheme=base.scheme, host=base.host, port=base.port, raw_path=_base_path(base) + request.url.raw_path
+    )
     headers = request.headers.copy()
     if headers.get("host") == request.url.netloc.decode("ascii"):
         headers["host"] = url.netloc.decode("ascii")
@@ -177,17 +179,17 @@ def _readdressed(request: httpx.Request, instance: Instance, connect_s: float) -
     return httpx.Request(request.method, url, headers=headers, stream=request.stream, extensions=extensions)
 
 
-def _redirect_by_name(response: httpx.Response, sent_to: httpx.URL, asked: httpx.URL) -> None:
+def _rewrite_redirect(response: httpx.Response, sent_to: httpx.URL, original: httpx.URL) -> None:
     """Let a redirect to the same instance go by name again. Else httpx would drop the credentials of the request."""
     with suppress(KeyError, httpx.InvalidURL):
         target = sent_to.join(response.headers["location"])
-        prefix = sent_to.raw_path.removesuffix(asked.raw_path)
+        prefix = sent_to.raw_path.removesuffix(original.raw_path)
         is_same = (target.scheme, target.netloc) == (sent_to.scheme, sent_to.netloc)
         if is_same and target.raw_path.startswith(prefix + b"/"):
-            target = asked.copy_with(raw_path=target.raw_path.removeprefix(prefix), fragment=target.fragment or None)
+            target = original.copy_with(raw_path=target.raw_path.removeprefix(prefix), fragment=target.fragment or None)
         response.headers["location"] = str(target)
 
 
-def _path(base: httpx.URL) -> bytes:
+def _base_path(base: httpx.URL) -> bytes:
     """The path without query and last slash."""
     return base.raw_path.partition(b"?")[0].rstrip(b"/")

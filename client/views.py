@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 
-from artemis.client.choice import STRATEGIES, Strategy
+from artemis.client.balancer import STRATEGIES, Strategy
 from artemis.client.errors import NoInstance
-from artemis.client.tables import Table, Tables
+from artemis.client.service_cache import CachedService, ServiceCache
 from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
 
@@ -22,40 +22,50 @@ class ServiceView:
     """
 
     def __init__(
-        self, table: Table, tables: Tables, *, any_status: bool, clock: Callable[[], float], keep: Callable[[], None]
+        self,
+        table: CachedService,
+        tables: ServiceCache,
+        *,
+        any_status: bool,
+        clock: Callable[[], float],
+        keep: Callable[[], None],
     ) -> None:
         """``keep`` makes sure that the table is kept up to date, also in a forked child."""
-        self._table = table
-        self._tables = tables
+        self._service = table
+        self._services = tables
         self._any_status = any_status
         self._clock = clock
-        self._keep = keep
+        self._ensure_watcher = keep
 
     @property
     def service_id(self) -> str:
         """ID of the service."""
-        return self._table.service_id
+        return self._service.service_id
 
     @property
     def instances(self) -> tuple[Instance, ...]:
         """Known instances whose status is ``up`` or missing; all of them if the view has ``any_status``."""
-        self._keep()
-        return tuple(one for one in self._table.choice.by_key.values() if self._any_status or is_available(one))
+        self._ensure_watcher()
+        return tuple(
+            instance
+            for instance in self._service.balancer.by_key.values()
+            if self._any_status or is_available(instance)
+        )
 
     @property
     def revision(self) -> int | None:
         """Revision of the registry that the instances belong to; None if nothing is known."""
-        return self._table.revision
+        return self._service.revision
 
     @property
     def age_s(self) -> float:
         """Seconds since a node last confirmed the instances; infinite if none ever did."""
-        return max(0.0, self._clock() - self._table.confirmed_at)
+        return max(0.0, self._clock() - self._service.confirmed_at)
 
     @property
     def stale(self) -> bool:
         """True while no node answers: the instances are the last known ones."""
-        return self._tables.trouble is not None or self.age_s > STALE_S
+        return self._services.last_error is not None or self.age_s > STALE_S
 
     def pick(
         self, *, prefer_zone: str | None = None, strategy: Strategy = "round-robin", rule: str | None = None
@@ -74,7 +84,7 @@ class ServiceView:
             raise InvalidInput("strategy", f"must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
         found = self.pick_untried(prefer_zone, strategy, (), rule)
         if found is None:
-            raise NoInstance(self._why_none())
+            raise NoInstance(self._explain_no_instance())
         return found
 
     def pick_untried(
@@ -85,11 +95,11 @@ class ServiceView:
         rule: str | None = None,
     ) -> Instance | None:
         """As ``pick``, but none of ``tried``. None if no other is left."""
-        self._keep()
-        table = self._table
+        self._ensure_watcher()
+        table = self._service
         groups = table.groups.get(canonical(rule)) if rule else None
-        for choice in ((groups and groups.draw()), table.choice):
-            found = choice and choice.pick(
+        for balancer in ((groups and groups.draw()), table.balancer):
+            found = balancer and balancer.pick(
                 strategy, prefer_zone, table.failures, self._clock(), any_status=self._any_status, tried=tried
             )
             if found:
@@ -100,20 +110,22 @@ class ServiceView:
         """Say that ``instance`` did not answer. ``pick`` avoids it for a second, and longer after each further failure,
         up to 30 s. If all instances failed, it returns the one whose failure is longest ago."""
         key = key_of(instance)
-        if key in self._table.choice.by_key:
-            self._table.failures.report(key, self._clock())
+        if key in self._service.balancer.by_key:
+            self._service.failures.report(key, self._clock())
 
-    def _why_none(self) -> str:
-        table = self._table
+    def _explain_no_instance(self) -> str:
+        table = self._service
         if table.revision is None:
-            why = self._tables.trouble or "no node has answered yet"
+            why = self._services.last_error or "no node has answered yet"
             return f"nothing is known of service {table.service_id!r}: {why}"
         seen = f"as of revision {table.revision}, {self.age_s:.0f} s ago"
-        statuses = Counter(one.status for one in table.choice.by_key.values())
+        statuses = Counter(instance.status for instance in table.balancer.by_key.values())
         if not statuses:
             return f"service {table.service_id!r} has no instances, {seen}"
         listed = ", ".join(f"{count} {status!r}" for status, count in statuses.items())
         return f"service {table.service_id!r} has no instance that is up, {seen}; statuses: {listed}"
 
     def __repr__(self) -> str:
-        return f"<ServiceView {self.service_id!r} {len(self._table.choice.by_key)} instances, {self.age_s:.0f} s old>"
+        return (
+            f"<ServiceView {self.service_id!r} {len(self._service.balancer.by_key)} instances, {self.age_s:.0f} s old>"
+        )

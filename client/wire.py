@@ -1,7 +1,7 @@
 """The bytes of requests and answers: JSON in camel case, as Artemis 2.x speaks it (``java-http.md`` 2-4, 6).
 
 Decoding is as lenient as in earlier clients: it ignores unknown fields, and accepts ``"8080"`` as a number.
-``artemis.client.answers`` interprets the decoded answers.
+``artemis.client.responses`` interprets the decoded answers.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ class WireInstance(msgspec.Struct, rename="camel", omit_defaults=True):
     held: bool = False
 
 
-class Expected(NamedTuple):
+class Precondition(NamedTuple):
     """Condition of a write: version of the present registration. 0 means that there is none, None that any will do."""
 
     revision: int | None = None
     epoch: int | None = None
 
 
-ANYTHING = Expected()
-WriteItem = tuple[Instance, int | None, Expected]
+UNCONDITIONAL = Precondition()
+WriteItem = tuple[Instance, int | None, Precondition]
 """An instance, its TTL in milliseconds, and the condition of the write."""
 
 
@@ -67,7 +67,7 @@ class ResponseStatus(msgspec.Struct, rename="camel"):
     message: str | None = None
 
 
-class Response(msgspec.Struct, rename="camel"):
+class BaseResponse(msgspec.Struct, rename="camel"):
     """Base of all answers. An answer without a status does not come from Artemis, and decoding it fails."""
 
     response_status: ResponseStatus
@@ -80,7 +80,7 @@ class SnakeStatus(ResponseStatus):
     message: str | None = msgspec.field(default=None, name="error_message")
 
 
-class SnakeResponse(Response):
+class SnakeResponse(BaseResponse):
     """Base of the answers in snake_case."""
 
     response_status: SnakeStatus = msgspec.field(name="response_status")
@@ -96,7 +96,7 @@ class WireFailedInstance(msgspec.Struct, rename="camel"):
     current_epoch: int | None = None
 
 
-class RegistryResponse(Response, rename="camel"):
+class RegistryResponse(BaseResponse, rename="camel"):
     """The answer to register, heartbeat and unregister."""
 
     failed_instances: list[WireFailedInstance] | None = None
@@ -125,7 +125,7 @@ class WireService(msgspec.Struct, rename="camel"):
     route_rules: list[WireRule] | None = None
 
 
-class ServicesResponse(Response, rename="camel"):
+class ServicesResponse(BaseResponse, rename="camel"):
     """The answer to a look-up and to a list of services."""
 
     services: list[WireService] | None = None
@@ -140,7 +140,7 @@ class WireChange(msgspec.Struct, rename="camel"):
     change_time: int = 0
 
 
-class WatchResponse(Response, rename="camel"):
+class WatchResponse(BaseResponse, rename="camel"):
     """The changes after the requested revision. ``compacted``: the node no longer keeps them."""
 
     changes: list[WireChange] | None = None
@@ -159,7 +159,7 @@ class _ServiceNode(msgspec.Struct, rename="camel"):
     node_id: str | None = None
 
 
-class NodesResponse(Response, rename="camel"):
+class NodesResponse(BaseResponse, rename="camel"):
     """The nodes that serve now."""
 
     nodes: list[_ServiceNode] | None = None
@@ -171,7 +171,7 @@ _encode = msgspec.json.Encoder().encode
 def encode_instances(items: Iterable[WriteItem]) -> bytes:
     """Body of register, heartbeat and unregister. It contains complete instances, because nodes validate them each
     time."""
-    return _encode({"instances": [wire_of(instance, ttl_ms, expected) for instance, ttl_ms, expected in items]})
+    return _encode({"instances": [to_wire(instance, ttl_ms, expected) for instance, ttl_ms, expected in items]})
 
 
 def encode_lookup(service_ids: Iterable[str], region_id: str | None, zone_id: str | None) -> bytes:
@@ -185,7 +185,7 @@ def encode_scope(region_id: str | None, zone_id: str | None) -> bytes:
     return _encode({"regionId": region_id, "zoneId": zone_id})
 
 
-def instance_of(wire: WireInstance) -> Instance:
+def from_wire(wire: WireInstance) -> Instance:
     """The instance of the model. Missing IDs become empty strings."""
     return Instance(
         service_id=wire.service_id or "",
@@ -204,7 +204,7 @@ def instance_of(wire: WireInstance) -> Instance:
     )
 
 
-def members_of(response: NodesResponse) -> tuple[Member, ...]:
+def decode_members(response: NodesResponse) -> tuple[Member, ...]:
     """The members of the model. ``node_id`` is empty from an earlier Artemis server, which does not send it."""
     return tuple(
         Member(
@@ -217,7 +217,7 @@ def members_of(response: NodesResponse) -> tuple[Member, ...]:
     )
 
 
-def wire_of(instance: Instance, ttl_ms: int | None = None, expected: Expected = ANYTHING) -> WireInstance:
+def to_wire(instance: Instance, ttl_ms: int | None = None, expected: Precondition = UNCONDITIONAL) -> WireInstance:
     """The instance in camel case."""
     fields: list[Any] = [*msgspec.structs.astuple(instance), ttl_ms, expected.revision, expected.epoch]
     return WireInstance(*fields)

@@ -12,16 +12,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.client import answers, traffic
-from artemis.client.actions import Answer, Done, Event, Failure, Send
-from artemis.client.answers import interpreter
-from artemis.client.call import Call, Operation, Session
-from artemis.client.core import Core
+from artemis.client import responses, traffic
+from artemis.client.actions import AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
+from artemis.client.call import Call, ClientSession, Operation
+from artemis.client.core import ClientCore
 from artemis.client.errors import ClusterUnavailable, Refused
-from artemis.client.leases import Batch, BatchKind, Lease
-from artemis.client.nodes import NodeChooser
+from artemis.client.leases import BatchKind, HeartbeatBatch, Lease
+from artemis.client.nodes import NodeSelector
 from artemis.client.policy import RetryBudget, RetryPolicy
-from artemis.client.wire import ANYTHING, Response
+from artemis.client.responses import make_parser
+from artemis.client.wire import UNCONDITIONAL, BaseResponse
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 from artemis.model import Instance
 
@@ -29,17 +29,17 @@ NODES = ["http://a:1", "http://b:1", "http://c:1"]
 SUCCESS = {"status": "success", "errorCode": "success", "message": ""}
 
 
-def answer(status: dict[str, str] | None = None, *, http: int = 200, **headers: str) -> Answer:
+def answer(status: dict[str, str] | None = None, *, http: int = 200, **headers: str) -> HttpResponse:
     names = {f"x-artemis-{name.replace('_', '-')}": value for name, value in headers.items()}
-    return Answer(status=http, headers=names, body=json.dumps({"responseStatus": status or SUCCESS}).encode())
+    return HttpResponse(status=http, headers=names, body=json.dumps({"responseStatus": status or SUCCESS}).encode())
 
 
-def failed(code: str, message: str = "", **headers: str) -> Answer:
+def failed(code: str, message: str = "", **headers: str) -> HttpResponse:
     return answer({"status": "fail", "errorCode": code, "message": message}, http=200, **headers)
 
 
 def new_call(
-    *, changes: bool = True, policy: RetryPolicy | None = None, seed: int = 1, session: Session | None = None
+    *, changes: bool = True, policy: RetryPolicy | None = None, seed: int = 1, session: ClientSession | None = None
 ) -> Call[str]:
     rng = random.Random(seed)
     operation = Operation(
@@ -47,20 +47,20 @@ def new_call(
         path="/x",
         body=b"{}",
         headers={"x-artemis-request-id": "id-1"},
-        interpret=interpreter(Response, lambda *_: "value"),
+        parse=make_parser(BaseResponse, lambda *_: "value"),
         changes=changes,
     )
     return Call(
         operation,
         policy=policy or RetryPolicy(),
-        nodes=NodeChooser(NODES, rng),
+        nodes=NodeSelector(NODES, rng),
         retries=RetryBudget(),
-        session=session or Session(),
+        session=session or ClientSession(),
         rng=rng,
     )
 
 
-def error_of(call: Call[str], event: Event, now: float) -> ArtemisError:
+def error_of(call: Call[str], event: AttemptResult, now: float) -> ArtemisError:
     with pytest.raises(ArtemisError) as caught:
         call.step(event, now)
     return caught.value
@@ -73,26 +73,26 @@ def error_of(call: Call[str], event: Event, now: float) -> ArtemisError:
 class Course:
     """What happened to one attempt: the event, and after which share of its time-out."""
 
-    event: Answer | Failure
+    event: HttpResponse | TransportFailure
     share: float
 
     @property
     def definite(self) -> bool:
-        if isinstance(self.event, Failure):
+        if isinstance(self.event, TransportFailure):
             return self.event.definite
         return self.event.headers.get("x-artemis-outcome") == "not-applied"
 
 
-TROUBLES: list[Answer | Failure] = [
-    Failure("refused", definite=True),
-    Failure("reset", definite=False),
+TROUBLES: list[HttpResponse | TransportFailure] = [
+    TransportFailure("refused", definite=True),
+    TransportFailure("reset", definite=False),
     failed("service-unavailable", outcome="not-applied"),
     failed("service-unavailable", outcome="unknown"),
     failed("rate-limited"),
     answer(http=503),
-    Answer(status=200, headers={}, body=b"<html>"),
-    Answer(status=200, headers={}, body=b"\xff{"),
-    Answer(status=200, headers={}, body=b'{"failedInstances":null}'),
+    HttpResponse(status=200, headers={}, body=b"<html>"),
+    HttpResponse(status=200, headers={}, body=b"\xff{"),
+    HttpResponse(status=200, headers={}, body=b'{"failedInstances":null}'),
 ]
 courses = st.lists(st.builds(Course, st.sampled_from(TROUBLES), st.floats(0, 1)), min_size=1, max_size=60)
 policies = st.builds(
@@ -112,16 +112,16 @@ def test_no_course_of_failures_breaks_a_budget_or_a_claim(
 ) -> None:
     call = new_call(changes=changes, policy=policy, seed=seed)
     began = now = 50.0
-    sent: list[Send] = []
+    sent: list[SendRequest] = []
     happened: list[Course] = []
-    event: Event | None = None
+    event: AttemptResult | None = None
     while True:
         try:
             action = call.step(event, now)
         except ClusterUnavailable as exc:
             error = exc
             break
-        if isinstance(action, Send):
+        if isinstance(action, SendRequest):
             assert now < began + policy.budget_s
             assert now + action.timeouts.total_s <= began + policy.budget_s + 1e-6
             sent.append(action)
@@ -148,9 +148,9 @@ def test_three_failures_in_a_row_meet_three_nodes(seed: int) -> None:
     now, action = 0.0, call.step(None, 0.0)
     nodes: list[str] = []
     while len(nodes) < 3:
-        assert isinstance(action, Send)
+        assert isinstance(action, SendRequest)
         nodes.append(action.node)
-        wait = call.step(Failure("refused", definite=True), now)
+        wait = call.step(TransportFailure("refused", definite=True), now)
         assert isinstance(wait, float)
         now += wait
         action = call.step(None, now)
@@ -160,24 +160,24 @@ def test_three_failures_in_a_row_meet_three_nodes(seed: int) -> None:
 def test_a_hanging_node_leaves_time_for_another() -> None:
     call = new_call()
     first = call.step(None, 0.0)
-    assert isinstance(first, Send)
+    assert isinstance(first, SendRequest)
     assert (first.timeouts.connect_s, first.timeouts.read_s) == (1.0, 2.5)
-    wait = call.step(Failure("timed out", definite=False), first.timeouts.total_s)
+    wait = call.step(TransportFailure("timed out", definite=False), first.timeouts.total_s)
     assert isinstance(wait, float)
     second = call.step(None, first.timeouts.total_s + wait)
-    assert isinstance(second, Send)
+    assert isinstance(second, SendRequest)
     assert second.node != first.node
     assert second.timeouts.total_s > 1.0
 
 
-def outcome_with(events: tuple[Event, ...], seed: int, attempts: int = 10) -> tuple[object, list[str]]:
+def outcome_with(events: tuple[AttemptResult, ...], seed: int, attempts: int = 10) -> tuple[object, list[str]]:
     """The end of a write if each node always does the same, and the nodes that were asked."""
     call, asked = new_call(seed=seed, policy=RetryPolicy(attempts_max=attempts)), list[str]()
     try:
         action = call.step(None, 0.0)
         while not isinstance(action, Done):
-            asked += [action.node] if isinstance(action, Send) else []
-            action = call.step(events[NODES.index(action.node)] if isinstance(action, Send) else None, 0.0)
+            asked += [action.node] if isinstance(action, SendRequest) else []
+            action = call.step(events[NODES.index(action.node)] if isinstance(action, SendRequest) else None, 0.0)
     except ArtemisError as exc:
         return (getattr(exc, "code", "unavailable"), exc.definite), asked
     return action.value, asked
@@ -188,12 +188,14 @@ def outcome_with(events: tuple[Event, ...], seed: int, attempts: int = 10) -> tu
     [
         (answer(), 1, "value"),
         (answer(http=401), 1, ("http-401", True)),
-        (Failure("refused", definite=True), 10, ("http-401", True)),
-        (Failure("reset", definite=False), 10, ("unavailable", False)),
+        (TransportFailure("refused", definite=True), 10, ("http-401", True)),
+        (TransportFailure("reset", definite=False), 10, ("unavailable", False)),
         (failed("service-unavailable", outcome="not-applied"), 10, ("unavailable", True)),
     ],
 )
-def test_nodes_that_refuse_a_token_do_not_decide_for_another(third: Event, attempts: int, outcome: object) -> None:
+def test_nodes_that_refuse_a_token_do_not_decide_for_another(
+    third: AttemptResult, attempts: int, outcome: object
+) -> None:
     for seed in range(20):
         found, asked = outcome_with((answer(http=401), answer(http=401), third), seed, attempts)
         assert found == outcome
@@ -215,15 +217,21 @@ def test_nodes_that_refuse_a_token_do_not_decide_for_another(third: Event, attem
             "belongs to another",
         ),
         (failed("a-later-code"), Refused, "a-later-code"),
-        (Answer(status=404, headers={}, body=b'{"message":"no such path"}'), Refused, "http-404: no such path"),
-        (Answer(status=413, headers={}, body=b'{"message":"body: at most 9 bytes"}'), Refused, "http-413"),
-        (Answer(status=400, headers={}, body=b'{"message":"body: is empty"}'), InvalidInput, "body: is empty"),
-        (Answer(status=400, headers={}, body=b"<html>no</html>"), InvalidInput, "request: <html>no"),
-        (Answer(status=422, headers={}, body=b'{"message":"port: an integer"}'), InvalidInput, "port: an integer"),
-        (Answer(status=302, headers={"location": "/login"}, body=b""), Refused, "http-302"),
+        (HttpResponse(status=404, headers={}, body=b'{"message":"no such path"}'), Refused, "http-404: no such path"),
+        (HttpResponse(status=413, headers={}, body=b'{"message":"body: at most 9 bytes"}'), Refused, "http-413"),
+        (HttpResponse(status=400, headers={}, body=b'{"message":"body: is empty"}'), InvalidInput, "body: is empty"),
+        (HttpResponse(status=400, headers={}, body=b"<html>no</html>"), InvalidInput, "request: <html>no"),
+        (
+            HttpResponse(status=422, headers={}, body=b'{"message":"port: an integer"}'),
+            InvalidInput,
+            "port: an integer",
+        ),
+        (HttpResponse(status=302, headers={"location": "/login"}, body=b""), Refused, "http-302"),
     ],
 )
-def test_an_answer_about_the_request_ends_the_call(event: Answer, error_type: type[ArtemisError], text: str) -> None:
+def test_an_answer_about_the_request_ends_the_call(
+    event: HttpResponse, error_type: type[ArtemisError], text: str
+) -> None:
     call = new_call()
     call.step(None, 0.0)
     error = error_of(call, event, 0.1)
@@ -232,15 +240,17 @@ def test_an_answer_about_the_request_ends_the_call(event: Answer, error_type: ty
     assert error.definite
 
 
-@pytest.mark.parametrize("name", ["SERVICES", "MEMBERS", "FOUND", "EFFECT", "HISTORY", "REASONS"])
+@pytest.mark.parametrize(
+    "name", ["parse_services", "parse_members", "parse_poll", "parse_effect", "parse_history", "parse_reasons"]
+)
 def test_every_answer_may_be_a_reason_or_unreadable(name: str) -> None:
-    interpret = {**vars(answers), **vars(traffic)}[name]
-    reason = interpret(failed("service-unavailable", "no leader"), "")
-    assert reason == answers.TryElsewhere("service-unavailable: no leader")
+    parse = {**vars(responses), **vars(traffic)}[name]
+    reason = parse(failed("service-unavailable", "no leader"), "")
+    assert reason == responses.Retryable("service-unavailable: no leader")
     fields = dict.fromkeys(("failedInstances", "services", "nodes", "changes", "events", "reasons"), 5)
     body = json.dumps({"responseStatus": SUCCESS, **fields}).encode()
-    unreadable = interpret(Answer(status=200, headers={}, body=body), "")
-    assert isinstance(unreadable, answers.TryElsewhere)
+    unreadable = parse(HttpResponse(status=200, headers={}, body=body), "")
+    assert isinstance(unreadable, responses.Retryable)
 
 
 def test_a_refusal_that_says_unknown_is_not_definite() -> None:
@@ -250,14 +260,14 @@ def test_a_refusal_that_says_unknown_is_not_definite() -> None:
 
 
 @pytest.mark.parametrize("event", TROUBLES)
-def test_trouble_of_one_node_leads_to_another(event: Answer | Failure) -> None:
+def test_trouble_of_one_node_leads_to_another(event: HttpResponse | TransportFailure) -> None:
     call = new_call()
     first = call.step(None, 0.0)
     wait = call.step(event, 0.1)
     assert isinstance(wait, float)
     second = call.step(None, 0.1 + wait)
-    assert isinstance(first, Send)
-    assert isinstance(second, Send)
+    assert isinstance(first, SendRequest)
+    assert isinstance(second, SendRequest)
     assert first.node != second.node
     assert call.step(answer(), 0.5) == Done("value")
 
@@ -274,7 +284,7 @@ def test_the_error_repeats_the_reason_of_a_node_and_not_its_whole_status() -> No
 def test_an_abandoned_call_ends_without_another_attempt() -> None:
     call = new_call()
     call.step(None, 0.0)
-    call.step(Failure("reset", definite=False), 0.1)
+    call.step(TransportFailure("reset", definite=False), 0.1)
     error = call.error("the client is closing", 0.2)
     assert "the client is closing" in error.__notes__[0]
     assert not error.definite
@@ -298,20 +308,20 @@ def test_an_abandoned_call_ends_without_another_attempt() -> None:
 def test_only_a_current_answer_can_prove_that_history_was_lost(
     changes: bool, consistency: str, retried: bool, expected: int
 ) -> None:
-    session, rng = Session(), random.Random(1)
+    session, rng = ClientSession(), random.Random(1)
     session.revision = 9
-    interpret = interpreter(Response, lambda *_: "value")
+    parse = make_parser(BaseResponse, lambda *_: "value")
     call = Call(
-        Operation(what="x", path="/x", body=b"", headers={}, interpret=interpret, changes=changes),
+        Operation(what="x", path="/x", body=b"", headers={}, parse=parse, changes=changes),
         policy=RetryPolicy(),
-        nodes=NodeChooser(NODES, rng),
+        nodes=NodeSelector(NODES, rng),
         retries=RetryBudget(),
         session=session,
         rng=rng,
     )
     call.step(None, 0.0)
     if retried:
-        call.step(Failure("reset", definite=False), 0.1)
+        call.step(TransportFailure("reset", definite=False), 0.1)
         call.step(None, 0.3)
     call.step(answer(revision="5", consistency=consistency), 0.4)
     assert session.revision == expected
@@ -332,8 +342,8 @@ def test_an_answer_that_was_overtaken_proves_nothing() -> None:
 # --- what the core asks
 
 
-def new_core(new_request_id: Callable[[], str] = lambda: "id") -> Core:
-    return Core(
+def new_core(new_request_id: Callable[[], str] = lambda: "id") -> ClientCore:
+    return ClientCore(
         NODES,
         region_id=None,
         zone_id=None,
@@ -350,28 +360,28 @@ def test_the_request_id_is_drawn_once_per_operation_and_not_for_reads() -> None:
     lease = Lease(instance=Instance(service_id="s", instance_id="i", url="u"), ttl_ms=1000)
     ids = []
     for call in (
-        core.register([(lease.instance, 1000, ANYTHING)], "registration"),
+        core.register([(lease.instance, 1000, UNCONDITIONAL)], "registration"),
         core.lookup("s", "stale", None),
         core.unregister([lease]),
         core.members(),
     ):
         send = call.step(None, 0.0)
-        assert isinstance(send, Send)
+        assert isinstance(send, SendRequest)
         ids.append(send.headers.get("x-artemis-request-id"))
     assert ids == ["id-0", None, "id-1", None]
 
 
 def test_absent_fields_are_not_sent() -> None:
     lease = Lease(instance=Instance(service_id="s", instance_id="i", url="u"), ttl_ms=1000)
-    send = new_core().register([(lease.instance, 1000, ANYTHING)], "registration").step(None, 0.0)
-    assert isinstance(send, Send)
+    send = new_core().register([(lease.instance, 1000, UNCONDITIONAL)], "registration").step(None, 0.0)
+    assert isinstance(send, SendRequest)
     expected = {"serviceId": "s", "instanceId": "i", "url": "u", "port": 0, "leaseTtlMs": 1000}
     assert json.loads(send.body) == {"instances": [expected]}
 
 
 def test_a_node_is_not_asked_for_more_time_than_nodes_allow() -> None:
     send = new_call(policy=RetryPolicy(budget_s=300.0, read_timeout_s=120.0)).step(None, 0.0)
-    assert isinstance(send, Send)
+    assert isinstance(send, SendRequest)
     assert send.headers["x-artemis-timeout-ms"] == "30000"
 
 
@@ -380,20 +390,20 @@ def test_a_failure_beside_an_old_revision_is_no_lost_history() -> None:
     core = new_core()
     core.session.revision = 9
     lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
-    call = core.lease_call(Batch("renew", (lease,), 1.0))
+    call = core.heartbeat(HeartbeatBatch("renew", (lease,), 1.0))
     call.step(None, 0.0)
     failure = {"instance": {"serviceId": "s", "instanceId": "i"}, "errorCode": "no-permission", "errorMessage": "?"}
     status = {"status": "partial_fail", "errorCode": "partial_fail", "message": ""}
     body = json.dumps({"failedInstances": [failure], "responseStatus": status}).encode()
     headers = {"x-artemis-revision": "5", "x-artemis-consistency": "linearizable"}
-    done = call.step(Answer(status=200, headers=headers, body=body), 0.1)
+    done = call.step(HttpResponse(status=200, headers=headers, body=body), 0.1)
     assert isinstance(done, Done)
     assert [failed.code for failed in done.value.failed] == ["no-permission"]
     assert core.session.revision == 9
 
 
 def test_a_call_that_began_in_an_outage_and_fails_after_it_begins_no_other(caplog: pytest.LogCaptureFixture) -> None:
-    session, silence = Session(), Failure("no answer", definite=False)
+    session, silence = ClientSession(), TransportFailure("no answer", definite=False)
     first, late, good, later = (new_call(policy=RetryPolicy(attempts_max=1), session=session) for _ in range(4))
     first.step(None, 0.0)
     error_of(first, silence, 1.0)
@@ -410,7 +420,7 @@ def test_a_call_that_began_in_an_outage_and_fails_after_it_begins_no_other(caplo
 def test_lookups_that_retry_through_an_outage_leave_the_heartbeats_their_retries() -> None:
     core = new_core()
     lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
-    refused = Failure("refused", definite=True)
+    refused = TransportFailure("refused", definite=True)
 
     def retries_once(call: Call[Any]) -> bool:
         call.step(None, 0.0)
@@ -420,7 +430,7 @@ def test_lookups_that_retry_through_an_outage_leave_the_heartbeats_their_retries
             return False
 
     assert not all(retries_once(core.lookup("s", "stale", None)) for _ in range(100))
-    assert retries_once(core.lease_call(Batch("renew", (lease,), 1.0)))
+    assert retries_once(core.heartbeat(HeartbeatBatch("renew", (lease,), 1.0)))
 
 
 @pytest.mark.parametrize(("kind", "renewed_at"), [("renew", 100.5), ("register", 100.0)])
@@ -429,10 +439,10 @@ def test_a_lease_runs_from_the_attempt_that_may_have_set_it(kind: BatchKind, ren
     renewal renews."""
     core = new_core()
     lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
-    registration = core.register([(lease.instance, 1000, ANYTHING)], "registration")
-    call = registration if kind == "register" else core.lease_call(Batch(kind, (lease,), 3.0))
+    registration = core.register([(lease.instance, 1000, UNCONDITIONAL)], "registration")
+    call = registration if kind == "register" else core.heartbeat(HeartbeatBatch(kind, (lease,), 3.0))
     call.step(None, 100.0)
-    call.step(Failure("reset", definite=False), 100.1)
+    call.step(TransportFailure("reset", definite=False), 100.1)
     call.step(None, 100.5)
     done = call.step(answer(), 100.9)
     assert isinstance(done, Done)
@@ -441,16 +451,16 @@ def test_a_lease_runs_from_the_attempt_that_may_have_set_it(kind: BatchKind, ren
 
 def test_a_forked_core_draws_other_numbers_and_keeps_no_lease() -> None:
     parent, same, child = new_core(), new_core(), new_core()
-    child.forget_leases()
+    child.reset_after_fork()
     assert _first_pause(parent) == _first_pause(same) != _first_pause(child)
-    parent.plan.add(parent.new_lease(Instance(service_id="s", instance_id="i", url="u"), None), 0.0)
-    parent.forget_leases()
-    assert parent.plan.leases == ()
+    parent.scheduler.add(parent.new_lease(Instance(service_id="s", instance_id="i", url="u"), None), 0.0)
+    parent.reset_after_fork()
+    assert parent.scheduler.leases == ()
 
 
-def _first_pause(core: Core) -> float:
+def _first_pause(core: ClientCore) -> float:
     call = core.members()
     call.step(None, 0.0)
-    wait = call.step(Failure("refused", definite=True), 0.0)
+    wait = call.step(TransportFailure("refused", definite=True), 0.0)
     assert isinstance(wait, float)
     return wait

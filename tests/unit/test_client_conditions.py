@@ -7,9 +7,9 @@ import random
 import pytest
 
 from artemis.client import AsyncArtemisClient, ConditionFailed, InstanceVersion, InvalidInput
-from artemis.client.answers import FailedInstance
-from artemis.client.leases import HeartbeatPlan, Lease
-from artemis.client.wire import ANYTHING, Expected
+from artemis.client.leases import HeartbeatScheduler, Lease
+from artemis.client.responses import FailedInstance
+from artemis.client.wire import UNCONDITIONAL, Precondition
 from artemis.commands import Register, Registration
 from artemis.model import Instance, key_of
 from tests.support.loopback import LoopbackCluster
@@ -83,15 +83,15 @@ def test_a_condition_that_is_no_number_is_refused_before_anything_is_sent() -> N
 
 @pytest.mark.parametrize("code", ["condition-failed", "data-not-found"])
 def test_a_conditional_lease_that_is_gone_is_lost_and_not_taken_back(code: str) -> None:
-    plan = HeartbeatPlan(random.Random(1))
+    plan = HeartbeatScheduler(random.Random(1))
     lost: list[str] = []
     lease = Lease(instance=ORDERS, ttl_ms=9_000, conditional=True, version=InstanceVersion(7, 5))
     lease.on_lost = lambda: lost.append("lost")
-    assert lease.expected == Expected(epoch=5)
+    assert lease.expected == Precondition(epoch=5)
     plan.add(lease, 0.0)
     batch = plan.take(3.0)
     assert batch is not None
-    (notice,) = plan.settle(batch, [FailedInstance(key=lease.key, code=code, message="gone")], 3.0, 3.1)
+    (notice,) = plan.complete(batch, [FailedInstance(key=lease.key, code=code, message="gone")], 3.0, 3.1)
     assert notice.kind == "lost"
     assert lease.state == "lost"
     assert plan.take(1_000.0) is None
@@ -99,19 +99,19 @@ def test_a_conditional_lease_that_is_gone_is_lost_and_not_taken_back(code: str) 
 
 
 def test_a_lease_whose_place_was_taken_is_lost_and_not_taken_back() -> None:
-    plan = HeartbeatPlan(random.Random(1))
+    plan = HeartbeatScheduler(random.Random(1))
     lease = Lease(instance=ORDERS, ttl_ms=9_000, version=InstanceVersion(7, 5))
     plan.add(lease, 0.0)
     batch = plan.take(3.0)
     assert batch is not None
     taken = FailedInstance(key=lease.key, code="condition-failed", message="?", present=InstanceVersion(8, 6))
-    (notice,) = plan.settle(batch, [taken], 3.0, 3.1)
+    (notice,) = plan.complete(batch, [taken], 3.0, 3.1)
     assert "another registration has taken its place" in notice.text
     assert plan.take(1_000.0) is None
 
 
 def test_a_lease_expects_its_own_registration_if_it_knows_that_and_shares_it_with_nobody() -> None:
     version = InstanceVersion(7, 5)
-    assert Lease(instance=ORDERS, ttl_ms=9_000, version=version).expected == Expected(epoch=5)
-    assert Lease(instance=ORDERS, ttl_ms=9_000, version=version, shared=True).expected == ANYTHING
-    assert Lease(instance=ORDERS, ttl_ms=9_000).expected == ANYTHING, "registered by an earlier server"
+    assert Lease(instance=ORDERS, ttl_ms=9_000, version=version).expected == Precondition(epoch=5)
+    assert Lease(instance=ORDERS, ttl_ms=9_000, version=version, shared=True).expected == UNCONDITIONAL
+    assert Lease(instance=ORDERS, ttl_ms=9_000).expected == UNCONDITIONAL, "registered by an earlier server"

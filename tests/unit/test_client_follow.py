@@ -76,8 +76,8 @@ def test_all_views_of_a_client_share_one_watch(app: App, cluster: PollingCluster
 
 def test_a_long_poll_does_not_delay_the_changes_of_a_new_service(app: App, cluster: PollingCluster) -> None:
     app.follow("orders")
-    app.client._tables._wait_s = 10.0
-    app.until(lambda: app.client._tables.poll_ends_at > time.monotonic() + 5.0)
+    app.client._services._wait_s = 10.0
+    app.until(lambda: app.client._services.poll_deadline > time.monotonic() + 5.0)
     stock = app.follow("stock")
     began = time.monotonic()
     cluster.register("stock", "s")
@@ -168,7 +168,7 @@ def end(app: App, cluster: PollingCluster) -> None:
     """Close the client and wait for the end of its last poll."""
     app.close()
     cluster.closed = True
-    app.until(lambda: not app.client._feed_runs())
+    app.until(lambda: not app.client._watcher_is_running())
     cluster.closed = False
 
 
@@ -250,7 +250,7 @@ def test_files_that_cannot_be_written_are_told_once(
 def test_the_files_of_a_directory_have_a_limit(
     new_app: NewApp, cluster: PollingCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("artemis.client.cache.BYTES_MAX", 400)
+    monkeypatch.setattr("artemis.client.disk_cache.DIRECTORY_BYTES_MAX", 400)
     (tmp_path / "mine.txt").write_bytes(b"x" * 1_000)
     app = new_app(cache_dir=tmp_path)
     for number in range(12):
@@ -281,8 +281,8 @@ LONG_S = 60.0
 @pytest.fixture
 def address(cluster: PollingCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Of a node behind a port. The first poll for followed services is long already."""
-    monkeypatch.setattr("artemis.client.tables.FIRST_WAIT_S", LONG_S)
-    monkeypatch.setattr("artemis.client.tables.WAIT_S", LONG_S)
+    monkeypatch.setattr("artemis.client.service_cache.FIRST_WAIT_S", LONG_S)
+    monkeypatch.setattr("artemis.client.service_cache.WAIT_S", LONG_S)
     with serving(cluster) as found:
         yield found
         cluster.closed = True

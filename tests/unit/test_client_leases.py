@@ -9,9 +9,9 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from artemis.client.answers import FailedInstance
 from artemis.client.errors import Refused
-from artemis.client.leases import BATCH_INSTANCES_MAX, Batch, HeartbeatPlan, Lease, Notice
+from artemis.client.leases import BATCH_INSTANCES_MAX, HeartbeatBatch, HeartbeatScheduler, Lease, LeaseEvent
+from artemis.client.responses import FailedInstance
 from artemis.client.results import InstanceVersion
 from artemis.model import Instance, InstanceKey
 
@@ -22,8 +22,8 @@ def lease_of(name: str = "i", ttl_ms: int = 20_000, region_id: str | None = None
     return Lease(instance=Instance(service_id="s", instance_id=name, url="u", region_id=region_id), ttl_ms=ttl_ms)
 
 
-def plan_with(*leases: Lease, seed: int = 1) -> HeartbeatPlan:
-    plan = HeartbeatPlan(random.Random(seed))
+def plan_with(*leases: Lease, seed: int = 1) -> HeartbeatScheduler:
+    plan = HeartbeatScheduler(random.Random(seed))
     for lease in leases:
         plan.add(lease, 0.0)
     return plan
@@ -33,7 +33,7 @@ def unknown(lease: Lease) -> FailedInstance:
     return FailedInstance(key=lease.key, code="data-not-found", message=UNKNOWN)
 
 
-def taken(plan: HeartbeatPlan, now: float) -> Batch:
+def taken(plan: HeartbeatScheduler, now: float) -> HeartbeatBatch:
     batch = plan.take(now)
     assert batch is not None
     return batch
@@ -42,13 +42,15 @@ def taken(plan: HeartbeatPlan, now: float) -> Batch:
 class Run:
     """The loop of a shell, on virtual time. ``works(now)`` says whether a call that begins now is answered."""
 
-    def __init__(self, plan: HeartbeatPlan, works: Callable[[float], bool], call_share: Callable[[], float]) -> None:
+    def __init__(
+        self, plan: HeartbeatScheduler, works: Callable[[float], bool], call_share: Callable[[], float]
+    ) -> None:
         self.plan = plan
         self.works = works
         self.call_share = call_share
         self.now = 0.0
-        self.calls: list[tuple[float, Batch, bool]] = []
-        self.notices: list[tuple[float, Notice]] = []
+        self.calls: list[tuple[float, HeartbeatBatch, bool]] = []
+        self.notices: list[tuple[float, LeaseEvent]] = []
 
     def to(self, end: float) -> None:
         while self.now < end:
@@ -65,7 +67,7 @@ class Run:
             self.calls.append((began, batch, works))
             self.now += batch.budget_s * self.call_share()
             if works:
-                self.notices += [(self.now, notice) for notice in self.plan.settle(batch, (), began, self.now)]
+                self.notices += [(self.now, notice) for notice in self.plan.complete(batch, (), began, self.now)]
             else:
                 self.plan.fail(batch, Refused("x", "y"), self.now)
 
@@ -132,13 +134,13 @@ def test_an_unknown_instance_is_registered_again_in_the_next_batch() -> None:
     plan = plan_with(known, gone)
     batch = taken(plan, 7.0)
     assert (batch.kind, set(batch.leases)) == ("renew", {known, gone})
-    notices = plan.settle(batch, [unknown(gone)], 7.0, 7.1)
+    notices = plan.complete(batch, [unknown(gone)], 7.0, 7.1)
     assert [notice.kind for notice in notices] == ["lost"]
     assert (known.state, known.last_renewed, gone.state) == ("active", 7.0, "lost")
     assert plan.delay_s(7.1) == 0.0
     batch = taken(plan, 7.1)
     assert (batch.kind, batch.leases) == ("register", (gone,))
-    (back,) = plan.settle(batch, (), 7.1, 7.2)
+    (back,) = plan.complete(batch, (), 7.1, 7.2)
     assert "registered again" in back.text
     assert gone.last_renewed == 7.1
 
@@ -147,14 +149,14 @@ def test_a_node_that_fills_in_its_region_is_still_understood() -> None:
     lease = lease_of("I-1")
     plan = plan_with(lease)
     failure = FailedInstance(key=InstanceKey("lab", "s", "i-1"), code="data-not-found", message=UNKNOWN)
-    plan.settle(taken(plan, 7.0), [failure], 7.0, 7.1)
+    plan.complete(taken(plan, 7.0), [failure], 7.0, 7.1)
     assert lease.state == "lost"
 
 
 def test_the_same_instance_of_another_region_is_not_confused() -> None:
     here, there = lease_of("i", region_id="here"), lease_of("i", region_id="there")
     plan = plan_with(here, there)
-    plan.settle(taken(plan, 7.0), [unknown(there)], 7.0, 7.1)
+    plan.complete(taken(plan, 7.0), [unknown(there)], 7.0, 7.1)
     assert (here.state, there.state) == ("active", "lost")
 
 
@@ -165,7 +167,7 @@ def test_a_failure_about_nobody_does_not_pass_for_success() -> None:
     ):
         lease = lease_of()
         plan = plan_with(lease)
-        plan.settle(taken(plan, 7.0), [stray], 7.0, 7.1)
+        plan.complete(taken(plan, 7.0), [stray], 7.0, 7.1)
         assert lease.last_renewed == 0.0
         assert lease.last_error == "no-permission: ?"
 
@@ -173,11 +175,11 @@ def test_a_failure_about_nobody_does_not_pass_for_success() -> None:
 def test_a_lease_closed_while_it_is_registered_again_is_unregistered_after_that() -> None:
     lease = lease_of()
     plan = plan_with(lease)
-    plan.settle(taken(plan, 7.0), [unknown(lease)], 7.0, 7.1)
+    plan.complete(taken(plan, 7.0), [unknown(lease)], 7.0, 7.1)
     batch = taken(plan, 7.1)
     assert [plan.close(lease), plan.close(lease)] == [True, False]
     orphans_before = plan.has_orphans
-    assert plan.settle(batch, (), 7.1, 7.3) == []
+    assert plan.complete(batch, (), 7.1, 7.3) == []
     assert [orphans_before, plan.has_orphans] == [False, True]
     assert plan.delay_s(7.3) == 0.0
     batch = taken(plan, 7.3)
@@ -189,7 +191,7 @@ def test_a_lease_closed_while_it_is_registered_again_is_unregistered_after_that(
 def test_an_unknown_outcome_of_that_registration_counts_too() -> None:
     lease = lease_of()
     plan = plan_with(lease)
-    plan.settle(taken(plan, 7.0), [unknown(lease)], 7.0, 7.1)
+    plan.complete(taken(plan, 7.0), [unknown(lease)], 7.0, 7.1)
     batch = taken(plan, 7.1)
     plan.close_all()
     plan.fail(batch, Refused("x", "y"), 7.3)
@@ -200,11 +202,11 @@ def test_a_successor_is_registered_again_when_its_predecessor_was_on_the_way() -
     """The registry may have ordered the old registration last: it holds the old data under the new owner's name."""
     old, new = lease_of(), lease_of()
     plan = plan_with(old)
-    plan.settle(taken(plan, 7.0), [unknown(old)], 7.0, 7.1)
+    plan.complete(taken(plan, 7.0), [unknown(old)], 7.0, 7.1)
     batch = taken(plan, 7.1)
     plan.add(new, 7.2)
     assert old.state == "closed"
-    plan.settle(batch, (), 7.1, 7.3)
+    plan.complete(batch, (), 7.1, 7.3)
     batch = taken(plan, 7.3)
     assert (batch.kind, batch.leases) == ("register", (new,))
 
@@ -214,7 +216,7 @@ def test_a_renewal_that_returns_after_close_changes_nothing() -> None:
     plan = plan_with(lease)
     batch = taken(plan, 7.0)
     plan.close(lease)
-    assert plan.settle(batch, [unknown(lease)], 7.0, 7.1) == []
+    assert plan.complete(batch, [unknown(lease)], 7.0, 7.1) == []
     assert (lease.state, plan.take(100.0), plan.delay_s(100.0)) == ("closed", None, None)
 
 
@@ -226,7 +228,7 @@ def test_large_fleets_are_renewed_in_bounded_requests() -> None:
         batch = taken(plan, 7.0)
         assert len(batch.leases) == expected
         seen += batch.leases
-        plan.settle(batch, (), 7.0, 7.0)
+        plan.complete(batch, (), 7.0, 7.0)
     assert set(seen) == set(leases)
     assert plan.take(7.0) is None
 
@@ -243,7 +245,7 @@ def test_a_request_that_is_too_large_is_cut_in_half_at_once() -> None:
         if len(batch.leases) > 5:
             plan.fail(batch, too_large, 7.0)
         else:
-            plan.settle(batch, (), 7.0, 7.0)
+            plan.complete(batch, (), 7.0, 7.0)
             renewed |= set(batch.leases)
     assert (sizes, renewed) == ([12, 6, 3, 3, 3, 3], set(leases))
     assert [len(taken(plan, 14.0).leases)] == [3], "what nodes take is remembered"
@@ -275,7 +277,7 @@ def test_a_loss_is_told_once_however_often_it_shows() -> None:
     plan.fail(taken(plan, 7.0), Refused("x", "y"), 19.9)
     told = plan.expire(20.0)
     told += plan.expire(20.1)
-    told += plan.settle(taken(plan, 24.0), [unknown(lease)], 24.0, 24.1)
+    told += plan.complete(taken(plan, 24.0), [unknown(lease)], 24.0, 24.1)
     assert [notice.kind for notice in told] == ["lost"]
     assert taken(plan, 24.1).kind == "register"
 
@@ -285,6 +287,6 @@ def test_after_the_loss_of_its_place_there_is_nothing_to_wait_for() -> None:
     plan = plan_with(lease)
     successor = InstanceVersion(revision=2, epoch=2)
     replaced = FailedInstance(key=lease.key, code="condition-failed", message="another epoch", present=successor)
-    plan.settle(taken(plan, 7.0), [replaced], 7.0, 7.1)
+    plan.complete(taken(plan, 7.0), [replaced], 7.0, 7.1)
     assert lease.state == "lost"
     assert plan.delay_s(7.1) is None

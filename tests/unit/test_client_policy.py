@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.client.nodes import AVOID_MAX_S, NodeChooser
+from artemis.client.nodes import AVOID_MAX_S, NodeSelector
 from artemis.client.policy import RetryBudget, RetryPolicy
 from artemis.errors import InvalidInput
 
@@ -73,17 +73,17 @@ def test_an_idle_client_regains_its_burst_and_no_more() -> None:
 
 def test_clients_start_at_different_nodes() -> None:
     nodes = [f"http://n{number}:1" for number in range(3)]
-    assert {NodeChooser(nodes, random.Random(seed)).pick(0.0) for seed in range(30)} == set(nodes)
+    assert {NodeSelector(nodes, random.Random(seed)).pick(0.0) for seed in range(30)} == set(nodes)
 
 
 def test_addresses_are_normalised_and_counted_once() -> None:
-    chooser = NodeChooser(["http://a:1/", "http://a:1", "https://b/registry/"], random.Random(1))
+    chooser = NodeSelector(["http://a:1/", "http://a:1", "https://b/registry/"], random.Random(1))
     assert sorted(chooser.nodes) == ["http://a:1", "https://b/registry"]
 
 
 def test_a_node_that_failed_is_not_asked_again_while_another_works() -> None:
     """Not even when its time is over: a client that calls once a minute would pay for a dead node each time."""
-    chooser = NodeChooser(["http://a:1", "http://b:1"], random.Random(1))
+    chooser = NodeSelector(["http://a:1", "http://b:1"], random.Random(1))
     first = chooser.pick(0.0)
     chooser.failed(first, 0.0)
     second = chooser.pick(0.0)
@@ -94,7 +94,7 @@ def test_a_node_that_failed_is_not_asked_again_while_another_works() -> None:
 
 
 def test_a_node_that_keeps_failing_is_avoided_longer_up_to_a_bound() -> None:
-    chooser = NodeChooser(["http://a:1", "http://b:1"], random.Random(1))
+    chooser = NodeSelector(["http://a:1", "http://b:1"], random.Random(1))
     bad = chooser.pick(0.0)
     for _ in range(50):
         chooser.failed(bad, 0.0)
@@ -109,7 +109,7 @@ def test_a_node_that_keeps_failing_is_avoided_longer_up_to_a_bound() -> None:
 @given(st.lists(st.tuples(st.booleans(), st.floats(0, 3)), max_size=60), st.integers(0, 2**32))
 def test_there_is_always_a_node_to_ask(steps: list[tuple[bool, float]], seed: int) -> None:
     """And never one that is avoided while another is not."""
-    chooser = NodeChooser(["http://a:1", "http://b:1", "http://c:1"], random.Random(seed))
+    chooser = NodeSelector(["http://a:1", "http://b:1", "http://c:1"], random.Random(seed))
     now, clean = 0.0, set(chooser.nodes)
     for works, passed_s in steps:
         node = chooser.pick(now)

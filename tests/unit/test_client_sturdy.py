@@ -34,7 +34,7 @@ from artemis.client import (
     Unavailable,
 )
 from artemis.client.errors import Attempt
-from artemis.client.names import Names
+from artemis.client.resolver import Resolver
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.socket_cluster import serving
 from tests.support.waiting import until
@@ -184,7 +184,7 @@ def dns() -> Iterator[Dns]:
 
 
 def test_a_name_is_looked_up_within_its_time_and_the_last_answer_is_remembered(dns: Dns) -> None:
-    names = Names(dns.resolve)
+    names = Resolver(dns.resolve)
     dns.answers.clear()
     with pytest.raises(TimeoutError, match="no address of n1"):
         names.addresses("n1.test", 0.01)
@@ -198,7 +198,7 @@ def test_a_name_is_looked_up_within_its_time_and_the_last_answer_is_remembered(d
 
 
 def test_an_unknown_name_and_an_address_need_no_waiting(dns: Dns) -> None:
-    names = Names(dns.resolve)
+    names = Resolver(dns.resolve)
     with pytest.raises(OSError, match="not known"):
         names.addresses("gone.test", DEADLINE_S)
     assert names.addresses("::1", 0.0) == ("::1",)
@@ -210,7 +210,7 @@ def test_a_thread_that_the_system_refuses_is_an_error_of_the_name(dns: Dns, monk
     def refuse(*arguments: object) -> int:
         raise RuntimeError("can't start new thread")
 
-    names = Names(dns.resolve)
+    names = Resolver(dns.resolve)
     assert names.addresses("n1.test", DEADLINE_S)
     monkeypatch.setattr("_thread.start_new_thread", refuse)
     assert names.addresses("n1.test", DEADLINE_S) == ("127.0.0.1",)
@@ -219,7 +219,7 @@ def test_a_thread_that_the_system_refuses_is_an_error_of_the_name(dns: Dns, monk
 
 
 def test_dns_that_hangs_costs_no_call_more_than_its_budget(dns: Dns, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.client.base.Names", lambda: Names(dns.resolve))
+    monkeypatch.setattr("artemis.client.base.Resolver", lambda: Resolver(dns.resolve))
     policy = RetryPolicy(budget_s=0.4, connect_timeout_s=0.1, read_timeout_s=0.2)
     with serving(FakeCluster()) as address:
         port = address.rpartition(":")[2]

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from artemis.client import Group, Instance, InvalidInput, Machine, Zone
-from artemis.client.answers import service_of
-from artemis.client.choice import Groups
+from artemis.client.balancer import RouteBalancer
+from artemis.client.responses import decode_service
 from artemis.client.results import Provenance, RoutedGroup
 from artemis.client.testing import MemoryRegistry, registry
 from artemis.client.wire import WireService
@@ -121,12 +121,12 @@ def test_a_followed_service_follows_its_route_rules(memory: MemoryRegistry) -> N
 def test_a_group_that_names_no_instances_has_an_empty_tuple() -> None:
     rule = {"routeId": "Canary", "groups": [{"groupKey": "blue", "weight": 3, "instanceIds": None}]}
     found = msgspec.convert({"serviceId": "orders", "routeRules": [rule]}, WireService)
-    assert service_of(found, Provenance(node="n1")).routes == {"canary": (RoutedGroup("blue", 3, ()),)}
+    assert decode_service(found, Provenance(node="n1")).routes == {"canary": (RoutedGroup("blue", 3, ()),)}
 
 
 def test_groups_share_requests_by_weight() -> None:
     instances = {key_of(each): each for each in (one("x", group_id="blue"), one("y"), one("z"))}
-    groups = Groups(
+    groups = RouteBalancer(
         [
             RoutedGroup("orders/lab/a/blue", 30),
             RoutedGroup("orders/lab/a/default", 10),
@@ -138,4 +138,4 @@ def test_groups_share_requests_by_weight() -> None:
     drawn = Counter(frozenset(one.instance_id for one in groups.draw().by_key.values()) for _ in range(4_000))  # type: ignore[union-attr]
     assert set(drawn) == {frozenset("x"), frozenset("yz")}
     assert 2_700 < drawn[frozenset("x")] < 3_300
-    assert Groups([], instances).draw() is None
+    assert RouteBalancer([], instances).draw() is None

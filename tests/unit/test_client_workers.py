@@ -48,7 +48,7 @@ class Fleet:
         callbacks = {"on_lease_lost": self.callbacks.append, "on_reregistered": self.callbacks.append}
         client.registration = self.call(client.register(instance, ttl_s * 1000, **callbacks, **options))
         self.running.append(client)
-        self.settle()
+        self.complete()
         return client
 
     def stop(self, client):
@@ -63,7 +63,7 @@ class Fleet:
         waits = self.sleeping.get(client)
         return waits is not None and not waits[0].is_set() and self.now < waits[1]
 
-    def settle(self):
+    def complete(self):
         deadline = time.monotonic() + 20
         while not all(map(self.is_idle, self.running)):
             assert time.monotonic() < deadline
@@ -73,7 +73,7 @@ class Fleet:
         for _ in range(int(seconds * 2)):
             self.memory.advance(0.5)
             self.now += 0.5
-            self.settle()
+            self.complete()
 
     def listed(self):
         return self.observer.lookup("orders").instances

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 
 import httpx
 
-from artemis.client.names import Names, shares
+from artemis.client.resolver import Resolver, split_timeout
 
 KEEP_ALIVE_S = 50.0
 """An idle connection is used again for so many seconds: longer than the pause between the heartbeats of common TTLs,
@@ -26,17 +26,17 @@ and shorter than the 60 s after which many balancers close it, or the 90 s of no
 class _Connection(http.client.HTTPConnection):
     """One connection. ``http.client`` calls ``connect`` when it needs a socket."""
 
-    def __init__(self, url: httpx.URL, tls: ssl.SSLContext | None, names: Names) -> None:
+    def __init__(self, url: httpx.URL, tls: ssl.SSLContext | None, resolver: Resolver) -> None:
         super().__init__(url.host, url.port or (443 if tls else 80))
         self._tls = tls
-        self._names = names
+        self._resolver = resolver
         self.idle_since = 0.0
 
     def connect(self) -> None:
         """Try the addresses of the host within ``timeout`` seconds. Raises ``OSError``."""
-        ends_at = time.monotonic() + (self.timeout or 0.0)
-        addresses = self._names.addresses(self.host, (self.timeout or 0.0) / 2)
-        for address, timeout_s, is_last in shares(addresses, ends_at):
+        deadline = time.monotonic() + (self.timeout or 0.0)
+        addresses = self._resolver.addresses(self.host, (self.timeout or 0.0) / 2)
+        for address, timeout_s, is_last in split_timeout(addresses, deadline):
             try:
                 connected = socket.create_connection((address, self.port), timeout_s)
                 break
@@ -57,24 +57,24 @@ class _Connection(http.client.HTTPConnection):
         return not poll.poll(0)
 
 
-class Polls:
+class InterruptibleSockets:
     """The long polls of a client. Each holds up a thread until the node answers, which another thread can end."""
 
     def __init__(self) -> None:
         self._sockets = set[socket.socket]()
         self._ended = False
 
-    def begin(self, connected: socket.socket) -> None:
+    def add(self, connected: socket.socket) -> None:
         """Note the socket of a new poll. Raises ``OSError`` after ``end``."""
         self._sockets.add(connected)
         if self._ended:
             raise ConnectionAbortedError("the client is closed")
 
-    def answered(self, connected: socket.socket) -> None:
+    def discard(self, connected: socket.socket) -> None:
         """Forget a poll."""
         self._sockets.discard(connected)
 
-    def end(self) -> None:
+    def interrupt_all(self) -> None:
         """End all polls, and refuse new ones."""
         self._ended = True
         for connected in self._sockets.copy():
@@ -82,14 +82,14 @@ class Polls:
                 connected.shutdown(socket.SHUT_RDWR)
 
 
-class _Body(httpx.SyncByteStream):
+class _ResponseStream(httpx.SyncByteStream):
     def __init__(self, connection: _Connection, response: http.client.HTTPResponse) -> None:
         self._connection = connection
         self._response = response
         self._is_complete = False
 
     def __iter__(self) -> Iterator[bytes]:
-        with _errors_of_httpx():
+        with _translate_errors():
             while chunk := self._response.read1(65536):
                 yield chunk
             if self._response.length:
@@ -105,23 +105,23 @@ class _Body(httpx.SyncByteStream):
             self._connection.close()
 
 
-class BlockingTransport(httpx.BaseTransport):
+class SyncTransport(httpx.BaseTransport):
     """One connection to each node. For one request at a time."""
 
-    def __init__(self, tls: ssl.SSLContext, names: Names, polls: Polls) -> None:
+    def __init__(self, tls: ssl.SSLContext, resolver: Resolver, interruptible: InterruptibleSockets) -> None:
         self._tls = tls
-        self._names = names
-        self._polls = polls
+        self._resolver = resolver
+        self._interruptible = interruptible
         self._connections: dict[tuple[str, str, int | None], _Connection] = {}
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` and read the head of the answer. Raises the exceptions of httpx."""
         url, timeouts = request.url, request.extensions["timeout"]
-        place = (url.scheme, url.host, url.port)
-        connection = self._connections.get(place)
+        origin = (url.scheme, url.host, url.port)
+        connection = self._connections.get(origin)
         if connection is None:
-            connection = _Connection(url, self._tls if url.scheme == "https" else None, self._names)
-            self._connections[place] = connection
+            connection = _Connection(url, self._tls if url.scheme == "https" else None, self._resolver)
+            self._connections[origin] = connection
         if not connection.is_usable():
             connection.close()
             connection.timeout = timeouts["connect"]
@@ -131,7 +131,7 @@ class BlockingTransport(httpx.BaseTransport):
                 raise httpx.ConnectTimeout(str(exc)) from exc
             except OSError as exc:
                 raise httpx.ConnectError(str(exc)) from exc
-        with _errors_of_httpx():
+        with _translate_errors():
             connection.sock.settimeout(timeouts["read"])
             connection.putrequest(
                 request.method, url.raw_path.decode("ascii"), skip_host=True, skip_accept_encoding=True
@@ -139,18 +139,20 @@ class BlockingTransport(httpx.BaseTransport):
             for name, value in request.headers.raw:
                 connection.putheader(name, value)
             connection.endheaders(request.read())
-            response = self._answer(connection, is_poll=request.extensions.get("interruptible", False))
-        return httpx.Response(response.status, headers=response.getheaders(), stream=_Body(connection, response))
+            response = self._read_response(connection, interruptible=request.extensions.get("interruptible", False))
+        return httpx.Response(
+            response.status, headers=response.getheaders(), stream=_ResponseStream(connection, response)
+        )
 
-    def _answer(self, connection: _Connection, *, is_poll: bool) -> http.client.HTTPResponse:
-        if not is_poll:
+    def _read_response(self, connection: _Connection, *, interruptible: bool) -> http.client.HTTPResponse:
+        if not interruptible:
             return connection.getresponse()
-        polling = connection.sock
+        sock = connection.sock
         try:
-            self._polls.begin(polling)
+            self._interruptible.add(sock)
             return connection.getresponse()
         finally:
-            self._polls.answered(polling)
+            self._interruptible.discard(sock)
 
     def close(self) -> None:
         """Close all connections. Possible at any time, also after an interrupted request."""
@@ -159,7 +161,7 @@ class BlockingTransport(httpx.BaseTransport):
 
 
 @contextmanager
-def _errors_of_httpx() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except TimeoutError as exc:

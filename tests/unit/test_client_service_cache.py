@@ -9,11 +9,17 @@ from typing import Any, cast
 import pytest
 
 from artemis.client import ClusterUnavailable, InvalidInput, Refused, RetryPolicy
-from artemis.client.answers import Compacted
-from artemis.client.core import Core
+from artemis.client.core import ClientCore
+from artemis.client.responses import Compacted
 from artemis.client.results import Service, Services, WatchChanges, WatchedChange
-from artemis.client.tables import SETTLE_S, TABLES_MAX, Question, Table, Tables
-from artemis.client.watching import WAIT_S
+from artemis.client.service_cache import (
+    FOLLOWED_SERVICES_MAX,
+    REBUILD_GRACE_S,
+    CachedService,
+    CacheRequest,
+    ServiceCache,
+)
+from artemis.client.watch_cursor import WAIT_S
 from artemis.model import ChangeType, Instance
 
 AWAY = ClusterUnavailable("/lookup", "all attempts are used up", ())
@@ -31,7 +37,7 @@ class Story:
     """Tables that follow ``services``, and a registry that answers as a test says."""
 
     def __init__(self, *services: str) -> None:
-        core = Core(
+        core = ClientCore(
             ["http://n1.test"],
             region_id=None,
             zone_id=None,
@@ -41,37 +47,37 @@ class Story:
             new_request_id=str,
         )
         self.now = 1_000.0
-        self.tables = Tables(core)
+        self.services = ServiceCache(core)
         for service_id in services:
-            self.tables.table(service_id)
+            self.services.get_or_add(service_id)
 
-    def ask(self) -> tuple[str, Question]:
+    def next_request(self) -> tuple[str, CacheRequest]:
         """The next call in short, with what it needs to be answered."""
-        self.now += self.tables.delay_s(self.now)
-        question = self.tables.ask(self.now)
+        self.now += self.services.delay_s(self.now)
+        question = self.services.next_request(self.now)
         operation = question.call._operation
         path = operation.path.rpartition("/")[2]
-        names = ",".join(table.name for table in question.tables)
+        names = ",".join(table.name for table in question.services)
         return (path.partition("&wait")[0] if not operation.body else f"read {names}"), question
 
     def read(self, revision: int, **instances: str) -> str:
         """The next call must be a read; it is answered with ``instances``, one letter each, of these services."""
-        asked, question = self.ask()
+        asked, question = self.next_request()
         assert asked.startswith("read ")
-        self.tables.answered(question, state(revision, **instances), self.now)
+        self.services.on_response(question, state(revision, **instances), self.now)
         return asked
 
     def poll(self, revision: int, *changes: WatchedChange) -> str:
-        asked, question = self.ask()
+        asked, question = self.next_request()
         assert asked.startswith("watch")
-        self.tables.answered(question, WatchChanges(changes=changes, revision=revision), self.now)
+        self.services.on_response(question, WatchChanges(changes=changes, revision=revision), self.now)
         return asked
 
     def fail(self, error: Exception = AWAY) -> None:
-        self.tables.failed(self.ask()[1], error, self.now)
+        self.services.on_error(self.next_request()[1], error, self.now)
 
     def __getitem__(self, service_id: str) -> str:
-        return "".join(sorted(key.instance_id for key in self.tables.table(service_id).choice.by_key))
+        return "".join(sorted(key.instance_id for key in self.services.get_or_add(service_id).balancer.by_key))
 
 
 def state(revision: int, **instances: str) -> Services:
@@ -95,9 +101,9 @@ def test_services_are_read_once_and_then_polled_together() -> None:
 def test_a_new_service_is_read_alone_and_misses_no_change() -> None:
     story = Story("orders")
     story.read(5, orders="a")
-    _, poll = story.ask()
-    stock = story.tables.table("stock")
-    story.tables.answered(poll, WatchChanges(changes=(change(6, "new", "orders", "b"),), revision=9), story.now)
+    _, poll = story.next_request()
+    stock = story.services.get_or_add("stock")
+    story.services.on_response(poll, WatchChanges(changes=(change(6, "new", "orders", "b"),), revision=9), story.now)
     assert story.read(7, stock="x") == "read stock"
     # Stock is behind orders now, whose change 8 was told already and is told again.
     changes = (change(8, "delete", "orders", "b"), change(8, "new", "stock", "y"), change(10, "new", "orders", "c"))
@@ -110,9 +116,9 @@ def test_an_empty_answer_after_an_outage_is_believed_if_its_revision_is_not_lowe
     story = Story("orders")
     story.read(5, orders="ab")
     story.fail()
-    assert (story["orders"], story.tables.trouble) == ("ab", AWAY)
+    assert (story["orders"], story.services.last_error) == ("ab", AWAY)
     story.read(7)
-    assert (story["orders"], story.tables.trouble) == ("", None)
+    assert (story["orders"], story.services.last_error) == ("", None)
 
 
 def test_a_registry_that_lost_its_data_has_time_to_hear_of_its_services_again() -> None:
@@ -128,7 +134,7 @@ def test_a_registry_that_lost_its_data_has_time_to_hear_of_its_services_again() 
     story.fail()
     story.read(4, orders="d")
     assert story["orders"] == "bcd", "a second outage does not shorten the time"
-    story.now += SETTLE_S
+    story.now += REBUILD_GRACE_S
     story.read(4, orders="d")
     assert story["orders"] == "d"
     assert story.poll(4) == "watch?since=4"
@@ -138,7 +144,7 @@ def test_an_answer_below_a_tables_revision_makes_it_read() -> None:
     """The registry lost its data between two calls, and only a new service showed it."""
     story = Story("orders")
     story.read(50, orders="a")
-    story.tables.table("stock")
+    story.services.get_or_add("stock")
     story.read(3, stock="x")
     assert story.poll(4) == "watch?since=3"
     assert story.read(4, orders="b") == "read orders"
@@ -148,17 +154,17 @@ def test_an_answer_below_a_tables_revision_makes_it_read() -> None:
 
 def test_an_answer_that_was_overtaken_is_no_sign_of_lost_data() -> None:
     story = Story("orders")
-    orders = story.tables.table("orders")
-    slow = story.tables.question([orders])
+    orders = story.services.get_or_add("orders")
+    slow = story.services.read_request([orders])
     story.read(9, orders="ab")
-    story.tables.answered(slow, state(8, orders="a"), story.now)
+    story.services.on_response(slow, state(8, orders="a"), story.now)
     assert (story["orders"], orders.revision) == ("ab", 9)
 
 
 def test_changes_that_are_no_longer_kept_are_replaced_by_a_read() -> None:
     story = Story("orders")
     story.read(5, orders="a")
-    story.tables.answered(story.ask()[1], Compacted(), story.now)
+    story.services.on_response(story.next_request()[1], Compacted(), story.now)
     assert story.read(90, orders="z") == "read orders"
     assert story["orders"] == "z"
 
@@ -168,15 +174,15 @@ def test_polls_grow_and_a_node_may_shorten_them() -> None:
     story.read(5)
 
     def wait_ms() -> int:
-        question = story.ask()[1]
-        story.tables.answered(question, WatchChanges(changes=(), revision=5), story.now)
+        question = story.next_request()[1]
+        story.services.on_response(question, WatchChanges(changes=(), revision=5), story.now)
         return int(question.call._operation.path.split("wait=")[1].partition("&")[0])
 
     assert [wait_ms() for _ in range(5)] == [1_000, 2_000, 4_000, 8_000, 10_000]
     story.fail(InvalidInput("wait", "must be 0 to 3000 milliseconds"))
     assert [wait_ms() for _ in range(2)] == [5_000, 5_000]
-    assert story.tables.trouble is None
-    story.tables.begin(story.now)
+    assert story.services.last_error is None
+    story.services.reset_poll_wait(story.now)
     assert [wait_ms() for _ in range(4)] == [1_000, 2_000, 4_000, 5_000]
 
 
@@ -186,7 +192,7 @@ def test_a_server_that_refuses_polls_is_read_every_so_often(error: Exception) ->
     story.read(0, orders="a")
     began = story.now
     story.fail(error)
-    assert story.tables.trouble is None
+    assert story.services.last_error is None
     story.read(0, orders="b")
     assert story["orders"] == "b"
     assert story.now - began >= WAIT_S
@@ -221,20 +227,20 @@ def test_an_outage_is_logged_once_for_all_services(caplog: pytest.LogCaptureFixt
 
 def test_a_service_is_followed_once_in_any_case() -> None:
     tables = Story().tables
-    assert tables.table("Orders") is tables.table("orders")
+    assert tables.get_or_add("Orders") is tables.get_or_add("orders")
 
 
 @pytest.mark.parametrize("service_id", ["", " ", "a,b", None, 5, ["a"]])
 def test_what_is_no_service_is_refused(service_id: object) -> None:
     with pytest.raises(InvalidInput, match="service_id: must be a service ID"):
-        Story().tables.table(cast(str, service_id))
+        Story().services.get_or_add(cast(str, service_id))
 
 
 def test_a_client_follows_a_limited_number_of_services() -> None:
-    story = Story(*(f"s{number}" for number in range(TABLES_MAX)))
+    story = Story(*(f"s{number}" for number in range(FOLLOWED_SERVICES_MAX)))
     with pytest.raises(InvalidInput, match="one too many"):
-        story.tables.table("another")
+        story.services.get_or_add("another")
     long = Story(*(f"{number}{'x' * 990}" for number in range(60)))
     with pytest.raises(InvalidInput, match="60000 characters"):
-        long.tables.table("y" * 2_000)
-    assert isinstance(story.tables.table("s1"), Table)
+        long.services.get_or_add("y" * 2_000)
+    assert isinstance(story.services.get_or_add("s1"), CachedService)

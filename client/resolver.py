@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_address
 
-from artemis.client.flag import Flag
+from artemis.client.signal_safe_event import SignalSafeEvent
 
 Resolve = Callable[[str], Sequence[str]]
 """Addresses of a host name. Raises ``OSError``."""
@@ -26,11 +26,11 @@ def system_addresses(host: str) -> Sequence[str]:
     return tuple(dict.fromkeys(str(address[0]) for *_, address in found))
 
 
-class _LookUp:
+class _Lookup:
     """One look-up in its thread."""
 
     def __init__(self) -> None:
-        self.done = Flag()
+        self.done = SignalSafeEvent()
         self.addresses: Sequence[str] = ()
         self.error: OSError | None = None
 
@@ -43,13 +43,13 @@ class _LookUp:
             self.done.set()
 
 
-class Names:
+class Resolver:
     """Addresses of host names. Threads and event loops may share it."""
 
     def __init__(self, resolve: Resolve = system_addresses) -> None:
         self._resolve = resolve
-        self._running: dict[str, _LookUp] = {}
-        self._known: dict[str, Sequence[str]] = {}
+        self._running: dict[str, _Lookup] = {}
+        self._last_good: dict[str, Sequence[str]] = {}
         """The last good addresses. As many entries as there are nodes."""
 
     def addresses(self, host: str, timeout_s: float) -> Sequence[str]:
@@ -59,24 +59,24 @@ class Names:
         """
         if _is_address(host):
             return (host,)
-        look_up = self._look_up(host)
-        look_up.done.wait(timeout_s)
-        return self._result(host, look_up)
+        lookup = self._start_lookup(host)
+        lookup.done.wait(timeout_s)
+        return self._result(host, lookup)
 
     async def addresses_async(self, host: str, timeout_s: float) -> Sequence[str]:
         """The same for an event loop."""
         if _is_address(host):
             return (host,)
-        look_up = self._look_up(host)
-        ends_at = time.monotonic() + timeout_s
-        while not look_up.done.is_set() and time.monotonic() < ends_at:  # noqa: ASYNC110 - an event of asyncio needs its loop
+        lookup = self._start_lookup(host)
+        deadline = time.monotonic() + timeout_s
+        while not lookup.done.is_set() and time.monotonic() < deadline:  # noqa: ASYNC110 - an event of asyncio needs its loop
             await asyncio.sleep(POLL_S)
-        return self._result(host, look_up)
+        return self._result(host, lookup)
 
-    def _look_up(self, host: str) -> _LookUp:
+    def _start_lookup(self, host: str) -> _Lookup:
         running = self._running.get(host)
         if running is None or running.done.is_set():
-            running = _LookUp()
+            running = _Lookup()
             try:
                 # ``Thread.start`` waits for the thread. An exception from a signal handler could leave its lock locked.
                 _thread.start_new_thread(running.run, (host, self._resolve))
@@ -86,20 +86,20 @@ class Names:
             self._running[host] = running
         return running
 
-    def _result(self, host: str, look_up: _LookUp) -> Sequence[str]:
-        if look_up.addresses:
-            self._known[host] = look_up.addresses
-        known = self._known.get(host)
+    def _result(self, host: str, lookup: _Lookup) -> Sequence[str]:
+        if lookup.addresses:
+            self._last_good[host] = lookup.addresses
+        known = self._last_good.get(host)
         if known:
             return known
-        raise look_up.error or TimeoutError(f"no address of {host} was found in time")
+        raise lookup.error or TimeoutError(f"no address of {host} was found in time")
 
 
-def shares(addresses: Sequence[str], ends_at: float) -> Iterator[tuple[str, float, bool]]:
-    """Each address, its share of the time until ``ends_at`` in seconds, and whether it is the last one."""
+def split_timeout(addresses: Sequence[str], deadline: float) -> Iterator[tuple[str, float, bool]]:
+    """Each address, its share of the time until ``deadline`` in seconds, and whether it is the last one."""
     for number, address in enumerate(addresses):
         left = len(addresses) - number
-        yield address, max(0.001, (ends_at - time.monotonic()) / left), left == 1
+        yield address, max(0.001, (deadline - time.monotonic()) / left), left == 1
 
 
 def _is_address(host: str) -> bool:

@@ -4,7 +4,7 @@ import queue
 from contextlib import suppress
 
 
-class Flag:
+class SignalSafeEvent:
     """An event for threads.
 
     ``threading.Event`` has a lock that is taken in Python code. If a signal handler raises an exception there, the lock
@@ -13,7 +13,7 @@ class Flag:
 
     def __init__(self) -> None:
         self._is_set = False
-        self._tickets = queue.SimpleQueue[None]()
+        self._wakeups = queue.SimpleQueue[None]()
 
     def is_set(self) -> bool:
         """True after ``set``, until ``clear``."""
@@ -22,19 +22,19 @@ class Flag:
     def set(self) -> None:
         """End all waits."""
         self._is_set = True
-        self._tickets.put(None)
+        self._wakeups.put(None)
 
     def clear(self) -> None:
         """Begin again."""
         self._is_set = False
         with suppress(queue.Empty):
             while True:
-                self._tickets.get_nowait()
+                self._wakeups.get_nowait()
 
     def wait(self, timeout_s: float | None) -> None:
         """Wait for ``set``, at most so many seconds."""
         if self._is_set:
             return
         with suppress(queue.Empty):
-            self._tickets.get(timeout=timeout_s)
-            self._tickets.put(None)  # for the next thread that waits
+            self._wakeups.get(timeout=timeout_s)
+            self._wakeups.put(None)  # for the next thread that waits

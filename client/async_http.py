@@ -1,6 +1,6 @@
 """Connections to the nodes for asyncio, on top of httpx. Imported on first use, because httpcore takes a while to load.
 
-They differ from those of httpx in two ways: look-ups of names are bounded (``names``), and a request that is cancelled
+They differ from those of httpx in two ways: look-ups of names are bounded (``resolver``), and a request that is cancelled
 during the TLS handshake leaves no socket.
 """
 
@@ -13,16 +13,16 @@ from collections.abc import Iterable
 import httpcore
 import httpx
 
-from artemis.client.names import Names, shares
-from artemis.client.sockets import KEEP_ALIVE_S
+from artemis.client.resolver import Resolver, split_timeout
+from artemis.client.sync_http import KEEP_ALIVE_S
 
 _ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, httpcore.UnsupportedProtocol)
 
 
-class _Backend(httpcore.AnyIOBackend):
-    def __init__(self, names: Names) -> None:
-        self._names = names
-        self.newest: httpcore.AsyncNetworkStream | None = None
+class _ResolvingBackend(httpcore.AnyIOBackend):
+    def __init__(self, resolver: Resolver) -> None:
+        self._resolver = resolver
+        self.latest_stream: httpcore.AsyncNetworkStream | None = None
         """The pool does not know a connection before its TLS handshake is done."""
 
     async def connect_tcp(
@@ -33,37 +33,37 @@ class _Backend(httpcore.AnyIOBackend):
         local_address: str | None = None,
         socket_options: Iterable[httpcore.SOCKET_OPTION] | None = None,
     ) -> httpcore.AsyncNetworkStream:
-        whole_s = timeout or 0.0
-        ends_at = time.monotonic() + whole_s
+        total_s = timeout or 0.0
+        deadline = time.monotonic() + total_s
         try:
-            addresses = await self._names.addresses_async(host, whole_s / 2)
+            addresses = await self._resolver.addresses_async(host, total_s / 2)
         except TimeoutError as exc:
             raise httpcore.ConnectTimeout(str(exc)) from exc
         except OSError as exc:
             raise httpcore.ConnectError(str(exc)) from exc
-        for address, timeout_s, is_last in shares(addresses, ends_at):
+        for address, timeout_s, is_last in split_timeout(addresses, deadline):
             try:
-                self.newest = await super().connect_tcp(address, port, timeout_s, local_address, socket_options)
+                self.latest_stream = await super().connect_tcp(address, port, timeout_s, local_address, socket_options)
             except (httpcore.ConnectError, httpcore.ConnectTimeout) as exc:
                 if is_last:
-                    raise type(exc)(_root_of(exc)) from exc
+                    raise type(exc)(_root_cause(exc)) from exc
             else:
-                return self.newest
+                return self.latest_stream
         raise AssertionError("a name without addresses")
 
 
-def _root_of(exc: BaseException) -> str:
+def _root_cause(exc: BaseException) -> str:
     """The error of the system. anyio shows it as "All connection attempts failed"."""
     while exc.__cause__ is not None:
         exc = exc.__cause__
     return "Connection refused" if isinstance(exc, ConnectionRefusedError) else str(exc)
 
 
-class AwaitingTransport(httpx.AsyncBaseTransport):
+class AsyncTransport(httpx.AsyncBaseTransport):
     """Connections of one ``httpx.AsyncClient``. For one request at a time."""
 
-    def __init__(self, tls: ssl.SSLContext, names: Names) -> None:
-        self._backend = _Backend(names)
+    def __init__(self, tls: ssl.SSLContext, resolver: Resolver) -> None:
+        self._backend = _ResolvingBackend(resolver)
         self._pool = httpcore.AsyncConnectionPool(
             ssl_context=tls, keepalive_expiry=KEEP_ALIVE_S, network_backend=self._backend
         )
@@ -72,15 +72,15 @@ class AwaitingTransport(httpx.AsyncBaseTransport):
         """Send ``request`` and read the whole answer. Raises the exceptions of httpx."""
         url, headers, content = str(request.url), request.headers.raw, await request.aread()
         try:
-            answer = await self._pool.request(
+            response = await self._pool.request(
                 request.method, url, headers=headers, content=content, extensions=request.extensions
             )
         except _ERRORS as exc:  # those of httpx have the same names
             raise getattr(httpx, type(exc).__name__)(str(exc)) from exc
-        return httpx.Response(answer.status, headers=answer.headers, content=answer.content)
+        return httpx.Response(response.status, headers=response.headers, content=response.content)
 
     async def aclose(self) -> None:
         """Close all connections."""
         await self._pool.aclose()
-        if self._backend.newest is not None:
-            await self._backend.newest.aclose()
+        if self._backend.latest_stream is not None:
+            await self._backend.latest_stream.aclose()

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from artemis.client import wire
-from artemis.client.actions import Answer
+from artemis.client.actions import HttpResponse
 from artemis.client.errors import ConditionFailed, Refused
 from artemis.client.results import (
     InstanceVersion,
@@ -22,13 +22,13 @@ from artemis.client.results import (
     WatchChanges,
     WatchedChange,
 )
-from artemis.client.wire import RegistryResponse, Response, WireFailedInstance, instance_of
+from artemis.client.wire import BaseResponse, RegistryResponse, WireFailedInstance, from_wire
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 from artemis.model import InstanceKey, canonical, key_of
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-R = TypeVar("R", bound=Response)
+R = TypeVar("R", bound=BaseResponse)
 
 RETRYABLE_CODES = frozenset({"service-unavailable", "rate-limited", "internal-service-error", "unknown"})
 """Error codes that concern one node. All others concern the request, and every node would answer the same."""
@@ -43,7 +43,7 @@ _FIELD_RULE = re.compile(r"(?:^|[:\s])(instance\.\w+):? (.+)$", re.DOTALL)
 _NOT_UP = re.compile(r"^Serivce \w+ is not in up state\. Current status: \{.*?\} ")
 
 
-class _Fault(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     message: str = ""
 
 
@@ -56,14 +56,14 @@ class Accepted(Generic[T_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class TryElsewhere:
+class Retryable:
     """The node could not answer, but another one may."""
 
     reason: str
 
 
-Verdict = Accepted[T] | ArtemisError | TryElsewhere
-Interpret = Callable[[Answer, str], Verdict[T]]
+ParseResult = Accepted[T] | ArtemisError | Retryable
+Parser = Callable[[HttpResponse, str], ParseResult[T]]
 """``(answer, URL of the node) -> verdict``"""
 
 
@@ -71,8 +71,8 @@ class Compacted:
     """The answer to a poll whose revision is too old."""
 
 
-Found = WatchChanges | Compacted
-Heard = Found | Services
+PollResult = WatchChanges | Compacted
+WatchResult = PollResult | Services
 """What clients hear of the services that they watch."""
 
 
@@ -126,9 +126,9 @@ class FailedInstance:
         return Refused(self.code, self.message)
 
 
-def interpreter(
-    response_type: type[R], accept: Callable[[R, Provenance, Answer], T], *, empty_on_not_found: bool = False
-) -> Interpret[T]:
+def make_parser(
+    response_type: type[R], accept: Callable[[R, Provenance, HttpResponse], T], *, empty_on_not_found: bool = False
+) -> Parser[T]:
     """A function that interprets answers of one type.
 
     ``accept`` turns the response, and the whole answer, into the value of the call. If it raises an ``ArtemisError``,
@@ -136,35 +136,35 @@ def interpreter(
     """
     decode = msgspec.json.Decoder(response_type, strict=False).decode
 
-    def interpret(answer: Answer, node: str) -> Verdict[T]:
-        trouble = _http_trouble(answer)
-        if trouble is not None:
-            return trouble
+    def parse(raw: HttpResponse, node: str) -> ParseResult[T]:
+        http_error = _classify_http_status(raw)
+        if http_error is not None:
+            return http_error
         try:
-            response = decode(answer.body)
+            response = decode(raw.body)
             status = response.response_status
             code = status.error_code or "unknown"
             if status.status == "fail" and not (empty_on_not_found and code == "data-not-found"):
-                return _failed(code, status.message or "")
-            provenance = _provenance(answer, node)
+                return _classify_error_code(code, status.message or "")
+            provenance = _parse_provenance(raw, node)
             if status.status == "partial_fail":
                 # A node may have rejected it without ordering it, so its revision may be old.
                 provenance = replace(provenance, consistency=None)
-            return Accepted(accept(response, provenance, answer), provenance)
+            return Accepted(accept(response, provenance, raw), provenance)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
             # A proxy's page or a truncated answer says nothing about the request.
-            return TryElsewhere(f"unreadable answer: {exc}")
+            return Retryable(f"unreadable answer: {exc}")
         except ArtemisError as exc:
             return exc
 
-    return interpret
+    return parse
 
 
-def failures_of(response: RegistryResponse) -> tuple[FailedInstance, ...]:
+def decode_failures(response: RegistryResponse) -> tuple[FailedInstance, ...]:
     """The instances that the registry did not accept."""
     return tuple(
         FailedInstance(
-            key=_key(failed),
+            key=_failed_key(failed),
             code=failed.error_code or "unknown",
             message=failed.error_message or "",
             present=InstanceVersion(failed.current_revision or 0, failed.current_epoch or 0)
@@ -175,39 +175,39 @@ def failures_of(response: RegistryResponse) -> tuple[FailedInstance, ...]:
     )
 
 
-def versions_of(answer: Answer, count: int) -> list[InstanceVersion | None]:
+def decode_versions(raw: HttpResponse, count: int) -> list[InstanceVersion | None]:
     """The versions of ``count`` instances that one request registered, in its order.
 
     The answer names the revision of the last one and the epoch of the first one. Both go up by one with each instance.
     Earlier Artemis servers name none.
     """
-    revision = answer.headers.get("x-artemis-revision", "") if count > 1 else answer.headers.get("etag", "").strip('"')
-    epoch = answer.headers.get("x-artemis-lease-epoch", "")
+    revision = raw.headers.get("x-artemis-revision", "") if count > 1 else raw.headers.get("etag", "").strip('"')
+    epoch = raw.headers.get("x-artemis-lease-epoch", "")
     if not (revision.isascii() and revision.isdecimal() and epoch.isascii() and epoch.isdecimal()):
         return [None] * count
     return [InstanceVersion(int(revision) - count + 1 + number, int(epoch) + number) for number in range(count)]
 
 
-def surely_not_applied(answer: Answer) -> bool:
+def is_not_applied(raw: HttpResponse) -> bool:
     """True if a node that failed guarantees that the write never happens."""
-    return answer.headers.get("x-artemis-outcome") == "not-applied"
+    return raw.headers.get("x-artemis-outcome") == "not-applied"
 
 
-def _http_trouble(answer: Answer) -> TryElsewhere | ArtemisError | None:
-    if answer.status == 200:
+def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
+    if raw.status == 200:
         return None
-    text = _fault_message(answer.body)
-    if answer.status >= 500 or answer.status in RETRYABLE_HTTP:
-        return TryElsewhere(f"HTTP {answer.status} {text}".rstrip())
-    if answer.status in (400, 422):
+    text = _error_message(raw.body)
+    if raw.status >= 500 or raw.status in RETRYABLE_HTTP:
+        return Retryable(f"HTTP {raw.status} {text}".rstrip())
+    if raw.status in (400, 422):
         return _invalid_input(text or "not understood (HTTP 400)")
-    return Refused(f"http-{answer.status}", text)
+    return Refused(f"http-{raw.status}", text)
 
 
-def _fault_message(body: bytes) -> str:
+def _error_message(body: bytes) -> str:
     """The ``message`` of a node's error body, else the beginning of the body."""
     try:
-        message = msgspec.json.decode(body, type=_Fault).message
+        message = msgspec.json.decode(body, type=_ErrorBody).message
     except (msgspec.DecodeError, UnicodeDecodeError):
         message = ""
     return message or body[:300].decode("utf-8", "replace").strip()
@@ -219,10 +219,10 @@ def _invalid_input(text: str) -> InvalidInput:
     return InvalidInput(field, rule) if colon and " " not in field else InvalidInput("request", text)
 
 
-def _failed(code: str, message: str) -> TryElsewhere | ArtemisError:
+def _classify_error_code(code: str, message: str) -> Retryable | ArtemisError:
     if code in RETRYABLE_CODES:
         message = _NOT_UP.sub("", message)
-        return TryElsewhere(f"{code}: {message}" if message else code)
+        return Retryable(f"{code}: {message}" if message else code)
     if code == "request-id-reused":
         return RequestIdReused(message)
     if code == "bad-request":
@@ -230,14 +230,14 @@ def _failed(code: str, message: str) -> TryElsewhere | ArtemisError:
     return Refused(code, message)
 
 
-def _key(failed: WireFailedInstance) -> InstanceKey | None:
-    return key_of(instance_of(failed.instance)) if failed.instance is not None else None
+def _failed_key(failed: WireFailedInstance) -> InstanceKey | None:
+    return key_of(from_wire(failed.instance)) if failed.instance is not None else None
 
 
-def _provenance(answer: Answer, node: str) -> Provenance:
-    headers = answer.headers
+def _parse_provenance(raw: HttpResponse, node: str) -> Provenance:
+    headers = raw.headers
     revision = headers.get("x-artemis-revision", "")
-    age_ms = _number(headers.get("x-artemis-apply-lag-ms", ""))
+    age_ms = _parse_float(headers.get("x-artemis-apply-lag-ms", ""))
     return Provenance(
         node=headers.get("x-artemis-node") or node,
         revision=int(revision) if revision.isascii() and revision.isdecimal() else None,
@@ -246,14 +246,14 @@ def _provenance(answer: Answer, node: str) -> Provenance:
     )
 
 
-def _number(text: str) -> float | None:
+def _parse_float(text: str) -> float | None:
     try:
         return float(text)
     except ValueError:
         return None
 
 
-def service_of(found: wire.WireService, provenance: Provenance) -> Service:
+def decode_service(found: wire.WireService, provenance: Provenance) -> Service:
     """One service of an answer."""
     versions = [
         InstanceVersion(instance.revision, instance.lease_epoch)
@@ -262,7 +262,7 @@ def service_of(found: wire.WireService, provenance: Provenance) -> Service:
     ]
     return Service(
         service_id=found.service_id,
-        instances=tuple(map(instance_of, found.instances or ())),
+        instances=tuple(map(from_wire, found.instances or ())),
         versions=tuple(versions),
         routes={
             canonical(rule.route_id): tuple(
@@ -271,7 +271,7 @@ def service_of(found: wire.WireService, provenance: Provenance) -> Service:
             )
             for rule in found.route_rules or ()
         },
-        held=frozenset(key_of(instance_of(instance)) for instance in found.instances or () if instance.held),
+        held=frozenset(key_of(from_wire(instance)) for instance in found.instances or () if instance.held),
         node=provenance.node,
         revision=provenance.revision,
         consistency=provenance.consistency,
@@ -279,9 +279,9 @@ def service_of(found: wire.WireService, provenance: Provenance) -> Service:
     )
 
 
-def _accept_services(response: wire.ServicesResponse, provenance: Provenance, _: Answer) -> Services:
+def _accept_services(response: wire.ServicesResponse, provenance: Provenance, _: HttpResponse) -> Services:
     return Services(
-        services=tuple(service_of(found, provenance) for found in response.services or ()),
+        services=tuple(decode_service(found, provenance) for found in response.services or ()),
         node=provenance.node,
         revision=provenance.revision,
         consistency=provenance.consistency,
@@ -289,22 +289,26 @@ def _accept_services(response: wire.ServicesResponse, provenance: Provenance, _:
     )
 
 
-def _accept_all(_: wire.SnakeResponse, given: Provenance, answer: Answer) -> Reply:
-    content = msgspec.json.decode(answer.body)
+def _accept_reply(_: wire.SnakeResponse, provenance: Provenance, raw: HttpResponse) -> Reply:
+    content = msgspec.json.decode(raw.body)
     del content["response_status"]
     return Reply(
-        content=content, node=given.node, revision=given.revision, consistency=given.consistency, age_ms=given.age_ms
+        content=content,
+        node=provenance.node,
+        revision=provenance.revision,
+        consistency=provenance.consistency,
+        age_ms=provenance.age_ms,
     )
 
 
-def _accept_changes(response: wire.WatchResponse, *_: object) -> Found:
+def _accept_changes(response: wire.WatchResponse, *_: object) -> PollResult:
     if response.compacted:
         return Compacted()
     changes = tuple(
         WatchedChange(
             revision=change.revision,
             type=change.change_type,
-            instance=instance_of(change.instance),
+            instance=from_wire(change.instance),
             time_ms=change.change_time,
         )
         for change in response.changes or ()
@@ -312,8 +316,10 @@ def _accept_changes(response: wire.WatchResponse, *_: object) -> Found:
     return WatchChanges(changes=changes, revision=response.revision)
 
 
-SERVICES = interpreter(wire.ServicesResponse, _accept_services)
-MEMBERS = interpreter(wire.NodesResponse, lambda response, *_: wire.members_of(response), empty_on_not_found=True)
-REPLY = interpreter(wire.SnakeResponse, _accept_all)
+parse_services = make_parser(wire.ServicesResponse, _accept_services)
+parse_members = make_parser(
+    wire.NodesResponse, lambda response, *_: wire.decode_members(response), empty_on_not_found=True
+)
+parse_reply = make_parser(wire.SnakeResponse, _accept_reply)
 """The whole answer, in snake_case."""
-FOUND: Interpret[Found] = interpreter(wire.WatchResponse, _accept_changes, empty_on_not_found=True)
+parse_poll: Parser[PollResult] = make_parser(wire.WatchResponse, _accept_changes, empty_on_not_found=True)

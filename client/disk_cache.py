@@ -19,81 +19,81 @@ from urllib.parse import quote
 import msgspec
 
 from artemis.client import wire
-from artemis.client.choice import Choice
-from artemis.client.tables import Table
+from artemis.client.balancer import Balancer
+from artemis.client.service_cache import CachedService
 from artemis.model import key_of
 
 logger = logging.getLogger("artemis.client")
 
 SUFFIX = ".artemis"
-BYTES_MAX = 64 * 1024 * 1024
+DIRECTORY_BYTES_MAX = 64 * 1024 * 1024
 """Limit of all files of a directory together. The oldest ones are removed."""
 
 
-class _Content(msgspec.Struct):
+class _CacheFile(msgspec.Struct):
     service: str
     revision: int
     instances: list[wire.WireInstance]
 
 
-class Cache:
+class DiskCache:
     """The files of one directory. Processes may share it if they use the same registry."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._directory = Path(directory)
-        self._written: dict[str, Choice] = {}
-        self._fails = False
+        self._written: dict[str, Balancer] = {}
+        self._is_failing = False
 
-    def load(self, table: Table, now: float) -> None:
+    def load(self, cached: CachedService, now: float) -> None:
         """Fill a new table from its file. A file that is damaged, or not one of these, is logged and ignored."""
-        path = self._path(table.name)
+        path = self._path(cached.name)
         try:
             with path.open("rb") as file:
                 found = os.fstat(file.fileno())
-                content = _decoded(file.read(BYTES_MAX), table.name)
+                content = _decode(file.read(DIRECTORY_BYTES_MAX), cached.name)
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.DecodeError) as exc:
-            logger.warning("ignored the kept instances of %r in %s: %s", table.service_id, path, exc)
+            logger.warning("ignored the kept instances of %r in %s: %s", cached.service_id, path, exc)
             return
         age_s = max(0.0, time.time() - found.st_mtime)
-        instances = {key_of(one): one for one in map(wire.instance_of, content.instances)}
-        if table.revision is None:  # no node was faster
-            table.hold(instances, content.revision, now - age_s)
+        instances = {key_of(instance): instance for instance in map(wire.from_wire, content.instances)}
+        if cached.revision is None:  # no node was faster
+            cached.replace_instances(instances, content.revision, now - age_s)
 
-    def save(self, tables: Iterable[Table]) -> None:
+    def save(self, services: Iterable[CachedService]) -> None:
         """Write the tables that have changed, and mark the files of the others as confirmed."""
         try:
-            for table in tables:
-                choice = table.choice
-                if self._written.get(table.name) is choice:
+            for cached in services:
+                balancer = cached.balancer
+                if self._written.get(cached.name) is balancer:
                     with suppress(FileNotFoundError):  # removed for its size, or by somebody
-                        os.utime(self._path(table.name))
+                        os.utime(self._path(cached.name))
                 else:
-                    self._write(self._path(table.name), _encoded(table, choice))
-                    self._written[table.name] = choice
+                    self._write(self._path(cached.name), _encode(cached, balancer))
+                    self._written[cached.name] = balancer
         except OSError as exc:
             self._written.clear()
-            if not self._fails:
+            if not self._is_failing:
                 logger.warning("cannot keep the instances of services in files: %s", exc)
-            self._fails = True
+            self._is_failing = True
         else:
-            self._fails = False
+            self._is_failing = False
 
     def _write(self, path: Path, data: bytes) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        part = path.with_name(f"{path.stem}-{os.getpid()}-{threading.get_ident()}{SUFFIX}")
-        part.write_bytes(data)
-        part.replace(path)
+        temporary = path.with_name(f"{path.stem}-{os.getpid()}-{threading.get_ident()}{SUFFIX}")
+        temporary.write_bytes(data)
+        temporary.replace(path)
         self._remove_oldest()
 
     def _remove_oldest(self) -> None:
         with suppress(FileNotFoundError):  # another process removed it first
             files = [(path.stat(), path) for path in self._directory.glob("*" + SUFFIX)]
-            left = BYTES_MAX
+            remaining_bytes = DIRECTORY_BYTES_MAX
             for found, path in sorted(files, key=lambda file: file[0].st_mtime, reverse=True):
-                left -= found.st_size
-                if left < 0:
+                remaining_bytes -= found.st_size
+                if remaining_bytes < 0:
                     path.unlink()
 
     def _path(self, name: str) -> Path:
@@ -101,17 +101,17 @@ class Cache:
         return self._directory / f"{quote(name, safe='')[:100]}-{zlib.crc32(name.encode()):08x}{SUFFIX}"
 
 
-def _encoded(table: Table, choice: Choice) -> bytes:
-    instances = [wire.wire_of(one) for one in choice.by_key.values()]
-    data = msgspec.json.encode(_Content(table.name, table.revision or 0, instances))
+def _encode(cached: CachedService, balancer: Balancer) -> bytes:
+    instances = [wire.to_wire(instance) for instance in balancer.by_key.values()]
+    data = msgspec.json.encode(_CacheFile(cached.name, cached.revision or 0, instances))
     return b"%08x\n%b" % (zlib.crc32(data), data)
 
 
-def _decoded(data: bytes, name: str) -> _Content:
+def _decode(data: bytes, name: str) -> _CacheFile:
     checksum, _, rest = data.partition(b"\n")
     if checksum != b"%08x" % zlib.crc32(rest):
         raise ValueError("wrong checksum")
-    content = msgspec.json.decode(rest, type=_Content)
+    content = msgspec.json.decode(rest, type=_CacheFile)
     if content.service != name:
         raise ValueError(f"it is of service {content.service!r}")
     return content

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
-from artemis.client.answers import Compacted, Heard
 from artemis.client.call import Call
-from artemis.client.core import Core
+from artemis.client.core import ClientCore
+from artemis.client.responses import Compacted, WatchResult
 from artemis.client.results import Services, WatchBookmark, WatchChanges, WatchEvent, WatchInterrupted, WatchState
 from artemis.errors import InvalidInput, Unavailable
 
@@ -21,31 +21,33 @@ WAIT_S = 10.0
 WAIT_S_MAX = 300.0
 """The longest poll that nodes accept by default. If a node accepts less, the client asks for less."""
 
-Because = Literal["start", "compacted", "rebuilt"]
+ReadReason = Literal["start", "compacted", "rebuilt"]
 
 
-class Watching:
+class WatchCursor:
     """One watch. Repeat: ``take_pause_s``, ``next_call``, then ``answered``, ``failed`` or ``refused``."""
 
-    def __init__(self, core: Core, services: str | Sequence[str] | None, since: int | None, wait_s: float) -> None:
+    def __init__(
+        self, core: ClientCore, services: str | Sequence[str] | None, since: int | None, wait_s: float
+    ) -> None:
         """Watch ``services`` (None: all) after revision ``since`` (None: from now, with the state first).
 
         Raises ``InvalidInput``.
         """
         self._core = core
-        self._names = checked(services, since, wait_s)
-        core.poll(self._names, since or 0, 1)  # refuses more names than a URL can hold
+        self._service_ids = _check_arguments(services, since, wait_s)
+        core.poll(self._service_ids, since or 0, 1)  # refuses more names than a URL can hold
         self._revision = since
         self._pause_s = 0.0
         self._wait_ms = max(1, int(wait_s * 1000))
-        self._reads: Because | None = "start" if since is None else None
+        self._read_reason: ReadReason | None = "start" if since is None else None
         """Reason to read the services next; None if a poll is next."""
 
-    def next_call(self) -> Call[Heard]:
+    def next_call(self) -> Call[WatchResult]:
         """A read of the services or a long poll."""
-        if self._reads is not None or self._revision is None:
-            return self._core.state(self._names)
-        return self._core.poll(self._names, self._revision, self._wait_ms)
+        if self._read_reason is not None or self._revision is None:
+            return self._core.read_services(self._service_ids)
+        return self._core.poll(self._service_ids, self._revision, self._wait_ms)
 
     def take_pause_s(self) -> float:
         """Seconds to wait before ``next_call``. Refused connections fail at once if the retry budget is used up.
@@ -53,34 +55,34 @@ class Watching:
         pause_s, self._pause_s = self._pause_s, 0.0
         return pause_s
 
-    def answered(self, answer: Heard) -> WatchEvent | None:
+    def on_response(self, result: WatchResult) -> WatchEvent | None:
         """The event for the caller, or None if another call is needed first."""
-        match answer:
+        match result:
             case Services():
-                return self._state(answer)
+                return self._on_state(result)
             case WatchChanges():
-                self._revision = answer.revision
-                return answer if answer.changes else WatchBookmark(revision=answer.revision)
+                self._revision = result.revision
+                return result if result.changes else WatchBookmark(revision=result.revision)
             case Compacted():
-                self._reads = "compacted"
+                self._read_reason = "compacted"
                 return None
 
-    def failed(self, error: Unavailable) -> WatchInterrupted:
+    def on_unavailable(self, error: Unavailable) -> WatchInterrupted:
         """The event for the caller after a failed call."""
         self._pause_s = self._core.pause_s()
-        if self._revision is not None and self._reads is None:
+        if self._revision is not None and self._read_reason is None:
             # The revision may belong to a lost history, which no node will ever reach. A read shows it.
-            self._reads = "rebuilt"
+            self._read_reason = "rebuilt"
         return WatchInterrupted(error=error, revision=self._revision)
 
-    def refused(self, error: InvalidInput) -> None:
+    def on_invalid_input(self, error: InvalidInput) -> None:
         """Halve the wait if the node rejected it; raise any other ``error``. A node may allow a single millisecond."""
         if error.field != "wait" or self._wait_ms == 1:
             raise error
         self._wait_ms //= 2
 
-    def _state(self, state: Services) -> WatchEvent | None:
-        because, self._reads = self._reads or "start", None
+    def _on_state(self, state: Services) -> WatchEvent | None:
+        because, self._read_reason = self._read_reason or "start", None
         revision = state.revision or 0
         if because == "rebuilt" and self._revision is not None and revision >= self._revision:
             return None  # an ordinary outage: the watch continues from its revision
@@ -89,7 +91,7 @@ class Watching:
         return WatchState(because=because, services=services, revision=revision)
 
 
-def checked(services: str | Sequence[str] | None, since: int | None, wait_s: float) -> tuple[str, ...] | None:
+def _check_arguments(services: str | Sequence[str] | None, since: int | None, wait_s: float) -> tuple[str, ...] | None:
     """The service IDs without duplicates; None for all services. Raises ``InvalidInput``."""
     if since is not None and (isinstance(since, bool) or not isinstance(since, int) or since < 0):
         raise InvalidInput("since", f"must be a revision (0 or higher), not {since!r}")

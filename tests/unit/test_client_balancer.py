@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from artemis.client.choice import AVOID_MAX_S, Choice, Failures, Strategy, weight_of
+from artemis.client.balancer import AVOID_MAX_S, Balancer, FailureTracker, Strategy, weight_of
 from artemis.model import Instance, InstanceKey, key_of
 
 
@@ -19,13 +19,13 @@ class Picking:
     """A choice among ``instances`` at the time ``now``."""
 
     def __init__(self, *instances: Instance) -> None:
-        self.choice = Choice({key_of(each): each for each in instances})
-        self.failures = Failures()
+        self.balancer = Balancer({key_of(each): each for each in instances})
+        self.failures = FailureTracker()
         self.now = 100.0
 
     def pick(self, strategy: Strategy = "round-robin", zone: str | None = None, **options: Any) -> str | None:
         options = {"any_status": False, **options}
-        found = self.choice.pick(strategy, zone, self.failures, self.now, **options)
+        found = self.balancer.pick(strategy, zone, self.failures, self.now, **options)
         return None if found is None else found.instance_id
 
     def counts(self, times: int, *arguments: Any, **options: Any) -> dict[str | None, int]:
