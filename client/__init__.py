@@ -1,24 +1,27 @@
 """Python client for an Artemis cluster; see ``docs/client.md``.
 
-``ArtemisClient`` blocks, ``AsyncArtemisClient`` awaits. Each operation is written once, as a coroutine; the blocking
-client does blocking IO, so its coroutines never suspend. Generated code would keep a second copy in the tree, and an
-event loop in a background thread would cost two thread switches per call and not survive a fork.
+Each operation is written once, as a coroutine. ``AsyncArtemisClient`` awaits it; ``ArtemisClient`` does blocking IO, so
+its coroutines never suspend and need no event loop. Generated code would keep a second copy in the tree, and an event
+loop in a background thread would cost two thread switches per call and not survive a fork.
 
-Reading order:
+The clients are built in layers, each a subclass of the one before:
 
-- ``operations``: what both clients offer.
-- ``base`` and ``keeping``: retries and watches, and heartbeats. ``aio`` and ``sync`` add the IO.
-- ``core``: builds calls and keeps what they share.
-- ``call``: one operation with its retries. ``actions`` is the vocabulary between a call and its client.
-- ``policy`` and ``nodes``: when and where to retry.
-- ``wire`` and ``answers``: bytes and their meaning.
-- ``leases`` and ``watching``: which heartbeat is due, and what a watch asks next.
-- ``following``: keeps the ``tables`` of followed services up to date, and their ``cache`` on disk. ``views`` shows them
-  to applications, and ``choice`` picks an instance.
-- ``traffic``: taking instances out of traffic, and their history.
-- ``transports``: ``httpx`` calls services by name.
-- ``connections``, ``sockets`` and ``names``: connections and DNS. ``flag``: how their threads wait.
-- ``asgi`` and ``exits``: the beginning and the end of web services and scripts.
+- ``base``: the httpx client pool and the retry loop.
+- ``registrar``: registration requests and their conflicts.
+- ``keepalive``: the heartbeat loop.
+- ``watcher``: the watch loop behind ``follow``.
+- ``operations``: the public methods. ``sync`` and ``aio`` add the IO.
+
+The layers drive state machines that do no IO:
+
+- ``core`` builds each ``call``, which retries according to ``policy`` and ``nodes`` and requests ``actions``.
+- ``wire``, ``responses`` and ``traffic`` encode requests and parse responses.
+- ``leases`` schedules heartbeats, and ``sharing`` detects other workers at the same address.
+- ``watch_cursor`` tracks one watch.
+- ``service_cache`` holds followed services. ``views`` exposes them, and ``balancer`` picks an instance.
+
+``sync_http``, ``async_http``, ``resolver`` and ``certificates`` connect to nodes, and ``disk_cache`` persists followed
+services. ``transports``, ``asgi``, ``exits`` and ``testing`` are helpers for applications.
 """
 
 from artemis.client.aio import AsyncArtemisClient, AsyncRegistration

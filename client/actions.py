@@ -1,13 +1,13 @@
-"""Actions that a call asks for, and the events that answer them.
+"""The interface between a ``Call`` and the client that does its IO.
 
 A client drives a call with this loop::
 
-    event = None
+    result = None
     while True:
-        match call.step(event, clock()):  # raises the error of the call
-            case Send() as send:   event = exchange(send)        # Answer or Failure
-            case Done(value=v):    return v
-            case pause_s:          sleep(pause_s); event = None
+        match call.step(result, clock()):  # raises if the call has failed
+            case SendRequest() as send:  result = exchange(send)
+            case Done(value=value):      return value
+            case pause_s:                sleep(pause_s); result = None
 """
 
 from __future__ import annotations
@@ -22,14 +22,13 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Timeouts(msgspec.Struct, frozen=True):
-    """Limits of one attempt in seconds. Their sum fits into the remaining time of the call."""
+    """Timeouts of one attempt, in seconds. Their sum fits before the deadline of the call."""
 
     connect_s: float
     read_s: float
 
     @property
     def total_s(self) -> float:
-        """Limit of the whole attempt in seconds."""
         return self.connect_s + self.read_s
 
 
@@ -47,7 +46,6 @@ class SendRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def url(self) -> str:
-        """The full URL."""
         return self.node + self.path
 
 
@@ -58,11 +56,11 @@ class Done(msgspec.Struct, Generic[T_co], frozen=True):
 
 
 Action = SendRequest | Done[T] | float
-"""A number is a pause in seconds."""
+"""What a call needs next. A float is a backoff delay in seconds."""
 
 
 class HttpResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A complete HTTP answer. Header names are lower case."""
+    """A fully read HTTP response. Header names are lower case."""
 
     status: int
     headers: Mapping[str, str]
@@ -70,7 +68,7 @@ class HttpResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TransportFailure(msgspec.Struct, frozen=True):
-    """No complete answer came. ``definite`` means that no byte of the request left this machine."""
+    """No complete response arrived. ``definite`` means that no byte of the request was sent."""
 
     reason: str
     definite: bool

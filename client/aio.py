@@ -1,4 +1,4 @@
-"""The asyncio client: the shared operations with the IO of asyncio, and one task for heartbeats."""
+"""The asyncio client: the shared operations on asyncio IO, with background tasks for heartbeats and watches."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 import httpx
 
 from artemis.client.actions import HttpResponse, SendRequest
+from artemis.client.base import BorrowedTransport
 from artemis.client.errors import ClientClosed
 from artemis.client.operations import ClientOperations
 from artemis.client.registrations import RegistrationView
@@ -18,7 +19,7 @@ from artemis.client.registrations import RegistrationView
 logger = logging.getLogger("artemis.client")
 
 FINAL_CALLBACKS_TIMEOUT_S = 1.0
-"""Time for callbacks when the event loop ends, in seconds."""
+"""How long callbacks may run when the event loop shuts down."""
 
 
 class AsyncRegistration(RegistrationView):
@@ -53,13 +54,6 @@ def _log_error(task: asyncio.Future[object]) -> None:
         logger.error("a callback raised an exception; heartbeats continue", exc_info=task.exception())
 
 
-class _BorrowedTransport(httpx.AsyncBaseTransport):
-    """The transport of the client's owner. Closing an httpx client does not close it."""
-
-    def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
-        self.handle_async_request = transport.handle_async_request  # type: ignore[method-assign]
-
-
 class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTransport, AsyncRegistration]):
     """An asyncio client for one cluster.
 
@@ -86,14 +80,14 @@ class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTran
         self._task: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._background_tasks = set[asyncio.Future[object]]()
-        """Callbacks that run, and connections that are being closed."""
+        """Running callbacks and connection closes. The event loop holds only weak references to tasks."""
         self._interruptible = set[asyncio.Timeout]()
-        """Time limits of the long polls that wait."""
+        """Timeouts of the pending requests that ``close`` aborts."""
 
     def _check_context(self) -> None:
         try:
             loop = asyncio.get_running_loop()
-        except RuntimeError:  # views and new watches may be used outside of it
+        except RuntimeError:  # views and new watches may be used outside an event loop
             return
         if loop is self._loop and os.getpid() == self._pid:
             return
@@ -111,7 +105,7 @@ class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTran
 
     def _new_http(self) -> httpx.AsyncClient:
         if self._transport is not None:
-            return httpx.AsyncClient(transport=_BorrowedTransport(self._transport), **self._http_options)
+            return httpx.AsyncClient(transport=BorrowedTransport(self._transport), **self._http_options)
         from artemis.client.async_http import AsyncTransport
 
         return httpx.AsyncClient(transport=AsyncTransport(self._tls, self._resolver), **self._http_options)
@@ -129,7 +123,7 @@ class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTran
         return HttpResponse(status=response.status_code, headers=dict(response.headers), body=response.content)
 
     async def _close_http(self, http: httpx.AsyncClient) -> None:
-        """In a task of its own: the present one may be cancelled."""
+        """Close ``http`` in a separate task, because the current task may have been cancelled."""
         await asyncio.shield(self._spawn(http.aclose()))
 
     def _interrupt_requests(self) -> None:
@@ -174,7 +168,7 @@ class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTran
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
-            return  # used outside of an event loop: the next use inside one starts it
+            return  # the next use inside an event loop starts the watcher
         if self._watcher is not None and self._watcher_is_running():
             self._watcher.cancel()
         self._watcher = loop.create_task(self._run_watcher(token), name="artemis-client-feed")
@@ -183,7 +177,7 @@ class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTran
         await asyncio.to_thread(work)
 
     async def _await_callback(self, result: Awaitable[object]) -> None:
-        """Heartbeats do not wait for it, except for the last callbacks before the event loop ends."""
+        """Run an async callback in the background. Only at event loop shutdown does the heartbeat task wait for it."""
         task = self._spawn(_suppress_exit(result))
         task.add_done_callback(_log_error)
         heartbeat_task = asyncio.current_task()
@@ -191,7 +185,7 @@ class AsyncArtemisClient(ClientOperations[httpx.AsyncClient, httpx.AsyncBaseTran
             await asyncio.wait({task}, timeout=FINAL_CALLBACKS_TIMEOUT_S)
 
     def _is_cancellation(self, exc: BaseException) -> bool:
-        """A callback or a transport may raise ``CancelledError`` too. Only a cancelled task has to end."""
+        """Tell a real cancellation from a ``CancelledError`` that a callback or transport raised."""
         if isinstance(exc, asyncio.CancelledError):
             task = asyncio.current_task()
             return task is not None and task.cancelling() > 0

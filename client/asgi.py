@@ -1,8 +1,8 @@
-"""A lifespan for ASGI applications: listed once the port accepts connections, unlisted before it closes.
+"""An ASGI lifespan that registers the application once its port is open and unregisters it before the port closes.
 
-uvicorn closes its port first and ends the lifespan last. Until callers learn that the instance is gone, their
-connections would be refused. So the lifespan takes SIGTERM before uvicorn does, and passes it on when callers have had
-time to learn. The same holds for Gunicorn with uvicorn workers. Other servers may stop at once.
+uvicorn closes its port first and ends the lifespan last, so callers would get refused connections until they learn that
+the instance is gone. The lifespan therefore intercepts SIGTERM and forwards it to uvicorn after a drain period. This
+also works under Gunicorn with uvicorn workers. Other servers may stop immediately.
 """
 
 from __future__ import annotations
@@ -24,11 +24,10 @@ from artemis.model import Instance
 logger = logging.getLogger("artemis.client")
 
 POLL_S = 0.05
-"""Pause between two attempts to connect to the own port, in seconds."""
+"""Delay between attempts to connect to the application's port."""
 CONNECT_S = 1.0
-"""Limit of one attempt in seconds."""
 WARN_AFTER_S = 10.0
-"""After so many seconds without an open port the log says what the application waits for."""
+"""A warning is logged if the port is still closed after this many seconds."""
 
 
 def lifespan(
@@ -39,15 +38,15 @@ def lifespan(
     drain_s: float = 5.0,
     ttl_ms: int | None = None,
 ) -> Callable[[object], AbstractAsyncContextManager[None]]:
-    """The ``lifespan`` of a Starlette or FastAPI application that registers ``instance``.
+    """Create the ``lifespan`` of a Starlette or FastAPI application that registers ``instance``.
 
-    - ``port``: where this process listens, if it is not the port of ``instance.url``.
-    - ``drain_s``: after SIGTERM the instance is unregistered, and the application serves for so many more seconds.
-      A second SIGTERM ends that.
+    - ``port``: the port this process listens on, if it differs from that of ``instance.url``.
+    - ``drain_s``: how long the application keeps serving after SIGTERM has unregistered it. A second SIGTERM cuts this
+      short.
     - ``ttl_ms``: TTL of the lease in milliseconds.
 
-    Each worker process registers its own instance, with ``-<pid>`` after the ``instance_id``. The application also
-    starts while the registry is away. ``client`` is closed at the end. Raises ``InvalidInput``.
+    Each worker process registers its own instance, with ``-<pid>`` appended to ``instance_id``. The application starts
+    even if the registry is unreachable. ``client`` is closed at shutdown. Raises ``InvalidInput``.
     """
     url = urlsplit(instance.url or "")
     if not url.hostname:
@@ -106,7 +105,7 @@ class _SigtermDrain:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Take SIGTERM from the server. Python allows that only in the main thread."""
+        """Replace the server's SIGTERM handler. Outside the main thread Python forbids that, so nothing is replaced."""
         self._server_handler = signal.getsignal(signal.SIGTERM)
         if threading.current_thread() is not threading.main_thread() or self._server_handler is None:
             yield
@@ -131,7 +130,7 @@ class _SigtermDrain:
         self._draining = asyncio.create_task(self._drain(number))
 
     async def _drain(self, number: int) -> None:
-        if not self._registering.cancel():  # it is done, so callers know this instance
+        if not self._registering.cancel():  # already registered, so callers need time to drain
             try:
                 await self._registering.result().unregister()
                 await asyncio.sleep(self._drain_s)

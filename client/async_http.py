@@ -1,7 +1,7 @@
-"""Connections to the nodes for asyncio, on top of httpx. Imported on first use, because httpcore takes a while to load.
+"""An asyncio httpx transport for connections to nodes. Imported on first use, because httpcore is slow to load.
 
-They differ from those of httpx in two ways: look-ups of names are bounded (``resolver``), and a request that is cancelled
-during the TLS handshake leaves no socket.
+Unlike httpx's own transport, it bounds DNS lookups (``resolver``) and leaks no socket when a request is cancelled
+during the TLS handshake.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class _ResolvingBackend(httpcore.AnyIOBackend):
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
         self.latest_stream: httpcore.AsyncNetworkStream | None = None
-        """The pool does not know a connection before its TLS handshake is done."""
+        """Tracked for ``aclose``: the pool does not know a connection until its TLS handshake completes."""
 
     async def connect_tcp(
         self,
@@ -53,14 +53,14 @@ class _ResolvingBackend(httpcore.AnyIOBackend):
 
 
 def _root_cause(exc: BaseException) -> str:
-    """The error of the system. anyio shows it as "All connection attempts failed"."""
+    """Return the OS error, which anyio hides behind "All connection attempts failed"."""
     while exc.__cause__ is not None:
         exc = exc.__cause__
     return "Connection refused" if isinstance(exc, ConnectionRefusedError) else str(exc)
 
 
 class AsyncTransport(httpx.AsyncBaseTransport):
-    """Connections of one ``httpx.AsyncClient``. For one request at a time."""
+    """The connections of one ``httpx.AsyncClient``. Serves one request at a time."""
 
     def __init__(self, tls: ssl.SSLContext, resolver: Resolver) -> None:
         self._backend = _ResolvingBackend(resolver)
@@ -69,18 +69,17 @@ class AsyncTransport(httpx.AsyncBaseTransport):
         )
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send ``request`` and read the whole answer. Raises the exceptions of httpx."""
+        """Send ``request`` and read the whole response. Raises httpx exceptions."""
         url, headers, content = str(request.url), request.headers.raw, await request.aread()
         try:
             response = await self._pool.request(
                 request.method, url, headers=headers, content=content, extensions=request.extensions
             )
-        except _ERRORS as exc:  # those of httpx have the same names
+        except _ERRORS as exc:  # httpx's exceptions have the same names as httpcore's
             raise getattr(httpx, type(exc).__name__)(str(exc)) from exc
         return httpx.Response(response.status, headers=response.headers, content=response.content)
 
     async def aclose(self) -> None:
-        """Close all connections."""
         await self._pool.aclose()
         if self._backend.latest_stream is not None:
             await self._backend.latest_stream.aclose()

@@ -1,6 +1,6 @@
-"""Choice of one instance of a service: weights, zones, and instances that failed lately. Pure but for randomness.
+"""Client-side load balancing by weight, zone and recent failures. No IO.
 
-Threads may share all of it without a lock: the instances never change, and each remaining step is atomic.
+Threads share these objects without a lock: instance sets are immutable, and every other update is one atomic step.
 """
 
 from __future__ import annotations
@@ -21,12 +21,11 @@ STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-fai
 AVOID_BASE_S = 1.0
 """An instance is avoided for this many seconds after a failure, and twice as long after each further one."""
 AVOID_MAX_S = 30.0
-"""The longest time for which an instance is avoided, in seconds."""
 WEIGHT_MAX = 10_000
 
 
 def weight_of(instance: Instance) -> int:
-    """The metadata entry ``weight``, an integer from 0 to 10,000; else 1."""
+    """Return the instance's ``weight`` metadata if it is an integer from 0 to 10,000, otherwise 1."""
     text = (instance.metadata or {}).get("weight") or ""
     weight = int(text) if text.isascii() and text.isdecimal() and len(text) <= 5 else 1
     return weight if weight <= WEIGHT_MAX else 1
@@ -38,7 +37,7 @@ class _Failure(NamedTuple):
 
 
 class FailureTracker:
-    """The latest failure of each instance."""
+    """Tracks the latest failure of each instance, and how long to avoid the instance."""
 
     def __init__(self) -> None:
         self._latest: dict[InstanceKey, _Failure] = {}
@@ -47,7 +46,8 @@ class FailureTracker:
         return bool(self._latest)
 
     def report(self, key: InstanceKey, now: float) -> None:
-        """Avoid an instance. Requests that fail together count once, and so do failures long after the last one."""
+        """Record a failure. The backoff doubles only for a failure shortly after the previous backoff has ended, so
+        concurrent failures count once."""
         latest = self._latest.get(key)
         avoid_s = AVOID_BASE_S
         if latest is not None and now < latest.at + 4 * latest.avoid_s:
@@ -56,22 +56,22 @@ class FailureTracker:
         self._latest[key] = _Failure(now, avoid_s)
 
     def last_failure_at(self, key: InstanceKey) -> float:
-        """Time of the latest failure; minus infinity without one."""
+        """Return the time of the instance's latest failure, or minus infinity."""
         latest = self._latest.get(key)
         return -math.inf if latest is None else latest.at
 
     def avoids(self, key: InstanceKey, now: float) -> bool:
-        """True if the instance failed lately."""
+        """Whether the instance is still in its backoff period."""
         latest = self._latest.get(key)
         return latest is not None and now < latest.at + latest.avoid_s
 
     def retain(self, keys: Collection[InstanceKey]) -> None:
-        """Forget the failures of all other instances."""
+        """Forget the failures of instances that are not in ``keys``."""
         self._latest = {key: latest for key, latest in self._latest.copy().items() if key in keys}
 
 
 class WeightedRoundRobin:
-    """Instances in turn, each as often as its weight says. Those of weight 0 are left out unless all have it."""
+    """Weighted selection from a fixed set. Instances of weight 0 are skipped unless all have weight 0."""
 
     def __init__(self, instances: Iterable[Instance]) -> None:
         weighted = [(instance, weight_of(instance)) for instance in instances]
@@ -81,8 +81,8 @@ class WeightedRoundRobin:
         self.instances = tuple(instance for instance, _ in weighted)
         self._cumulative_weights = list(accumulate(max(1, weight // unit) for _, weight in weighted))
         self._total = self._cumulative_weights[-1] if self._cumulative_weights else 0
-        # A step without a common divisor meets each point once per round. Near the golden ratio it also spreads the
-        # turns of a heavy instance over the round.
+        # A step coprime with the total visits each point once per round. Near the golden ratio it also spreads the
+        # picks of a heavy instance over the round.
         self._step = max(1, round(self._total * 0.618))
         while math.gcd(self._step, self._total) > 1:
             self._step += 1
@@ -90,11 +90,9 @@ class WeightedRoundRobin:
         self._counter = count(random.randrange(self._total or 1))
 
     def next_instance(self) -> Instance:
-        """The next instance."""
         return self._at(next(self._counter) * self._step % self._total)
 
     def random_instance(self) -> Instance:
-        """Any instance, the heavy ones more often."""
         return self._at(random.randrange(self._total))
 
     def _at(self, point: int) -> Instance:
@@ -102,7 +100,7 @@ class WeightedRoundRobin:
 
 
 class Balancer:
-    """The instances of a service at one time, and whose turn it is."""
+    """Picks from an immutable snapshot of a service's instances."""
 
     def __init__(self, instances: Mapping[InstanceKey, Instance]) -> None:
         self.by_key = instances
@@ -119,9 +117,9 @@ class Balancer:
         any_status: bool,
         tried: Collection[InstanceKey] = (),
     ) -> Instance | None:
-        """An instance that did not fail lately, of the zone if it has one.
+        """Pick an instance that has not failed recently, preferably in ``zone_id``, and never one in ``tried``.
 
-        If all failed lately: the one whose failure is longest ago. Never one of ``tried``.
+        If all have failed recently, return the one that failed longest ago.
         """
 
         all_eligible = not failures and not tried
@@ -134,7 +132,7 @@ class Balancer:
             rotation = self._rotation(any_status, scope)
             if strategy != "least-recently-failed":
                 draw = rotation.random_instance if strategy == "random" else rotation.next_instance
-                # Who is passed over loses a turn, so the others share the load evenly.
+                # A skipped instance's slot is consumed, so the others share its load evenly.
                 for _ in rotation.instances:
                     if is_eligible(instance := draw()):
                         return instance
@@ -144,7 +142,8 @@ class Balancer:
         return _least_recently_failed(left, failures)
 
     def _rotation(self, any_status: bool, zone: str) -> WeightedRoundRobin:
-        """Made on first use. ``zone`` is one of this service, so there are few."""
+        """Return the rotation for a zone ("" for all), built on first use. Only the service's own zones get here, which
+        bounds the cache."""
         rotation = self._rotations.get((any_status, zone))
         if rotation is None:
             found = (
@@ -157,10 +156,10 @@ class Balancer:
 
 
 class RouteBalancer:
-    """The instances of a service in the groups of one route rule."""
+    """Splits a service's instances into the weighted groups of one route rule."""
 
     def __init__(self, groups: Iterable[RoutedGroup], instances: Mapping[InstanceKey, Instance]) -> None:
-        """Groups without instances are left out. So are those of weight 0, unless all have it."""
+        """Empty groups are skipped, and so are groups of weight 0 unless all have weight 0."""
         paths = {key: _group_path(instance) for key, instance in instances.items()}
         members = [
             (
@@ -178,7 +177,7 @@ class RouteBalancer:
         self._weights = weights if any(weights) else None
 
     def draw(self) -> Balancer | None:
-        """A group at random, the heavy ones more often. None if there are none."""
+        """Pick a group at random by weight, or return None if all groups are empty."""
         return random.choices(self._choices, self._weights)[0] if self._choices else None
 
 
@@ -188,7 +187,7 @@ def _group_path(instance: Instance) -> str:
 
 
 def _least_recently_failed(instances: Iterable[Instance], failures: FailureTracker) -> Instance | None:
-    """The instance whose latest failure is longest ago; a random one of those that never failed."""
+    """Return the instance that failed longest ago. Ties, such as instances that never failed, are broken at random."""
     return min(
         instances, key=lambda instance: (failures.last_failure_at(key_of(instance)), random.random()), default=None
     )

@@ -1,9 +1,9 @@
-"""The common base of both clients: connections, retries and watches.
+"""The base of both clients: the httpx client pool, the retry loop and watch iteration.
 
-They are coroutines on top of a few abstract methods for IO. ``AsyncArtemisClient`` implements these with asyncio. In
-``ArtemisClient`` they block, so its coroutines never suspend.
+Everything here is a coroutine on top of a few abstract IO methods. ``AsyncArtemisClient`` implements them with asyncio;
+in ``ArtemisClient`` they block, so its coroutines never suspend.
 
-Each httpx client serves one request at a time. If an exception interrupts the request, only that client is lost.
+Each pooled httpx client serves one request at a time, so an interrupted request corrupts only that client.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 import httpx
 
@@ -45,12 +45,12 @@ logger = logging.getLogger("artemis.client")
 
 T = TypeVar("T")
 HttpT = TypeVar("HttpT")
-"""One httpx client with its connections."""
+"""``httpx.Client`` or ``httpx.AsyncClient``."""
 TransportT = TypeVar("TransportT")
 RegistrationT = TypeVar("RegistrationT", bound=RegistrationView)
 
 IDLE_MAX = 20
-"""httpx clients that are kept for later requests."""
+"""Maximum number of idle httpx clients in the pool."""
 # No connection means that no byte was sent. After any other failure the node may have read the request.
 _NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
 
@@ -61,16 +61,29 @@ class Runtime:
 
     clock: Callable[[], float] = time.monotonic
     wait: Callable[[Any, float | None], Awaitable[object]] | None = None
-    """Waits for an event, at most so many seconds. None: real time."""
+    """Waits for an event with a timeout in seconds. None uses real time."""
     seed: int | None = None
-    """Seed of all random choices. None: a random one."""
+    """Seed for all random choices. None seeds from the OS."""
+
+
+class BorrowedTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
+    """Wraps the application's transport, so that closing one of our pooled httpx clients does not close it."""
+
+    def __init__(self, transport: Any) -> None:
+        self._transport = transport
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        return cast(httpx.Response, self._transport.handle_request(request))
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        return cast(httpx.Response, await self._transport.handle_async_request(request))
 
 
 class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
     """A client for one cluster, without its public operations."""
 
     _event_type: Callable[[], Any]
-    """``set``, ``clear`` and ``is_set`` as in ``threading.Event``."""
+    """An event class with ``set``, ``clear`` and ``is_set``, like ``threading.Event``."""
     _registration_type: type[RegistrationT]
 
     def __init__(
@@ -92,17 +105,16 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
     ) -> None:
         """Create a client. It connects on first use.
 
-        - ``nodes``: URLs of some or all nodes. A client with fewer than three learns the others from the cluster.
-        - ``region_id``, ``zone_id``: sent with look-ups, for registries that check them.
-        - ``default_ttl_ms``: TTL of registrations without one, in milliseconds.
+        - ``nodes``: URLs of some or all nodes. With fewer than three, the client discovers the others.
+        - ``region_id``, ``zone_id``: sent with lookups, for registries that check them.
+        - ``default_ttl_ms``: TTL of registrations that specify none, in milliseconds.
         - ``policy``: timeouts and retries of each call.
-        - ``verify``, ``cert``, ``headers``, ``auth``, ``transport``: as in httpx, and so are ``SSL_CERT_FILE`` and
-          ``SSL_CERT_DIR``. Files of ``verify`` and ``cert`` are read again when they change.
-        - ``token``: shows the rights of the client to a registry that asks for them.
-        - ``cache_dir``: keep the instances of followed services in files of this directory, for processes that start
-          while no node answers.
+        - ``verify``, ``cert``, ``headers``, ``auth``, ``transport``: as in httpx, including ``SSL_CERT_FILE`` and
+          ``SSL_CERT_DIR``. The files of ``verify`` and ``cert`` are reloaded when they change.
+        - ``token``: the bearer token, for a registry that enforces permissions.
+        - ``cache_dir``: a directory in which followed services are cached, for processes that start during an outage.
 
-        Proxy settings of the environment are ignored: behind a proxy a refused connection says nothing about the node.
+        Proxy environment variables are ignored: behind a proxy, a refused connection says nothing about the node.
         Raises ``InvalidInput``.
         """
         self._closed = True  # for ``__del__``, if this fails
@@ -140,22 +152,21 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
         client while its thread holds the lock."""
         self._resolver = Resolver()
         self._idle = deque[tuple[float, HttpT]]()
-        """httpx clients that no request uses, with the time of their last request."""
+        """Idle httpx clients with the time of their last request, oldest first."""
         self._stopping = self._event_type()
         self._wake = self._event_type()
         self._registering = set[Lease]()
         self._registrations_drained = self._event_type()
-        """Set when the last registration has ended after ``close``."""
+        """Set when the last pending registration finishes after ``close``."""
         self._registered_during_close: list[Lease] = []
-        """Leases that were registered during ``close``."""
 
     @abstractmethod
     def _new_http(self) -> HttpT:
-        """An httpx client without connections."""
+        """Create an httpx client. It has no connections yet."""
 
     @abstractmethod
     async def _send(self, http: HttpT, send: SendRequest, timeout: httpx.Timeout) -> HttpResponse:
-        """Send a request and read the whole answer. Raises ``TimeoutError`` and the exceptions of httpx."""
+        """Send a request and read the whole response. Raises ``TimeoutError`` or an httpx exception."""
 
     @abstractmethod
     async def _close_http(self, http: HttpT) -> None:
@@ -163,11 +174,11 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
 
     @abstractmethod
     def _interrupt_requests(self) -> None:
-        """End the long polls that wait. This is not possible with every transport of an owner."""
+        """Abort pending long polls and other interruptible requests. A custom transport may not support this."""
 
     @abstractmethod
     async def _close_transport(self) -> None:
-        """Close the transport that the owner of the client gave."""
+        """Stop the watch loop and close the application's transport, if it passed one."""
 
     async def _wait(self, event: Any, timeout_s: float | None) -> None:
         await (self._runtime_wait or self._wait_for)(event, timeout_s)
@@ -178,7 +189,7 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
 
     @abstractmethod
     def _check_context(self) -> None:
-        """Called before each use: the process or the event loop may be another one."""
+        """Detect a fork or a change of event loop. Called before each operation."""
 
     def _check_usable(self) -> None:
         self._check_context()
@@ -186,6 +197,7 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
             raise ClientClosed("the client is closed")
 
     async def _drive(self, call: Call[T], interrupt: Any = None) -> T:
+        """Run ``call`` to completion. Setting the event ``interrupt`` fails it at its next backoff."""
         event: AttemptResult | None = None
         while True:
             with self._lock:
@@ -202,7 +214,7 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
                         raise call.error("the client is closing", self._clock())
 
     async def _read(self, call: Call[T], interrupt: Any = None) -> T:
-        """Drive a call that changes nothing. Now and then, ask for the other nodes too."""
+        """Run a read-only call, then refresh the node list if that is due."""
         value = await self._drive(call, interrupt)
         await self._discover_nodes()
         return value
@@ -262,7 +274,7 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
                 yield event
 
     async def _discover_nodes(self) -> bool:
-        """Ask for the members now and then, if the client was given only some of them. False if it was not the time."""
+        """Refresh the node list from the cluster if that is due. Return whether a request was made."""
         with self._lock:
             call = self._core.discovery(self._clock())
         if call is None:
@@ -284,9 +296,9 @@ def _authorization(token: str) -> dict[str, str]:
 
 
 def raised_by_signal_handler(exc: Exception) -> BaseException | None:
-    """The exception that a signal handler raised during a request, such as ``TimeoutError`` after ``signal.alarm``.
+    """Return the exception that a signal handler raised during a request, or None if ``exc`` has another origin.
 
-    It is for the caller, although it looks like a failure of the network.
+    A ``TimeoutError`` from ``signal.alarm`` looks like a network failure, but must reach the caller and not be retried.
     """
     if threading.current_thread() is not threading.main_thread():
         return None
@@ -304,7 +316,7 @@ def _describe_failure(exc: Exception) -> str:
 
 
 def _keep_httpx_record(record: logging.LogRecord) -> bool:
-    """httpx logs each request at INFO. A heartbeat every few seconds would fill the log of an application."""
+    """Drop httpx's INFO lines about registry requests: heartbeats would flood the application's log."""
     is_registry_request = isinstance(record.args, tuple) and any("/artemis/api/" in str(each) for each in record.args)
     return not is_registry_request or logger.isEnabledFor(logging.DEBUG)
 

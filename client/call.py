@@ -1,14 +1,12 @@
-"""One operation with its retries, without IO.
+"""The retry state machine of one operation. No IO.
 
-Rules:
-
-1. All attempts of an operation carry the same request ID. The first copy may be applied after the second, and the
-   registry answers both with one outcome.
-2. An error is definite only if every attempt was. Example: attempt 1 timed out, and attempt 2 was rejected by a node
-   with another region. The write of attempt 1 may still be applied, so the error is not definite.
-3. No attempt starts or ends after the time budget.
-4. A node that refuses the token (HTTP 401) does not speak for the others: it may lack a new one, and each has an admin
-   token of its own. The next one is asked at once, until all have refused it or accept no connection.
+1. All attempts carry the same request ID. The first may be applied after the second; the registry returns one outcome
+   for both.
+2. An error is definite only if every attempt was. If attempt 1 timed out and attempt 2 was rejected, attempt 1 may
+   still be applied.
+3. No attempt starts or ends after the deadline.
+4. HTTP 401 from one node is not final: that node may not have a new token yet, and each node has its own admin token.
+   The next node is tried without backoff, until all have rejected the token or are unreachable.
 """
 
 from __future__ import annotations
@@ -33,16 +31,16 @@ logger = logging.getLogger("artemis.client")
 T_co = TypeVar("T_co", covariant=True)
 
 NODE_BUDGET_MS_MAX = 30_000
-"""The longest time budget that nodes accept by default."""
+"""The longest request timeout that nodes accept by default."""
 TIMEOUT_HEADER = "x-artemis-timeout-ms"
 
 
 @dataclass(frozen=True, slots=True)
 class Operation(Generic[T_co]):
-    """A request without the choice of a node."""
+    """A request that can be sent to any node."""
 
     what: str
-    """For people: ``look-up of 'orders'``."""
+    """Description for error messages, such as ``request for /api/history``."""
     path: str
     body: bytes
     """Empty for a GET request."""
@@ -51,43 +49,42 @@ class Operation(Generic[T_co]):
     changes: bool
     """True for a write. A failed read is always definite, because it changes nothing."""
     node_budget_ms: int | None = None
-    """The node's time budget, if it is shorter than an attempt."""
+    """The timeout sent to the node. None derives it from the attempt's read timeout."""
     interruptible: bool = False
     """Closing the client aborts the request."""
 
 
 class ClientSession:
-    """Facts that a client has learned about its cluster."""
+    """What a client has learned about its cluster, shared by all calls."""
 
     def __init__(self) -> None:
         self.revision = 0
         """The highest revision this client has seen. No session read may return an older one."""
         self.node_budget_ms_max = NODE_BUDGET_MS_MAX
-        """Lowered when a node rejects a budget: its operator may allow as little as a millisecond."""
+        """Halved whenever a node rejects a timeout as too long. Operators may allow as little as 1 ms."""
         self.outage_call: str | None = None
-        """The call whose failure began an outage; None if the cluster serves."""
+        """Description of the call whose failure began the current outage, or None."""
         self._outage_began = self._outage_ended = -math.inf
 
     def failed(self, what: str, error: ArtemisError, started_at: float, now: float) -> None:
-        """A call got no usable answer. The first one is logged, unless it belongs to an outage that has ended."""
+        """Record a failed call. Only the first failure of an outage is logged, not stragglers from an earlier one."""
         if self.outage_call is None and started_at >= self._outage_ended:
             self.outage_call, self._outage_began = what, now
             logger.warning("the registry does not answer; the client keeps trying: %s", error)
 
     def succeeded(self, what: str, consistency: str | None, now: float) -> None:
-        """A call succeeded. That ends an outage, unless it needed less: without a majority, nodes still answer stale
-        reads."""
+        """Record a successful call. A stale read does not end another call's outage, because nodes serve those without
+        a quorum."""
         if self.outage_call == what or (self.outage_call is not None and consistency in ("linearizable", None)):
             self.outage_call, self._outage_ended = None, now
             logger.warning("the registry answers again after %.1f s", now - self._outage_began)
 
     def observe_revision(self, provenance: Provenance, *, revision_at_start: int, current: bool) -> None:
-        """Note the revision of an answer.
+        """Advance the session to the revision of a response.
 
-        ``revision_at_start``: the session's revision when the call began. ``current``: the answer is linearizable, so it includes
-        every write acknowledged before the call. If such an answer is below the floor, the cluster lost its history:
-        its data was wiped, or a backup restored. With the old revision every session read would fail until the new
-        history reaches it.
+        ``current`` means that the response is linearizable. If it is nevertheless below ``revision_at_start``, the
+        cluster was wiped or restored from a backup, and the session is reset. Otherwise every session read would fail
+        until the new history reached the old revision.
         """
         if provenance.revision is None:
             return
@@ -103,7 +100,7 @@ class ClientSession:
 
 
 class Call(Generic[T_co]):
-    """The state of one operation."""
+    """One operation in progress. ``actions`` shows how to drive it."""
 
     def __init__(
         self,
@@ -127,11 +124,10 @@ class Call(Generic[T_co]):
         self._node_budget_ms = 0
         self._attempts: list[Attempt] = []
         self._token_rejections: dict[str, ArtemisError] = {}
-        """By node that refused the token. These attempts do not count towards ``attempts_max``."""
+        """HTTP 401 errors by node. These attempts do not count towards ``attempts_max``."""
         self.started_at = 0.0
         """Start of the first attempt, in seconds of the client's clock."""
         self.attempt_started_at = 0.0
-        """Start of the latest attempt."""
 
     @property
     def applied_not_before(self) -> float:
@@ -147,9 +143,9 @@ class Call(Generic[T_co]):
         return all(attempt.definite for attempt in self._attempts)
 
     def step(self, event: AttemptResult | None, now: float) -> Action[T_co]:
-        """The next action. ``event``: what came of the last request; None at the beginning and after a pause.
+        """Return the next action, or raise the call's final error.
 
-        Raises the error of the call, after which there is no further action.
+        ``event`` is the result of the last request, or None at the start and after a backoff.
         """
         match event:
             case HttpResponse():
@@ -169,7 +165,7 @@ class Call(Generic[T_co]):
         self._node = self._nodes.pick(now, avoid=self._token_rejections)
         self.attempt_started_at = now
         timeouts = self._policy.timeouts(remaining_s)
-        # The node gives up a little earlier than the client. So its answer arrives before the timeout, and says
+        # The node gives up a little earlier than the client. So its response arrives before the timeout, and says
         # whether the write may still happen.
         wanted_ms = self._operation.node_budget_ms or int(min(timeouts.read_s * 900, timeouts.read_s * 1000 - 50))
         self._node_budget_ms = max(1, min(self._session.node_budget_ms_max, wanted_ms))
@@ -193,7 +189,7 @@ class Call(Generic[T_co]):
             case Accepted():
                 self._nodes.succeeded(self._node)
                 provenance = result.provenance
-                # A repeated write may be answered with its first outcome and the revision of that time.
+                # A repeated write may return its first outcome and the revision of that time.
                 is_repeated_write = self._operation.changes and bool(self._attempts)
                 current = provenance.consistency == "linearizable" and not is_repeated_write
                 self._session.observe_revision(provenance, revision_at_start=self._revision_at_start, current=current)
@@ -215,7 +211,7 @@ class Call(Generic[T_co]):
                 return self._on_failure(result.reason, is_not_applied(response), now, reached=True)
 
     def _is_timeout_rejected(self, error: ArtemisError) -> bool:
-        """True if the node accepts only smaller time budgets. Happens at most 15 times per client."""
+        """Whether the node rejected the request's timeout as too long. Happens at most 15 times per client."""
         about_budget = isinstance(error, InvalidInput) and error.field == TIMEOUT_HEADER
         return about_budget and self._node_budget_ms > 1
 
@@ -224,7 +220,7 @@ class Call(Generic[T_co]):
         return error
 
     def _record_attempt(self, reason: str, definite: bool, now: float, *, reached: bool) -> None:
-        """Note an attempt that failed. Raises the refusal of the token if no node is left that could accept it."""
+        """Record a failed attempt. Raises the HTTP 401 error once no node is left that might accept the token."""
         took_s = max(0.0, now - self.attempt_started_at)
         definite = definite or not self._operation.changes
         self._attempts.append(
@@ -257,7 +253,7 @@ class Call(Generic[T_co]):
         raise error
 
     def error(self, stopped_by: str, now: float) -> ClusterUnavailable:
-        """The error of a call that ends now."""
+        """Build the error for a call that gives up now."""
         return ClusterUnavailable(
             self._operation.what,
             stopped_by,

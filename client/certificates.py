@@ -1,4 +1,4 @@
-"""CAs and certificates of the client, from files that may change while it runs."""
+"""TLS contexts that reload CA and client certificate files when they change."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Cert = str | tuple[str, ...] | None
 
 
 def tls_context(verify: Verify, cert: Cert) -> ssl.SSLContext:
-    """The context of a client's connections. ``verify`` and ``cert`` are those of httpx. Raises ``InvalidInput``."""
+    """Build the client's TLS context from httpx-style ``verify`` and ``cert``. Raises ``InvalidInput``."""
     certificate = (cert,) if isinstance(cert, str) else cert or ()
     if isinstance(verify, ssl.SSLContext) or not (isinstance(verify, str) or certificate):
         context = httpx.create_ssl_context(verify=verify)
@@ -29,7 +29,7 @@ def tls_context(verify: Verify, cert: Cert) -> ssl.SSLContext:
 
 
 class _ReloadingContext(ssl.SSLContext):
-    """Each connection uses the files as they are when it begins; if they are broken, as they were before."""
+    """Checks its files at each new connection. If changed files are invalid, the previous ones stay in use."""
 
     def __new__(cls, verify: str | bool, certificate: tuple[str, ...]) -> _ReloadingContext:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
@@ -56,7 +56,7 @@ class _ReloadingContext(ssl.SSLContext):
         return self._context
 
     def _stat_files(self) -> list[tuple[int, ...]]:
-        """What tells whether a file has changed."""
+        """Return the inode, size and modification time of each file."""
         stamps: list[tuple[int, ...]] = []
         paths = [("verify", self._verify)] if isinstance(self._verify, str) else []
         for field, path in (*paths, *(("cert", path) for path in self._certificate[:2])):

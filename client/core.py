@@ -1,4 +1,4 @@
-"""A client without IO: it builds calls, keeps their shared state, and plans the heartbeats. Not thread-safe."""
+"""Builds the client's calls and holds the state that they share. No IO; not thread-safe."""
 
 from __future__ import annotations
 
@@ -28,25 +28,24 @@ from artemis.model import Instance, Member
 T = TypeVar("T")
 
 DEFAULT_TTL_MS = 20_000
-"""The registry's default. Every registration states its TTL, because a registry may be configured with a shorter
-one."""
+"""The registry's default TTL. It is always sent explicitly, because a registry may be configured with a shorter one."""
 STALE_BUDGET_S = 1.0
-"""Time for a read that any node can answer, after none could answer a better one."""
+"""Timeout of the stale read that follows a failed linearizable one."""
 DISCOVERY_BUDGET_S = 1.0
-"""Time for learning the other nodes, in seconds. It is part of an ordinary call."""
+"""Timeout of node discovery. Short, because it delays an ordinary call."""
 WATCHED_CHARACTERS_MAX = 60_000
-"""Limit of the service IDs of a watch, encoded for a URL. Nodes and httpx accept URLs up to 64 KiB."""
+"""Limit on the URL-encoded service IDs of a watch. Nodes and httpx accept URLs up to 64 KiB."""
 
 
 class BatchResult(NamedTuple):
-    """The answer to a batch of heartbeats."""
+    """The response to a registration, renewal or unregistration of several instances."""
 
     failed: tuple[FailedInstance, ...]
     response: HttpResponse
 
 
 class ClientCore:
-    """State and calls of one client. Its methods check their arguments and raise ``InvalidInput``."""
+    """Call factory and shared state of one client. Its methods validate arguments and raise ``InvalidInput``."""
 
     def __init__(
         self,
@@ -74,7 +73,7 @@ class ClientCore:
         self._new_request_id = new_request_id
         self.nodes = NodeSelector(nodes, rng)
         self._retries = RetryBudget()
-        # Heartbeats have their own budget: look-ups that retry during an outage must not cost a lease.
+        # Heartbeats have their own budget: lookups that retry during an outage must not cost a lease.
         self._lease_retries = RetryBudget()
         # So do watches, which never stop trying and would use up the budget of other calls.
         self._watch_retries = RetryBudget()
@@ -82,7 +81,7 @@ class ClientCore:
         self.scheduler = HeartbeatScheduler(rng)
 
     def reset_after_fork(self) -> None:
-        """Begin anew after a fork: the leases stay with the parent, and the child needs its own random numbers."""
+        """Drop the leases, which stay with the parent, and reseed so that the child's jitter differs."""
         self._rng.seed()
         self.scheduler = HeartbeatScheduler(self._rng)
 
@@ -95,7 +94,7 @@ class ClientCore:
         shared: bool = False,
         wait: bool = True,
     ) -> Lease:
-        """A lease to be registered."""
+        """Validate the arguments of ``register`` and create a lease in the state ``registering``."""
         if not isinstance(instance, Instance):
             raise InvalidInput("instance", f"must be an Instance, not {instance!r}")
         for field in ("service_id", "instance_id", "url"):
@@ -157,7 +156,6 @@ class ClientCore:
     def lookup(
         self, service_id: str, consistency: Consistency, max_stale_ms: int | None, *, versions: bool = False
     ) -> Call[Service]:
-        """Look up one service."""
         if not (isinstance(service_id, str) and service_id.strip()):
             raise InvalidInput("service_id", f"must be a non-blank string, not {service_id!r}")
         body = wire.encode_lookup((service_id,), self._region_id, self._zone_id)
@@ -173,7 +171,6 @@ class ClientCore:
         return self._call(what, wire.LOOKUP_PATH, parse, body, headers=headers)
 
     def services(self, consistency: Consistency, max_stale_ms: int | None) -> Call[Services]:
-        """Look up all services."""
         body, headers = (
             wire.encode_scope(self._region_id, self._zone_id),
             self._consistency_headers(consistency, max_stale_ms),
@@ -185,9 +182,9 @@ class ClientCore:
     def poll(
         self, names: Sequence[str] | None, revision: int, wait_ms: int, *, reloads: bool = False
     ) -> Call[PollResult]:
-        """A long poll for the changes of some services after ``revision``. None: of all services.
+        """Build a long poll for changes after ``revision`` to the services ``names`` (None for all).
 
-        ``reloads``: also the changes of their routes.
+        ``reloads`` includes changes to their route rules.
         """
         filtered = "" if names is None else f"&services={quote(','.join(names), safe=',')}"
         if len(filtered) > WATCHED_CHARACTERS_MAX:
@@ -211,7 +208,7 @@ class ClientCore:
         )
 
     def read_services(self, names: Sequence[str] | None, consistency: Consistency = "linearizable") -> Call[Services]:
-        """Read some services as a whole. None: all services."""
+        """Build a full read of the services ``names`` (None for all), from which a watch starts."""
         if names is None:
             path, body = wire.SERVICES_PATH, wire.encode_scope(self._region_id, self._zone_id)
         else:
@@ -223,7 +220,7 @@ class ClientCore:
         )
 
     def pause_s(self) -> float:
-        """A random pause after a failed call that is repeated for ever, in seconds."""
+        """Return a jittered delay in seconds, for loops that retry a failed call indefinitely."""
         return self._rng.uniform(0.5, 1.0) * self.policy.backoff_max_s
 
     def override(
@@ -236,37 +233,37 @@ class ClientCore:
         *,
         dry_run: bool,
     ) -> Call[traffic.Effect]:
-        """Take ``target`` out of traffic, or bring it back."""
+        """Build a pull-out or bring-back of ``target``, depending on ``path``."""
         body = traffic.encode_override(target, self._region_id, by, reason, until, dry_run=dry_run)
         what = f"{path.rpartition('/')[2]} of {target!r}"
         return self._call(what, path, traffic.parse_effect, body, changes=not dry_run)
 
     def get(self, path: str, parameters: Mapping[str, str | int | None], parse: Parser[T]) -> Call[T]:
-        """A GET request with those ``parameters`` that have a value."""
+        """Build a GET request. Parameters that are None are omitted."""
         merged = {name: value for name, value in parameters.items() if value is not None}
         return self._call(f"request for {path}", f"{path}?{urlencode(merged)}", parse, interruptible=True)
 
     def post(self, path: str, body: Mapping[str, object], *, changes: bool, request_id: str | None) -> Call[Reply]:
-        """A POST request. ``request_id``: None for another one."""
+        """Build a POST request. A write without ``request_id`` gets a new one."""
         what, content = f"request to {path}", msgspec.json.encode(body)
         headers = {} if request_id is None else {"x-artemis-request-id": request_id}
         return self._call(what, path, responses.parse_reply, content, changes=changes, headers=headers)
 
     def members(self, budget_s: float = math.inf, retries: RetryBudget | None = None) -> Call[tuple[Member, ...]]:
-        """List the nodes of all regions and zones that serve now."""
+        """Build a request for the serving nodes of all regions and zones."""
         body = wire.encode_scope(None, None)
         return self._call(
             "list of members", wire.MEMBERS_PATH, responses.parse_members, body, budget_s=budget_s, retries=retries
         )
 
     def discovery(self, now: float) -> Call[tuple[Member, ...]] | None:
-        """A short call for the members, if it is time to learn the other nodes."""
+        """Build a short members request without retries if node discovery is due."""
         if not self.nodes.discovery_is_due(now):
             return None
         return self.members(DISCOVERY_BUDGET_S, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
 
     def heartbeat(self, batch: HeartbeatBatch) -> Call[BatchResult]:
-        """Send a batch of renewals or unregistrations.
+        """Build a batch of renewals or unregistrations.
 
         A renewal carries no request ID, because it is idempotent. The registry remembers a limited number of request
         IDs, and heartbeats would displace those of registrations.
@@ -284,9 +281,9 @@ class ClientCore:
         )
 
     def log_lines(self, events: Sequence[LeaseEvent]) -> Iterator[tuple[int, str]]:
-        """Levels and texts of log lines, one for each kind of news.
+        """Yield one (level, text) per kind of lease event.
 
-        A loss during an outage is not worth a line: the outage has one.
+        Leases lost during an outage are logged at DEBUG, because the outage itself has been logged.
         """
         for kind, level, text in _LOG_MESSAGES:
             leases = [event.lease for event in events if event.kind == kind]
@@ -301,7 +298,6 @@ class ClientCore:
             yield level, f"{text} {describe(leases)}: {reason}"
 
     def _consistency_headers(self, consistency: Consistency, max_stale_ms: int | None = None) -> dict[str, str]:
-        """Headers that ask for a consistency."""
         if consistency not in CONSISTENCIES:
             raise InvalidInput("consistency", f"must be one of {', '.join(CONSISTENCIES)}, not {consistency!r}")
         headers: dict[str, str] = {"x-artemis-consistency": consistency}
@@ -330,8 +326,11 @@ class ClientCore:
         node_budget_ms: int | None = None,
         interruptible: bool = False,
     ) -> Call[T]:
-        """``body``: none for a GET request. ``changes``: a write; it gets a request ID unless it is ``idempotent``.
-        ``policy``: None for that of the client, within ``budget_s`` seconds."""
+        """Build a call. An empty ``body`` makes it a GET request.
+
+        ``changes`` marks a write, which gets a request ID unless it is ``idempotent``. Without ``policy``, the client's
+        policy applies, shortened to ``budget_s``.
+        """
         merged = {"accept": "application/json", **headers}
         if body:
             merged["content-type"] = "application/json"
@@ -366,7 +365,7 @@ def _checked_ttl(field: str, ttl_ms: int) -> int:
 
 
 def describe(leases: Sequence[Lease]) -> str:
-    """For people: ``'orders/orders-1' and 2 others``. Quoted, because IDs may contain anything."""
+    """Name leases in a message: ``'orders/orders-1' and 2 others``. Quoted, because IDs may contain anything."""
     others = len(leases) - 1
     return repr(leases[0].name) + (f" and {others} other{'s' if others > 1 else ''}" if others else "")
 

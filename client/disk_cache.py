@@ -1,7 +1,7 @@
-"""Files with the last known instances, for processes that start while no node answers. One file for each service.
+"""On-disk cache of followed services, for processes that start during an outage.
 
-A file begins with the checksum of the rest, which is JSON. It replaces the earlier one as a whole. The time of its
-modification is that of the last confirmation by a node.
+Each service has one file: a checksum line followed by JSON. Files are replaced atomically. The modification time
+records when a node last confirmed the content.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ logger = logging.getLogger("artemis.client")
 
 SUFFIX = ".artemis"
 DIRECTORY_BYTES_MAX = 64 * 1024 * 1024
-"""Limit of all files of a directory together. The oldest ones are removed."""
+"""Limit on the total size of the cache files. The oldest are evicted."""
 
 
 class _CacheFile(msgspec.Struct):
@@ -37,7 +37,7 @@ class _CacheFile(msgspec.Struct):
 
 
 class DiskCache:
-    """The files of one directory. Processes may share it if they use the same registry."""
+    """One cache directory. Processes may share it if they use the same registry."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._directory = Path(directory)
@@ -45,7 +45,7 @@ class DiskCache:
         self._is_failing = False
 
     def load(self, cached: CachedService, now: float) -> None:
-        """Fill a new table from its file. A file that is damaged, or not one of these, is logged and ignored."""
+        """Fill a newly followed service from its file. A corrupt or foreign file is logged and ignored."""
         path = self._path(cached.name)
         try:
             with path.open("rb") as file:
@@ -58,16 +58,16 @@ class DiskCache:
             return
         age_s = max(0.0, time.time() - found.st_mtime)
         instances = {key_of(instance): instance for instance in map(wire.from_wire, content.instances)}
-        if cached.revision is None:  # no node was faster
+        if cached.revision is None:  # unless a node has responded meanwhile
             cached.replace_instances(instances, content.revision, now - age_s)
 
     def save(self, services: Iterable[CachedService]) -> None:
-        """Write the tables that have changed, and mark the files of the others as confirmed."""
+        """Write the services that have changed, and touch the files of the others."""
         try:
             for cached in services:
                 balancer = cached.balancer
                 if self._written.get(cached.name) is balancer:
-                    with suppress(FileNotFoundError):  # removed for its size, or by somebody
+                    with suppress(FileNotFoundError):  # evicted, or deleted from outside
                         os.utime(self._path(cached.name))
                 else:
                     self._write(self._path(cached.name), _encode(cached, balancer))
@@ -97,7 +97,7 @@ class DiskCache:
                     path.unlink()
 
     def _path(self, name: str) -> Path:
-        """The checksum tells long names apart, which are cut."""
+        """Return a service's file. Long names are truncated, and a checksum keeps them distinct."""
         return self._directory / f"{quote(name, safe='')[:100]}-{zlib.crc32(name.encode()):08x}{SUFFIX}"
 
 

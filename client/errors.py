@@ -1,10 +1,10 @@
-"""Errors of the client, as a part of the tree in ``artemis.errors``.
+"""Client errors, which extend the hierarchy in ``artemis.errors``.
 
 ::
 
     ArtemisError
     ├── Unavailable
-    │   ├── ClusterUnavailable   no node gave a usable answer; lists every attempt
+    │   ├── ClusterUnavailable   no node returned a usable response; lists every attempt
     │   └── NoInstance           no instance of a followed service can be picked
     ├── Refused                  a node understood the request and rejected it
     │   └── ConditionFailed      the registered instance is not the expected one
@@ -22,7 +22,7 @@ from artemis.errors import ArtemisError, Unavailable
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Attempt:
-    """One request to one node that got no usable answer."""
+    """One failed request to one node."""
 
     node: str
     reason: str
@@ -31,7 +31,7 @@ class Attempt:
     took_s: float
     """Duration in seconds."""
     reached: bool = True
-    """False if there was no connection."""
+    """False if no connection was established."""
 
     def __str__(self) -> str:
         return f"{self.node} after {self.took_s:.2f} s: {self.reason}" + ("" if self.definite else " (outcome unknown)")
@@ -46,7 +46,7 @@ class ClusterUnavailable(Unavailable):
     def __init__(
         self, what: str, stopped_by: str, attempts: tuple[Attempt, ...], *, changes: bool = True, took_s: float = 0.0
     ) -> None:
-        """``what`` failed after ``took_s`` seconds. ``changes``: it is a write."""
+        """``what`` describes the call, ``stopped_by`` why it gave up, and ``changes`` whether it is a write."""
         definite = all(attempt.definite for attempt in attempts)
         text = f"{what} failed: {_summary(attempts, took_s) or stopped_by}"
         if changes:
@@ -59,16 +59,16 @@ class ClusterUnavailable(Unavailable):
 
 
 def _reached_a_node(attempts: tuple[Attempt, ...]) -> bool:
-    """True if a node accepted a connection, also if the TLS handshake then failed."""
+    """Whether any node accepted a connection, even if the TLS handshake then failed."""
     return any(attempt.reached or "[SSL:" in attempt.reason for attempt in attempts)
 
 
 def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
-    """``none of 3 nodes accepts connections (refused, 10 attempts in 4.4 s)``."""
+    """Summarize failed attempts: ``none of 3 nodes accepts connections (refused, 10 attempts in 4.4 s)``."""
     if not attempts:
         return ""
     nodes = {attempt.node for attempt in attempts}
-    # The age differs each time, so that one reason would count as many.
+    # Strip the age, which differs each time and would make one reason look like many.
     reasons = Counter(re.sub(r"; state is up to \d+ ms old", "", attempt.reason) for attempt in attempts).most_common(3)
     why = reasons[0][0] if len(reasons) == 1 else ", ".join(f"{count} x {reason}" for reason, count in reasons)
     who = f"none of {len(nodes)} nodes" if len(nodes) > 1 else attempts[0].node
@@ -112,7 +112,7 @@ class ClientClosed(ArtemisError):
 
 
 def closed_during_call() -> ClientClosed:
-    """The error of a call whose client was closed by another thread or task. Its request may still be applied."""
+    """Build the error for a call whose client another thread or task closed. The request may still be applied."""
     error = ClientClosed("the client was closed during the call")
     error.definite = False
     return error

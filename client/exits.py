@@ -1,4 +1,4 @@
-"""The end of a program. A client that is still open is closed then, or its instances would stay listed for a TTL."""
+"""Closes open clients at interpreter exit, so that their instances do not stay listed until the TTL expires."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ def _close_all() -> None:
 
 
 def exit_on_sigterm() -> None:
-    """Let SIGTERM end the program as ``sys.exit`` does, so that ``with`` blocks end and open clients are closed.
+    """Turn SIGTERM into ``sys.exit``, so that ``with`` blocks unwind and open clients are closed.
 
-    Python's default is to die at once. Call this in the main thread of a script; web servers have their own handlers.
+    By default SIGTERM kills Python immediately. Call this in a script's main thread; web servers have their own
+    handlers.
     """
     signal.signal(signal.SIGTERM, _exit)
 

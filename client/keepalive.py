@@ -1,4 +1,4 @@
-"""Keeping leases: registration, the heartbeat loop, callbacks and the end of all that."""
+"""The heartbeat loop: keeps leases alive, runs their callbacks, and unregisters them."""
 
 from __future__ import annotations
 
@@ -20,31 +20,34 @@ logger = logging.getLogger("artemis.client")
 CLOSE_STEP_S = 1.0
 """``close`` waits this long for the heartbeats to stop, and then as long for the unregistration."""
 THREAD_RETRY_S = 0.05
-"""Pause before another attempt to start the heartbeat thread, in seconds."""
+"""Delay before another attempt to start the heartbeat thread."""
 ERROR_BACKOFF_S = 1.0
-"""Pause of the heartbeat loop after an unexpected error, in seconds."""
+"""Delay of the heartbeat loop after an unexpected error."""
 
 
 class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
-    """A client that keeps leases alive, without its public operations."""
+    """The client layer that keeps leases alive."""
 
     @abstractmethod
     def _start_heartbeats(self) -> None:
-        """Run ``_run_heartbeats`` in the background, if it does not run yet. Raises ``RuntimeError`` if the system allows
-        no further thread."""
+        """Run ``_run_heartbeats`` in the background unless it is running. Raises ``RuntimeError`` if no thread can be
+        started."""
 
     @abstractmethod
     async def _join_heartbeats(self, timeout_s: float) -> None:
-        """Wait for ``_run_heartbeats`` to return. A request in flight may finish: a cancelled registration could be
-        applied after the unregistration that follows, and its instance would stay for a TTL."""
+        """Wait for the heartbeat loop to end, letting a request in flight finish.
+
+        A cancelled registration could be applied after the unregistration that follows, and leave its instance listed
+        for a TTL.
+        """
 
     @abstractmethod
     async def _await_callback(self, result: Awaitable[object]) -> None:
-        """Await what an ``async def`` callback returned."""
+        """Await the result of an ``async def`` callback."""
 
     @abstractmethod
     def _is_cancellation(self, exc: BaseException) -> bool:
-        """True if ``exc`` ends the heartbeat loop from outside, as the end of its event loop does."""
+        """Whether ``exc`` must terminate the heartbeat loop, as when its event loop shuts down."""
 
     async def _register(self, leases: Sequence[Lease], expected: Precondition, *, wait: bool) -> None:
         if not wait:
@@ -81,7 +84,7 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
                     self._registrations_drained.set()
 
     async def _ensure_heartbeats(self, leases: Sequence[Lease]) -> None:
-        """Start the heartbeats. The system may refuse a thread for a moment."""
+        """Start the heartbeat loop, retrying while the OS refuses a thread. If that persists, unregister ``leases``."""
         deadline = self._clock() + self._core.policy.budget_s
         while True:
             try:
@@ -99,7 +102,7 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
                 raise Unavailable(f"the heartbeats cannot start: {exc}", definite=False) from exc
 
     async def _wait_registered(self, lease: Lease, timeout_s: float | None) -> bool:
-        """Wait until ``lease`` is no longer being registered, at most so many seconds. True if it is registered."""
+        """Wait up to ``timeout_s`` for the first registration of ``lease``. Return whether the lease is active."""
         if lease.state == "registering" and lease.registration_done is not None:
             await self._wait(lease.registration_done, timeout_s)
         return lease.state == "active"
@@ -148,7 +151,7 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
             await self._observe_workers(batch.leases, WorkerDetector.set_baseline)
             with self._lock:
                 events = self._core.scheduler.complete(batch, failed, started_at, self._clock(), of_workers)
-        except BaseException as exc:  # a custom transport may raise anything, and must not cost a lease
+        except BaseException as exc:  # a custom transport may raise anything, which must not lose a lease
             if self._is_cancellation(exc):
                 raise
             if isinstance(exc, ArtemisError):
@@ -163,8 +166,8 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
         await self._notify(events)
 
     async def _notify(self, events: Iterable[LeaseEvent]) -> None:
-        """Log the notices and run their callbacks. Whatever a callback raises is only logged: one faulty callback must
-        not stop the heartbeats of other leases."""
+        """Log lease events and run their callbacks. Exceptions are only logged, so that one faulty callback cannot stop
+        the heartbeats of other leases."""
         events = tuple(events)
         for level, text in self._core.log_lines(events):
             logger.log(level, "%s", text)
@@ -190,8 +193,8 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
             await self._write_unregistrations([lease], self._clock() + self._core.policy.budget_s)
 
     async def _unregister_all(self, leases: Sequence[Lease], deadline: float) -> None:
-        """Unregister in requests of the same size as heartbeats. Nodes reject requests that are too large, such as
-        6,000 instances or 500 large ones."""
+        """Unregister ``leases`` in batches, halving the batch size whenever a node rejects a request as too large.
+        Failures are logged."""
         size = self._core.scheduler.batch_max
         leases = [lease for lease in leases if not lease.shared]
         try:

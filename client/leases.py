@@ -1,15 +1,15 @@
-"""Schedule of the heartbeats, and the state of each lease. Pure: the caller passes time and randomness.
+"""Lease state and heartbeat scheduling. No IO: the caller passes time and randomness.
 
-Times in one TTL, for one lease::
+The schedule of one lease, in fractions of its TTL::
 
     0          0.27-0.33          0.33+0.17          1
     |-- quiet --|-- the call, at most a sixth --| ... |  lost, unless renewed
-                 failed: again after a pause of 1/48-1/24, doubling up to 1/6
+                 on failure: retry after 1/48-1/24, doubling up to 1/6
 
-So an attempt begins at least every third of the TTL. An outage shorter than a 24th of the TTL, including its failed
-attempts, delays the next renewal to half of the TTL at most.
+An attempt therefore starts at least every third of the TTL. An outage shorter than 1/24 of the TTL, including its
+failed attempts, delays the next renewal to half of the TTL at most.
 
-No lease ends silently: leaving ``active`` always makes a notice. The client works on a lease until its owner closes it.
+No lease is lost silently: leaving ``active`` always produces a ``LeaseEvent``.
 """
 
 from __future__ import annotations
@@ -37,8 +37,7 @@ BATCH_INSTANCES_MAX = 500
 
 @dataclass(eq=False, kw_only=True, slots=True)
 class Lease:
-    """One registration and its heartbeats. Only ``HeartbeatScheduler`` changes it. Times are seconds of the client's
-    clock."""
+    """The client's state of one registration. Times are seconds on the client's clock."""
 
     instance: Instance
     ttl_ms: int
@@ -52,9 +51,9 @@ class Lease:
     must_register: bool = False
     failures: int = 0
     conditional: bool = False
-    """Registered on a condition. Then the client does not register the instance again."""
+    """Registered with a precondition. Such a lease is never registered again after it is lost."""
     shared: bool = False
-    """Other processes keep the same instance alive. Renewals are for whichever registration is there."""
+    """Registered with ``shared=True``: renewals are unconditional, and it is never unregistered."""
     workers: WorkerDetector | None = None
     """Set while other processes at the same address may share this registration, without ``shared=True``."""
     version: InstanceVersion | None = None
@@ -62,20 +61,18 @@ class Lease:
     was_registered: bool = False
     """The registry has accepted it at least once."""
     registration_done: Any = None
-    """An event of the client: the first registration has succeeded, or will not be tried any more."""
+    """With ``wait=False``, an event that is set when the first registration succeeds or is abandoned."""
     is_abandoned: bool = False
-    """Lost for good: another owner has its place, or its condition no longer holds."""
+    """Permanently lost: a successor replaced it, or its precondition no longer holds."""
     was_logged: bool = False
-    """The last loss was logged, so the end of it will be too."""
+    """The last loss was logged, so the recovery is logged too."""
 
     @property
     def key(self) -> InstanceKey:
-        """Identity of the instance."""
         return key_of(self.instance)
 
     @property
     def name(self) -> str:
-        """Service and instance, for people."""
         return f"{self.instance.service_id}/{self.instance.instance_id}"
 
     @property
@@ -85,19 +82,17 @@ class Lease:
 
     @property
     def ttl_s(self) -> float:
-        """TTL in seconds."""
         return self.ttl_ms / 1000
 
     @property
     def expected(self) -> Precondition:
-        """Condition of its renewals and its unregistration: they affect only this registration, never another
-        owner's."""
+        """The precondition that keeps renewals and unregistration from affecting another owner's registration."""
         return UNCONDITIONAL if self.shared or self.version is None else Precondition(epoch=self.version.epoch)
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseEvent:
-    """News for the owner of a lease. The client logs it and runs the callback, without holding a lock."""
+    """A change in a lease's state. The client logs it and runs its callback outside the lock."""
 
     kind: Literal["lost", "back", "refused"]
     """``refused``: the first registration of ``register(..., wait=False)`` was rejected."""
@@ -106,7 +101,6 @@ class LeaseEvent:
 
     @property
     def callback(self) -> Callable[[], object] | None:
-        """The owner's callback, if there is one for this."""
         return {"lost": self.lease.on_lost, "back": self.lease.on_reregistered, "refused": None}[self.kind]
 
 
@@ -120,7 +114,8 @@ class HeartbeatBatch:
 
 
 class HeartbeatScheduler:
-    """All leases of one client. One batch is in flight at a time: ``take``, send, then ``settle`` or ``fail``."""
+    """Schedules all leases of one client. One batch is in flight at a time: ``take``, send, then ``complete`` or
+    ``fail``."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -129,17 +124,17 @@ class HeartbeatScheduler:
         self.batch_max = BATCH_INSTANCES_MAX
         """Instances per request. Halved when a node rejects a request as too large."""
         self._register_max = BATCH_INSTANCES_MAX
-        """The same for registrations. Also halved when one instance makes a node reject all, until it is alone."""
+        """Instances per registration request. Also halved when a node rejects a whole batch, to isolate the invalid
+        instance."""
 
     @property
     def leases(self) -> tuple[Lease, ...]:
-        """Leases that are kept alive."""
         return tuple(self._leases.values())
 
     @property
     def has_orphans(self) -> bool:
-        """True if there are instances to unregister again, because a registration may have come after the first
-        time."""
+        """Whether instances must be unregistered again, because a registration in flight may have been applied after
+        their unregistration."""
         return bool(self._orphans)
 
     def predecessor(self, lease: Lease) -> Lease | None:
@@ -156,7 +151,7 @@ class HeartbeatScheduler:
         self._put(lease)
 
     def add_unregistered(self, leases: Iterable[Lease], now: float) -> None:
-        """Register ``leases`` as soon as possible, and keep them alive then."""
+        """Schedule ``leases`` for registration as soon as possible."""
         for lease in leases:
             lease.must_register = True
             lease.due_at = now
@@ -187,7 +182,7 @@ class HeartbeatScheduler:
         return closed
 
     def mark_all_lost(self, reason: str) -> list[LeaseEvent]:
-        """Nobody renews the leases any more. If the heartbeats begin again, they try to get them back."""
+        """Mark all leases lost because the heartbeat loop ended. A restarted loop tries to recover them immediately."""
         events = []
         for lease in self._leases.values():
             events += self._mark_lost_if_active(lease, reason)
@@ -203,8 +198,8 @@ class HeartbeatScheduler:
         return max(0.0, next_at - now) if next_at < math.inf else None
 
     def take(self, now: float) -> HeartbeatBatch | None:
-        """The next batch, if one is due. It includes renewals that are due soon, so leases that were registered one by
-        one end up in one request."""
+        """Return the next batch if one is due. Renewals that are due soon are included, so that leases registered one
+        by one converge into one request."""
         orphans = [lease for lease in self._orphans if lease.key not in self._leases]
         self._orphans = []
         if orphans:
@@ -223,8 +218,8 @@ class HeartbeatScheduler:
         return self._batch("renew", due + soon)
 
     def expire(self, now: float) -> list[LeaseEvent]:
-        """Notices for leases without an acknowledged renewal for a whole TTL. They may still exist, because the
-        registry's clock stops while it has no majority."""
+        """Mark leases lost that have had no acknowledged renewal for a whole TTL. They may still exist, because the
+        lease clock pauses while the cluster has no quorum."""
         return [
             self._mark_lost(
                 lease, f"no renewal was acknowledged for {lease.ttl_ms} ms ({lease.last_error or 'no answer'})"
@@ -241,11 +236,10 @@ class HeartbeatScheduler:
         now: float,
         of_workers: Mapping[Lease, StoredRegistration] = {},
     ) -> list[LeaseEvent]:
-        """The registry answered ``batch``.
+        """Apply the registry's response to ``batch``.
 
-        ``began_at``: start of the answered attempt for a renewal. For a registration, start of the first attempt: the
-        registry answers a repeated request ID with the first outcome.
-        ``of_workers``: for leases whose renewal conflicted with another worker, that worker's registration.
+        ``began_at`` is the earliest time at which the write can have taken effect. ``of_workers`` has, for each lease
+        whose renewal conflicted with another worker, that worker's registration.
         """
         by_lease = match_failures(failed, batch.leases)
         jitter = self._jitter()
@@ -277,7 +271,7 @@ class HeartbeatScheduler:
         return events
 
     def fail(self, batch: HeartbeatBatch, error: BaseException, now: float) -> list[LeaseEvent]:
-        """No node answered ``batch``, or the whole batch was rejected."""
+        """Reschedule ``batch`` after no node responded, or a node rejected it as a whole."""
         too_large = is_too_large(error)
         was_rejected = batch.kind == "register" and isinstance(error, Refused | InvalidInput)
         split = (too_large or was_rejected) and len(batch.leases) > 1
@@ -289,7 +283,7 @@ class HeartbeatScheduler:
         for lease in batch.leases:
             if lease.state == "closed":
                 if batch.kind == "register":
-                    lease.version = None  # the registry may have given it a new one
+                    lease.version = None  # the failed call may have assigned a new version
                 self._complete_closed(lease, batch, now)
             elif split:
                 lease.due_at = now
@@ -325,10 +319,10 @@ class HeartbeatScheduler:
         lease.due_at = now
 
     def _complete_closed(self, lease: Lease, batch: HeartbeatBatch, now: float) -> None:
-        """The owner unregistered during a registration. The registry may have applied the registration last.
+        """Handle a lease that was closed while its registration was in flight and may have been applied last.
 
-        So unregister again, or an instance without an owner would stay for a TTL. If a new lease has the key, register
-        that one again instead, because the registry may hold the data of the old one.
+        It is unregistered again, or its instance would stay listed for a TTL without an owner. If a new lease has the
+        same key, that lease is registered again instead, because the registry may hold the old data.
         """
         if batch.kind != "register":
             return
@@ -355,7 +349,7 @@ class HeartbeatScheduler:
         lease.due_at = began_at + lease.ttl_s / 3 * jitter
 
     def _jitter(self) -> float:
-        """Random, once per batch, so that leases of one batch stay in one batch."""
+        """Drawn once per batch, so that the leases of a batch stay together."""
         return self._rng.uniform(0.8, 1.0)
 
     def _mark_lost_if_active(self, lease: Lease, reason: str) -> list[LeaseEvent]:
@@ -368,12 +362,12 @@ class HeartbeatScheduler:
 
 
 def is_too_large(error: BaseException) -> bool:
-    """True if a node rejected the size of a request. Operators limit its instances and bytes."""
+    """Whether a node rejected a request for its number of instances or bytes."""
     return isinstance(error, Refused) and error.code == "http-413"
 
 
 def match_failures(failed: Sequence[FailedInstance], leases: Sequence[Lease]) -> dict[Lease, FailedInstance]:
-    """The failure of each failed lease.
+    """Map each failed lease to its failure.
 
     Regions are compared only if both sides have one, because a node may fill in its own. A failure that matches no
     lease counts for all leases without a failure: it must not pass for success.

@@ -1,4 +1,4 @@
-"""Choice of the node for each attempt. Pure: the caller passes time and randomness."""
+"""Node selection and failover. No IO: the caller passes time and randomness."""
 
 from __future__ import annotations
 
@@ -13,15 +13,12 @@ from urllib.parse import unquote_to_bytes, urlsplit, urlunsplit
 from artemis.errors import InvalidInput
 
 AVOID_BASE_S = 1.0
-"""A node is avoided for up to this many seconds after its first failure. Each further failure doubles them."""
+"""A node is avoided for up to this many seconds after its first failure. Each further failure doubles the time."""
 AVOID_MAX_S = 30.0
-"""The longest time for which a node is avoided, in seconds."""
 DISCOVERY_BELOW_NODES = 3
-"""A client with fewer nodes learns the others from the cluster."""
+"""A client configured with fewer nodes discovers the others from the cluster."""
 DISCOVERY_INTERVAL_S = 60.0
-"""Pause between two questions for the members, in seconds."""
 DISCOVERED_MAX = 50
-"""More nodes are not remembered."""
 
 
 @dataclass(slots=True)
@@ -31,16 +28,16 @@ class _NodeHealth:
 
 
 class NodeSelector:
-    """Picks one node and stays with it while it works. Failed nodes are avoided for a while.
+    """Sticks to one node while it works, and backs off from nodes that fail.
 
-    Staying reuses the connection and makes session reads cheap: the node that applied a client's write has it. The
-    first node is random, so that clients spread over the cluster.
+    Sticking reuses the connection and makes session reads cheap, because the node that handled a write has applied it.
+    The first node is random, so that clients spread over the cluster.
     """
 
     def __init__(self, nodes: Sequence[str], rng: random.Random) -> None:
         configured = dict(map(_parse_node_url, nodes))
         self._credentials = next(filter(None, configured.values()), {})
-        """Those of the first node that has some. Learned nodes get them too."""
+        """The first credentials found in a configured URL. They are also sent to discovered nodes."""
         self._configured = configured
         self._order = list(configured)
         self._discover_at = -math.inf if len(configured) < DISCOVERY_BELOW_NODES else math.inf
@@ -57,20 +54,20 @@ class NodeSelector:
         return tuple(self._order)
 
     def credentials(self, node: str) -> Mapping[str, str]:
-        """Headers from ``user:password@`` in the URL of ``node``."""
+        """Return the authorization header for the ``user:password@`` part of the node's URL, if any."""
         return self._configured.get(node, self._credentials)
 
     def discovery_is_due(self, now: float) -> bool:
-        """True once a minute, if the client was given only some of the nodes."""
+        """Return True once per interval if the client was configured with only some of the nodes."""
         if now < self._discover_at:
             return False
         self._discover_at = now + DISCOVERY_INTERVAL_S
         return True
 
     def set_discovered(self, urls: Iterable[str]) -> None:
-        """Replace the nodes learned before by the present members. The nodes that were given stay.
+        """Replace the discovered nodes with ``urls``. Configured nodes stay.
 
-        A client that speaks TLS does not take an address without it.
+        URLs of another scheme are ignored, so a TLS client is never downgraded.
         """
         scheme = self._order[0].partition(":")[0]
         discovered = [url.rstrip("/") for url in urls if url.startswith(f"{scheme}://")]
@@ -82,10 +79,10 @@ class NodeSelector:
         self._current = self._order.index(current)
 
     def pick(self, now: float, avoid: Container[str] = ()) -> str:
-        """The current node while it works, else the next one that has not failed since its last success.
+        """Return the current node while it works, otherwise the next one without a recent failure.
 
-        If all have failed: a node that is no longer avoided, else the one that is avoided for the shortest time. There
-        is always a node to ask. Otherwise three short failures would become an outage. ``avoid``: the last choice.
+        If all have failed, return the one whose backoff ends first: refusing to pick would turn three brief failures
+        into an outage. Nodes in ``avoid`` are the last resort.
         """
         count = len(self._order)
 
@@ -98,12 +95,12 @@ class NodeSelector:
         return self._order[self._current]
 
     def succeeded(self, node: str) -> None:
-        """``node`` answered, so its earlier failures no longer count."""
+        """Reset the backoff of ``node``."""
         if node in self._health:
             self._health[node] = _NodeHealth()
 
     def failed(self, node: str, now: float) -> None:
-        """``node`` gave no usable answer, so it is avoided for a random time that doubles with each failure."""
+        """Back off from ``node`` for a jittered time that doubles with each failure."""
         health = self._health.get(node) or _NodeHealth()  # the node may have left the cluster
         ceiling_s = min(AVOID_MAX_S, AVOID_BASE_S * 2.0 ** min(health.failures, 30))
         health.failures += 1
@@ -111,7 +108,7 @@ class NodeSelector:
 
 
 def _parse_node_url(node: str) -> tuple[str, Mapping[str, str]]:
-    """The URL ``http(s)://host[:port][/prefix]`` without credentials, and the header that replaces these."""
+    """Split a node's URL into ``http(s)://host[:port][/prefix]`` and the authorization header for its credentials."""
     try:
         parts = urlsplit(node)
         port_is_valid = parts.port is None or parts.port > 0
@@ -128,5 +125,5 @@ def _parse_node_url(node: str) -> tuple[str, Mapping[str, str]]:
 
 
 def redact_credentials(text: str) -> str:
-    """``text`` without anything that could be a password in a URL."""
+    """Remove from ``text`` anything that could be a password in a URL."""
     return re.sub(r".*@", "…@", text, flags=re.DOTALL)

@@ -36,19 +36,20 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         on_lease_lost: Callable[[RegistrationT], object] | None = None,
         on_reregistered: Callable[[RegistrationT], object] | None = None,
     ) -> RegistrationT:
-        """Register ``instance`` and keep its lease alive. Returns when a majority of the nodes has stored it.
+        """Register ``instance`` and keep its lease alive. Returns once a quorum has stored it.
 
         - ``ttl_ms``: TTL of the lease in milliseconds; None for the client's default.
-        - ``expected_revision``, ``expected_epoch``: register only if the present registration has these values; 0 means
-          that there is none. If such a registration expires, it is lost and not registered again.
+        - ``expected_revision``, ``expected_epoch``: register only if the current registration has these values; 0 means
+          that there is none. If a conditional registration expires, it is not registered again.
         - ``shared``: renew whichever registration of this instance exists, at any address, and never unregister it.
           Workers at one address do not need this.
-        - ``wait``: False returns at once, also while no node answers. The client then tries until it succeeds;
+        - ``wait``: False returns immediately, even during an outage. The client retries until it succeeds;
           ``registration.wait()`` waits for that.
-        - ``on_lease_lost``: the registry no longer has this registration. If a process at another address has
-          replaced it, ``last_error`` says so, and the client does not take it back.
-        - ``on_lease_lost``, ``on_reregistered``: called on the heartbeat thread or in the event loop. Keep them short.
-          They may be ``async def``.
+        - ``on_lease_lost``: called when the registry no longer has this registration. If a process at another address
+          has replaced it, ``last_error`` says so, and the client does not register again.
+        - ``on_reregistered``: called when a lost lease is recovered.
+
+        Callbacks run on the heartbeat thread or in the event loop, so keep them short. They may be ``async def``.
 
         Raises ``InvalidInput``, ``ConditionFailed``, ``Refused`` or ``Unavailable``. After an ``Unavailable`` that is
         not definite, the instance may still appear. It then expires with its TTL.
@@ -100,7 +101,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
     ) -> Service:
         """Look up the instances of a service. A service without registrations has none.
 
-        ``consistency`` determines what the answer contains:
+        ``consistency`` determines what the response contains:
 
         - ``linearizable``: every write acknowledged before the call.
         - ``session``: everything that this client has read or written.
@@ -128,17 +129,17 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         The watch continues after revision ``since``. Without it, the first event is a ``WatchState``. A new
         ``WatchState`` also follows if the nodes no longer keep the missed changes.
 
-        There is an event at least every ``wait_s`` seconds. While no node answers, a ``WatchInterrupted`` comes at
+        There is an event at least every ``wait_s`` seconds. While no node responds, a ``WatchInterrupted`` comes at
         least every ``policy.budget_s`` plus twice ``wait_s``. Raises ``InvalidInput`` or ``Refused``.
         """
         self._check_usable()
         return self._watch_events(WatchCursor(self._core, services, since, wait_s))
 
     async def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
-        """Keep the instances of a service in memory and up to date, for as long as the client is open.
+        """Cache the instances of a service and keep them up to date until the client is closed.
 
-        All followed services share one watch. Returns when a node has answered; while none does, within
-        ``policy.budget_s``, with what is known. ``any_status``: include instances whose status is not ``up``.
+        All followed services share one watch. Returns when a node has responded or, during an outage, within
+        ``policy.budget_s`` with what is cached. ``any_status`` includes instances whose status is not ``up``.
 
         Raises ``InvalidInput``.
         """
@@ -147,16 +148,16 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
     async def pull_out(
         self, target: Target, *, by: str, reason: str, until: datetime | None = None, dry_run: bool = False
     ) -> Effect:
-        """Take instances out of traffic: an ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
+        """Take instances out of traffic: one ``Instance``, or those of a ``Machine``, ``Zone`` or ``Group``.
 
-        They keep their leases, and stay out when they register again, until ``bring_back`` or the time ``until``.
-        ``dry_run``: only say what it would do. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
+        ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
         self._check_usable()
         return await self._drive(self._core.override(traffic.PULL_OUT_PATH, target, by, reason, until, dry_run=dry_run))
 
     async def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
-        """End all operations on ``target``. Instances that are also out for another target stay out.
+        """Undo all pull-outs of ``target``. Instances that another pull-out also covers stay out.
 
         Options and errors are as in ``pull_out``.
         """
@@ -171,7 +172,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         since: datetime | None = None,
         limit: int = 100,
     ) -> History:
-        """What happened to a service, to one instance of it, or to all: the newest ``limit`` events.
+        """Return the newest ``limit`` events of one instance, one service, or all services.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
@@ -183,7 +184,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
     async def why(
         self, service_id: str | None = None, instance_id: str | None = None, *, ip: str | None = None
     ) -> tuple[Reason, ...]:
-        """Why is an instance not there? Name it, or the ``ip`` of its machine.
+        """Explain why an instance is missing from lookups. Identify it by its IDs or by the ``ip`` of its machine.
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
@@ -192,7 +193,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         return await self._drive(self._core.get(traffic.WHY_PATH, query, traffic.parse_reasons))
 
     async def members(self) -> tuple[Member, ...]:
-        """List the nodes of the cluster that serve now. Raises ``Unavailable``."""
+        """List the nodes that are currently serving. Raises ``Unavailable``."""
         self._check_usable()
         return await self._drive(self._core.members())
 
@@ -205,13 +206,13 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         changes: bool = True,
         request_id: str | None = None,
     ) -> Reply:
-        """Send a request for which there is no method here, with the same retries.
+        """Call an endpoint that has no method of its own, with the usual retries.
 
-        - ``path``: one below ``/api/`` that answers in snake_case.
-        - ``query``: parameters of a GET request. Those that are None are left out.
+        - ``path``: a path below ``/api/`` whose responses are in snake_case.
+        - ``query``: parameters of a GET request. Those that are None are omitted.
         - ``body``: makes it a POST request.
-        - ``changes``: False for a POST request that changes nothing.
-        - ``request_id``: that of an earlier attempt, to get its outcome.
+        - ``changes``: False for a POST request that is read-only.
+        - ``request_id``: the ID of an earlier attempt, to retrieve its outcome.
 
         Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """

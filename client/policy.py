@@ -1,4 +1,4 @@
-"""Retry limits of one call, and of all calls together. Pure: the caller passes time and randomness."""
+"""Retry limits per call and per client. No IO: the caller passes time and randomness."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ class RetryPolicy:
     """
 
     budget_s: float = 5.0
-    """Time for the whole call in seconds, with all attempts and pauses."""
+    """Overall timeout of the call in seconds, including all attempts and backoff."""
     attempts_max: int = 10
     """Number of attempts, including the first."""
     connect_timeout_s: float = 1.0
-    """Time to connect, per attempt."""
+    """Connect timeout of each attempt."""
     read_timeout_s: float = 2.5
-    """Time to wait for the answer, per attempt. Half of the budget leaves time for another node if one hangs."""
+    """Read timeout of each attempt. At half of ``budget_s``, it leaves time for another node if one hangs."""
     backoff_base_s: float = 0.1
-    """Longest pause after the first failure. It doubles with each further failure."""
+    """Maximum backoff after the first failure. It doubles with each further failure."""
     backoff_max_s: float = 1.0
-    """Longest pause after any failure."""
+    """Maximum backoff after any failure."""
 
     def __post_init__(self) -> None:
         for field in fields(self):
@@ -39,23 +39,22 @@ class RetryPolicy:
             raise InvalidInput("attempts_max", f"must be an integer, not {self.attempts_max!r}")
 
     def timeouts(self, remaining_s: float) -> Timeouts:
-        """Limits of one attempt. If little time remains, both shrink in proportion, so that their sum fits."""
+        """Return the timeouts of one attempt, scaled down so that their sum fits into ``remaining_s``."""
         whole_s = self.connect_timeout_s + self.read_timeout_s
         scale = min(1.0, max(0.0, remaining_s) / whole_s)
         return Timeouts(self.connect_timeout_s * scale, self.read_timeout_s * scale)
 
     def backoff_s(self, failures: int, rng: random.Random) -> float:
-        """Pause before the next attempt in seconds, after ``failures`` failed ones (1 or more).
+        """Return the delay in seconds after ``failures`` failed attempts (1 or more).
 
-        It is random between zero and an exponential limit ("full jitter"). So clients that failed together do not
-        retry together.
+        Exponential backoff with full jitter, so that clients that failed together do not retry together.
         """
         # Beyond 2**30 every ceiling is the maximum, and a float would overflow.
         ceiling_s = min(self.backoff_max_s, self.backoff_base_s * 2.0 ** min(failures - 1, 30))
         return rng.uniform(0.0, ceiling_s)
 
     def within(self, budget_s: float) -> RetryPolicy:
-        """The same policy for a shorter call. Two attempts fit into it, even if the first one times out."""
+        """Shorten this policy to ``budget_s``, leaving room for a second attempt if the first times out."""
         if budget_s >= self.budget_s:
             return self
         return replace(

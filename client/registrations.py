@@ -1,4 +1,4 @@
-"""What the owner of an instance gets from ``register``."""
+"""The handle that ``register`` returns."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ class RegistrationView:
 
     @property
     def instance(self) -> Instance:
-        """The registered instance."""
         return self._lease.instance
 
     @property
@@ -37,17 +36,17 @@ class RegistrationView:
 
     @property
     def state(self) -> LeaseState:
-        """``registering``, ``active``, ``lost`` or ``closed``. The first is possible only after ``wait=False``.
+        """``registering`` (only after ``wait=False``), ``active``, ``lost`` or ``closed``.
 
         A registration is lost if the registry no longer has it, or if no renewal was acknowledged for a whole TTL. The
-        client tries to get it back, unless it was conditional or another registration has taken its place.
+        client tries to recover it, unless it was conditional or a process at another address has replaced it.
         """
-        # Also if nobody can renew it, because its process or event loop has ended.
+        # Computed here, because no heartbeat loop updates the state after a fork or the end of an event loop.
         return "lost" if self._lease.lost_at <= self._owner._clock() else self._lease.state
 
     @property
     def version(self) -> InstanceVersion | None:
-        """Revision and lease epoch of the last registration; None from an earlier Artemis server."""
+        """Revision and lease epoch of the registration being renewed; None from the Java and Rust servers."""
         return self._lease.version
 
     @property

@@ -1,7 +1,7 @@
-"""Look-ups of host names within a time limit.
+"""DNS resolution with a timeout.
 
-The system's resolver has none: if a DNS server is silent, it returns after 15 s or more, which is longer than many
-leases. So each look-up runs in a thread of its own, one per name at a time, and the last good addresses are remembered.
+``getaddrinfo`` has none: with an unresponsive DNS server it blocks for 15 s or more, longer than many leases. So each
+lookup runs in its own thread, one per name at a time, and the last good addresses serve as a fallback.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from ipaddress import ip_address
 from artemis.client.signal_safe_event import SignalSafeEvent
 
 Resolve = Callable[[str], Sequence[str]]
-"""Addresses of a host name. Raises ``OSError``."""
+"""Returns the addresses of a host name. Raises ``OSError``."""
 POLL_S = 0.005
 
 
 def system_addresses(host: str) -> Sequence[str]:
-    """Addresses of ``host`` in the order in which the system prefers them."""
+    """Resolve ``host`` with the system resolver, in its order of preference."""
     found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(address[0]) for *_, address in found))
 
 
 class _Lookup:
-    """One look-up in its thread."""
+    """One DNS lookup, running in its own thread."""
 
     def __init__(self) -> None:
         self.done = SignalSafeEvent()
@@ -44,16 +44,16 @@ class _Lookup:
 
 
 class Resolver:
-    """Addresses of host names. Threads and event loops may share it."""
+    """Resolves host names with a timeout. Threads and event loops may share it."""
 
     def __init__(self, resolve: Resolve = system_addresses) -> None:
         self._resolve = resolve
         self._running: dict[str, _Lookup] = {}
         self._last_good: dict[str, Sequence[str]] = {}
-        """The last good addresses. As many entries as there are nodes."""
+        """The last successful result for each host. Bounded by the number of nodes."""
 
     def addresses(self, host: str, timeout_s: float) -> Sequence[str]:
-        """The addresses of ``host``. Waits at most ``timeout_s`` seconds, then returns the last good ones.
+        """Resolve ``host``, falling back to its last good addresses after a failure or ``timeout_s`` seconds.
 
         Raises ``OSError`` if there are none.
         """
@@ -64,12 +64,12 @@ class Resolver:
         return self._result(host, lookup)
 
     async def addresses_async(self, host: str, timeout_s: float) -> Sequence[str]:
-        """The same for an event loop."""
+        """Resolve ``host`` like ``addresses``, without blocking the event loop."""
         if _is_address(host):
             return (host,)
         lookup = self._start_lookup(host)
         deadline = time.monotonic() + timeout_s
-        while not lookup.done.is_set() and time.monotonic() < deadline:  # noqa: ASYNC110 - an event of asyncio needs its loop
+        while not lookup.done.is_set() and time.monotonic() < deadline:  # noqa: ASYNC110 - asyncio.Event is tied to one loop
             await asyncio.sleep(POLL_S)
         return self._result(host, lookup)
 
@@ -80,7 +80,7 @@ class Resolver:
             try:
                 # ``Thread.start`` waits for the thread. An exception from a signal handler could leave its lock locked.
                 _thread.start_new_thread(running.run, (host, self._resolve))
-            except RuntimeError as exc:  # the system allows no further thread
+            except RuntimeError as exc:  # the OS refuses another thread
                 running.error = OSError(str(exc))
                 running.done.set()
             self._running[host] = running
@@ -96,7 +96,7 @@ class Resolver:
 
 
 def split_timeout(addresses: Sequence[str], deadline: float) -> Iterator[tuple[str, float, bool]]:
-    """Each address, its share of the time until ``deadline`` in seconds, and whether it is the last one."""
+    """Yield each address, its share in seconds of the time until ``deadline``, and whether it is the last."""
     for number, address in enumerate(addresses):
         left = len(addresses) - number
         yield address, max(0.001, (deadline - time.monotonic()) / left), left == 1

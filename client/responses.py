@@ -1,11 +1,11 @@
-"""Interpretation of answers: a value, an error for the caller, or a reason to ask another node. Pure."""
+"""Parses each HTTP response into a value, an error for the caller, or a reason to try another node. No IO."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -31,15 +31,15 @@ T_co = TypeVar("T_co", covariant=True)
 R = TypeVar("R", bound=BaseResponse)
 
 RETRYABLE_CODES = frozenset({"service-unavailable", "rate-limited", "internal-service-error", "unknown"})
-"""Error codes that concern one node. All others concern the request, and every node would answer the same."""
+"""Error codes that are specific to one node. For any other code, every node would respond the same way."""
 RETRYABLE_HTTP = frozenset({408, 425, 429})
-"""HTTP status codes below 500 that concern one node."""
+"""HTTP status codes below 500 that are specific to one node."""
 AGE_UNKNOWN_MS = 9_007_199_254_740
 """2**53 microseconds: the age that nodes report when they cannot prove one."""
 
 # "lab/zone1/svc1/i1: Exception: instance.url is blank", and the older "argument instance.url is null or whitespace"
 _FIELD_RULE = re.compile(r"(?:^|[:\s])(instance\.\w+):? (.+)$", re.DOTALL)
-# Nodes write this before the reason, for existing clients.
+# Nodes prefix the reason with this text, misspelled as Java and Rust clients expect it.
 _NOT_UP = re.compile(r"^Serivce \w+ is not in up state\. Current status: \{.*?\} ")
 
 
@@ -49,7 +49,7 @@ class _ErrorBody(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Accepted(Generic[T_co]):
-    """The node did what was asked."""
+    """The request succeeded."""
 
     value: T_co
     provenance: Provenance
@@ -57,23 +57,23 @@ class Accepted(Generic[T_co]):
 
 @dataclass(frozen=True, slots=True)
 class Retryable:
-    """The node could not answer, but another one may."""
+    """The request failed on this node, but may succeed on another."""
 
     reason: str
 
 
 ParseResult = Accepted[T] | ArtemisError | Retryable
 Parser = Callable[[HttpResponse, str], ParseResult[T]]
-"""``(answer, URL of the node) -> verdict``"""
+"""Takes a response and the URL of the node that sent it."""
 
 
 class Compacted:
-    """The answer to a poll whose revision is too old."""
+    """The result of a poll from a revision that the node no longer retains."""
 
 
 PollResult = WatchChanges | Compacted
 WatchResult = PollResult | Services
-"""What clients hear of the services that they watch."""
+"""The result of either request that a watch makes: a poll or a full read."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -84,32 +84,32 @@ class FailedInstance:
     code: str
     message: str
     present: InstanceVersion | None = None
-    """The present registration, if a condition failed."""
+    """The current registration, if a precondition failed."""
     definite: bool = True
     """False if an earlier attempt of the same request may have been applied."""
 
     @property
     def is_conflict(self) -> bool:
-        """A condition failed: another registration is present, or none."""
+        """Whether a precondition failed, because another registration exists or none does."""
         return self.code == "condition-failed"
 
     @property
     def is_replaced(self) -> bool:
-        """Another registration has taken the place of the expected one."""
+        """Whether another registration has replaced the expected one."""
         return self.is_conflict and self.present is not None and self.present.epoch > 0
 
     @property
     def is_gone(self) -> bool:
-        """There is no registration, or not the expected one."""
+        """Whether the expected registration no longer exists."""
         return self.is_unknown or self.is_conflict
 
     @property
     def is_unknown(self) -> bool:
-        """The registry has no such instance, so it must be registered again. Earlier servers send the second code."""
+        """Whether the registry has no such instance. The Java and Rust servers may report this as ``unknown``."""
         return self.code in ("data-not-found", "unknown")
 
     def to_error(self) -> ArtemisError:
-        """The error for the caller: ``InvalidInput``, ``ConditionFailed`` or ``Refused``."""
+        """Convert the failure to ``InvalidInput``, ``ConditionFailed`` or ``Refused``."""
         error = self._classify()
         error.definite = self.definite
         return error
@@ -129,10 +129,10 @@ class FailedInstance:
 def make_parser(
     response_type: type[R], accept: Callable[[R, Provenance, HttpResponse], T], *, empty_on_not_found: bool = False
 ) -> Parser[T]:
-    """A function that interprets answers of one type.
+    """Build a parser for responses of ``response_type``.
 
-    ``accept`` turns the response, and the whole answer, into the value of the call. If it raises an ``ArtemisError``,
-    the answer is rejected with it. ``empty_on_not_found``: the error code ``data-not-found`` means an empty response.
+    ``accept`` turns a successful response into the value of the call, or raises ``ArtemisError`` to reject it. With
+    ``empty_on_not_found``, the error code ``data-not-found`` counts as an empty result.
     """
     decode = msgspec.json.Decoder(response_type, strict=False).decode
 
@@ -148,11 +148,11 @@ def make_parser(
                 return _classify_error_code(code, status.message or "")
             provenance = _parse_provenance(raw, node)
             if status.status == "partial_fail":
-                # A node may have rejected it without ordering it, so its revision may be old.
+                # A node may have rejected it without appending it to the log, so its revision may be old.
                 provenance = replace(provenance, consistency=None)
             return Accepted(accept(response, provenance, raw), provenance)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-            # A proxy's page or a truncated answer says nothing about the request.
+            # A proxy's page or a truncated response says nothing about the request.
             return Retryable(f"unreadable answer: {exc}")
         except ArtemisError as exc:
             return exc
@@ -161,7 +161,6 @@ def make_parser(
 
 
 def decode_failures(response: RegistryResponse) -> tuple[FailedInstance, ...]:
-    """The instances that the registry did not accept."""
     return tuple(
         FailedInstance(
             key=_failed_key(failed),
@@ -176,10 +175,10 @@ def decode_failures(response: RegistryResponse) -> tuple[FailedInstance, ...]:
 
 
 def decode_versions(raw: HttpResponse, count: int) -> list[InstanceVersion | None]:
-    """The versions of ``count`` instances that one request registered, in its order.
+    """Return the versions of the ``count`` instances that one request registered, in request order.
 
-    The answer names the revision of the last one and the epoch of the first one. Both go up by one with each instance.
-    Earlier Artemis servers name none.
+    The headers carry the revision of the last instance and the epoch of the first; both increase by one per instance.
+    The Java and Rust servers send neither.
     """
     revision = raw.headers.get("x-artemis-revision", "") if count > 1 else raw.headers.get("etag", "").strip('"')
     epoch = raw.headers.get("x-artemis-lease-epoch", "")
@@ -189,7 +188,7 @@ def decode_versions(raw: HttpResponse, count: int) -> list[InstanceVersion | Non
 
 
 def is_not_applied(raw: HttpResponse) -> bool:
-    """True if a node that failed guarantees that the write never happens."""
+    """Whether the node guarantees that the failed write will never be applied."""
     return raw.headers.get("x-artemis-outcome") == "not-applied"
 
 
@@ -205,7 +204,7 @@ def _classify_http_status(raw: HttpResponse) -> Retryable | ArtemisError | None:
 
 
 def _error_message(body: bytes) -> str:
-    """The ``message`` of a node's error body, else the beginning of the body."""
+    """Return the ``message`` of an error body, or else the start of the body."""
     try:
         message = msgspec.json.decode(body, type=_ErrorBody).message
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -214,7 +213,7 @@ def _error_message(body: bytes) -> str:
 
 
 def _invalid_input(text: str) -> InvalidInput:
-    """Nodes name the invalid field first: ``body: a JSON object is required``."""
+    """Split a validation message. Nodes put the field first: ``body: a JSON object is required``."""
     field, colon, rule = text.partition(": ")
     return InvalidInput(field, rule) if colon and " " not in field else InvalidInput("request", text)
 
@@ -253,8 +252,11 @@ def _parse_float(text: str) -> float | None:
         return None
 
 
+def _fields(provenance: Provenance) -> dict[str, Any]:
+    return {name: getattr(provenance, name) for name in Provenance.__slots__}
+
+
 def decode_service(found: wire.WireService, provenance: Provenance) -> Service:
-    """One service of an answer."""
     versions = [
         InstanceVersion(instance.revision, instance.lease_epoch)
         for instance in found.instances or ()
@@ -272,33 +274,20 @@ def decode_service(found: wire.WireService, provenance: Provenance) -> Service:
             for rule in found.route_rules or ()
         },
         held=frozenset(key_of(from_wire(instance)) for instance in found.instances or () if instance.held),
-        node=provenance.node,
-        revision=provenance.revision,
-        consistency=provenance.consistency,
-        age_ms=provenance.age_ms,
+        **_fields(provenance),
     )
 
 
 def _accept_services(response: wire.ServicesResponse, provenance: Provenance, _: HttpResponse) -> Services:
     return Services(
-        services=tuple(decode_service(found, provenance) for found in response.services or ()),
-        node=provenance.node,
-        revision=provenance.revision,
-        consistency=provenance.consistency,
-        age_ms=provenance.age_ms,
+        services=tuple(decode_service(found, provenance) for found in response.services or ()), **_fields(provenance)
     )
 
 
 def _accept_reply(_: wire.SnakeResponse, provenance: Provenance, raw: HttpResponse) -> Reply:
     content = msgspec.json.decode(raw.body)
     del content["response_status"]
-    return Reply(
-        content=content,
-        node=provenance.node,
-        revision=provenance.revision,
-        consistency=provenance.consistency,
-        age_ms=provenance.age_ms,
-    )
+    return Reply(content=content, **_fields(provenance))
 
 
 def _accept_changes(response: wire.WatchResponse, *_: object) -> PollResult:
@@ -321,5 +310,5 @@ parse_members = make_parser(
     wire.NodesResponse, lambda response, *_: wire.decode_members(response), empty_on_not_found=True
 )
 parse_reply = make_parser(wire.SnakeResponse, _accept_reply)
-"""The whole answer, in snake_case."""
+"""Parses any snake_case response into a ``Reply`` with its whole content."""
 parse_poll: Parser[PollResult] = make_parser(wire.WatchResponse, _accept_changes, empty_on_not_found=True)

@@ -1,4 +1,4 @@
-"""Results of look-ups, and events of a watch."""
+"""Results of lookups, and events of a watch."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ CONSISTENCIES: tuple[Consistency, ...] = ("linearizable", "session", "stale")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Provenance:
-    """Origin and consistency of an answer. A field is None if the node does not report it (earlier Artemis servers)."""
+    """Origin and consistency of a response. Fields are None if the server does not report them, as the Java and Rust
+    servers do not."""
 
     node: str
-    """ID of the node that answered, or its URL."""
+    """ID of the node that responded, or its URL."""
     revision: int | None = None
-    """Revision of the registry that the answer shows."""
+    """Revision of the registry that the response reflects."""
     consistency: str | None = None
-    """Consistency level of the answer."""
+    """Consistency level of the response."""
     age_ms: float | None = None
-    """Maximum age of the data in milliseconds; None also if the node cannot prove one."""
+    """Upper bound on the age of the data in milliseconds; None if the node cannot prove one."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Reply(Provenance):
-    """The answer to ``request``."""
+    """The result of ``request``."""
 
     content: Mapping[str, Any]
     """The JSON object without its ``response_status``."""
@@ -51,9 +52,9 @@ class RoutedGroup:
     path: str
     """``service/region/zone/group`` in lower case. Instances that name this group belong to it."""
     weight: int
-    """Its share of the requests."""
+    """The group's share of the requests."""
     instance_ids: tuple[str, ...] = ()
-    """Further instances that belong to it."""
+    """IDs of further instances that belong to the group."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -67,8 +68,8 @@ class Service(Provenance):
     routes: Mapping[str, tuple[RoutedGroup, ...]] = field(default_factory=dict, hash=False)
     """The groups of each route rule, by the name of the rule in lower case."""
     held: frozenset[InstanceKey] = frozenset()
-    """Instances that have fallen silent and may be gone. The registry keeps them for some minutes, because too many
-    fell silent at once."""
+    """Instances that have stopped renewing and may be gone. Self-preservation keeps them for some minutes, because too
+    many stopped at once."""
 
     def is_held(self, instance: Instance) -> bool:
         """Whether ``instance`` is among ``held``."""
@@ -97,7 +98,7 @@ class WatchedChange:
     """``new``, ``change`` (registered again) or ``delete`` (unregistered or expired)."""
     instance: Instance
     time_ms: int
-    """Approximate time in Unix milliseconds, by the clock of the node that answered. ``revision`` gives the order."""
+    """Approximate time in Unix milliseconds, by the clock of the node that responded. ``revision`` gives the order."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -131,7 +132,7 @@ class WatchBookmark:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class WatchInterrupted:
-    """No node answered. The watch keeps trying and continues from ``revision``, without missing a change."""
+    """No node responded. The watch keeps trying and continues from ``revision``, without missing a change."""
 
     error: Unavailable
     revision: int | None

@@ -1,11 +1,11 @@
-"""What a client knows of the services it follows, and what it asks next. Pure: the caller passes the time.
+"""The cache of followed services, and the next request that keeps it current. No IO: the caller passes the time.
 
-Each table has the revision of its instances. One long poll serves all tables: it asks for the changes after the lowest
-revision, and a table ignores those it has. A service is read as a whole when it is new, after an outage, and when the
-nodes no longer keep the missed changes.
+Each cached service has its own revision. One long poll serves them all: it requests the changes after the lowest
+revision, and each service skips those it already has. A service is read in full when it is new, after an outage, and
+when the missed changes have been compacted.
 
-A revision below the known one shows that the registry lost its data, and that its services are registering again. A
-table then keeps its instances until they have had the time to do so.
+A revision below the cached one means that the registry lost its data. Cached instances are then kept for a grace
+period, in which their owners register again.
 """
 
 from __future__ import annotations
@@ -29,41 +29,40 @@ from artemis.model import Instance, InstanceKey, canonical, key_of
 logger = logging.getLogger("artemis.client")
 
 FOLLOWED_SERVICES_MAX = 1_000
-"""Services that one client can follow. Nodes accept as many in a watch."""
+"""Matches the number of services that nodes accept in one watch."""
 REBUILD_GRACE_S = 60.0
-"""Time for all services to register again with a registry that lost its data: three default TTLs."""
+"""How long cached instances outlive a registry's data loss: three default TTLs."""
 FIRST_WAIT_S = 1.0
-"""Duration of the first long poll in seconds. Each further one takes twice as long, up to the default of a watch."""
+"""Duration of the first long poll. Each further poll doubles it, up to ``WAIT_S``."""
 REQUEST_INTERVAL_S_MIN = 0.1
-"""Shortest time between two calls in seconds. It limits the load by a service that changes all the time."""
+"""Limits the load that a constantly changing service causes."""
 
 
 class CachedService:
-    """What is known of one service."""
+    """The cached instances and route rules of one service."""
 
     def __init__(self, service_id: str) -> None:
         self.service_id = service_id
         self.name = canonical(service_id)
         self.balancer = Balancer({})
-        """Replaced as a whole, so that other threads read it without a lock."""
+        """Holds the instances. Replaced atomically, so that other threads read it without a lock."""
         self.groups: Mapping[str, RouteBalancer] = {}
-        """Instances by route rule. Replaced as a whole too."""
+        """Instances by route rule. Replaced atomically."""
         self._routes: Mapping[str, tuple[RoutedGroup, ...]] = {}
         self.revision: int | None = None
-        """Revision of the instances. None: nothing is known."""
+        """Revision of the cached instances; None until something is known."""
         self.confirmed_at = -math.inf
         """When a node last confirmed the instances."""
         self.read_at = -math.inf
-        """When the service is to be read as a whole."""
+        """When the next full read is due."""
         self.failures = FailureTracker()
         self.is_initialized = False
-        """True after the first attempt to read it."""
+        """True after the first attempt to read the service, even if it failed."""
         self.first_read: Any = None
-        """Event that ends the first attempt."""
+        """While the first read is in progress, an event that is set when it ends."""
         self._grace_ends_at = -math.inf
 
     def replace_instances(self, instances: Mapping[InstanceKey, Instance], revision: int, confirmed_at: float) -> None:
-        """Replace the instances."""
         if self.revision is None or instances != self.balancer.by_key:
             self.balancer = Balancer(instances)
             self.failures.retain(instances.keys())
@@ -72,17 +71,16 @@ class CachedService:
         self.confirmed_at = confirmed_at
 
     def set_routes(self, routes: Mapping[str, tuple[RoutedGroup, ...]]) -> None:
-        """Divide the instances by these routes."""
         self._routes = routes
         self.groups = {rule: RouteBalancer(groups, self.balancer.by_key) for rule, groups in routes.items()}
 
     def apply_read(
         self, instances: Iterable[Instance], revision: int, requested_revision: int | None, now: float
     ) -> None:
-        """Apply the answer to a linearizable read. ``requested_revision``: the table's revision when the read began."""
+        """Apply a linearizable full read. ``requested_revision`` is the cached revision when the read began."""
         if self.revision is not None and revision < self.revision:
             if self.revision != requested_revision:
-                return  # a later read was faster
+                return  # a later read has already been applied
             self._grace_ends_at = now + REBUILD_GRACE_S
         found = _by_key(instances)
         self.read_at = math.inf
@@ -92,7 +90,7 @@ class CachedService:
         self.replace_instances(found, revision, now)
 
     def apply_changes(self, changes: Iterable[WatchedChange], revision: int, now: float) -> None:
-        """Apply the changes of this service up to ``revision``, except those that a read has shown already."""
+        """Apply this service's changes up to ``revision``, skipping those that a read has already delivered."""
         known = self.revision or 0
         if revision < known:
             self.read_at = now  # a slow node, or a registry that lost its data
@@ -113,16 +111,17 @@ class CachedService:
 
 @dataclass(frozen=True, slots=True)
 class CacheRequest:
-    """A call for some tables."""
+    """A poll or full read on behalf of some cached services."""
 
     call: Call[WatchResult]
     services: Mapping[CachedService, int | None]
-    """The tables with their revisions when the call began."""
+    """The services, each with its revision when the call began."""
     is_poll: bool
 
 
 class ServiceCache:
-    """All tables of a client. Repeat: wait for ``delay_s``, ``ask``, then ``answered`` or ``failed``."""
+    """All followed services of a client. Loop: wait ``delay_s``, ``next_request``, then ``on_response`` or
+    ``on_error``."""
 
     def __init__(self, core: ClientCore) -> None:
         self._core = core
@@ -131,14 +130,14 @@ class ServiceCache:
         self._wait_s = FIRST_WAIT_S
         self._wait_s_max = WAIT_S
         self.poll_deadline = -math.inf
-        """When the latest long poll ends. Until then it misses the changes of newer tables."""
+        """When the current long poll ends. Until then it misses changes to newly followed services."""
         self._last_read_was_stale = False
-        """True if the latest read was ``stale``."""
+        """During an outage, stale reads alternate with linearizable ones."""
         self.last_error: Exception | None = None
-        """Why the latest call failed. None if it did not."""
+        """Why the latest call failed, or None if it succeeded."""
 
     def get_or_add(self, service_id: str) -> CachedService:
-        """The table of a service. It is added if nobody follows the service yet. Raises ``InvalidInput``."""
+        """Return the cache entry of a service, creating it if necessary. Raises ``InvalidInput``."""
         if not isinstance(service_id, str) or not service_id.strip() or "," in service_id:
             raise InvalidInput("service_id", f"must be a service ID without commas, not {service_id!r}")
         cached = self._services.get(canonical(service_id))
@@ -148,26 +147,27 @@ class ServiceCache:
                     "service_id", f"{service_id!r} is one too many: a client follows up to {FOLLOWED_SERVICES_MAX}"
                 )
             cached = CachedService(service_id)
-            self._core.poll((*self._services, cached.name), 0, 1)  # refuses more names than a URL can hold
+            self._core.poll((*self._services, cached.name), 0, 1)  # raises if the URL gets too long
             self._services[cached.name] = cached
         return cached
 
     def reset_poll_wait(self, now: float) -> None:
-        """Start with short polls: services are often followed one after another, and a poll knows only the first."""
+        """Return to short polls: applications often follow several services in a row, and a pending poll covers only
+        the earlier ones."""
         self._wait_s = min(FIRST_WAIT_S, self._wait_s_max)
         self.poll_deadline = now
 
     def invalidate_all(self, now: float) -> None:
-        """Read all services as a whole next."""
+        """Schedule a full read of every service."""
         for cached in self._services.values():
             cached.read_at = min(cached.read_at, now)
 
     def delay_s(self, now: float) -> float:
-        """Seconds until the next call."""
+        """Seconds until the next request is due."""
         return max(0.0, self._next_at - now)
 
     def next_request(self, now: float) -> CacheRequest:
-        """The next call."""
+        """Return a full read if any service needs one, otherwise a long poll."""
         self._next_at = now + REQUEST_INTERVAL_S_MIN
         services = tuple(self._services.values())
         unread = [cached for cached in services if cached.read_at <= now]
@@ -185,14 +185,13 @@ class ServiceCache:
     def read_request(
         self, services: Iterable[CachedService], consistency: Consistency = "linearizable"
     ) -> CacheRequest:
-        """A call that reads services as a whole. Without a majority, nodes answer only ``stale`` reads. Their answers
-        are taken for services of which nothing is known."""
+        """Build a full read of ``services``. Without a quorum nodes serve only ``stale`` reads, whose results are used
+        just for services with nothing cached."""
         revisions = {cached: cached.revision for cached in services}
         call = self._core.read_services([cached.name for cached in revisions], consistency)
         return CacheRequest(call, revisions, is_poll=False)
 
     def on_response(self, request: CacheRequest, result: WatchResult, now: float) -> None:
-        """Apply the answer to ``request``."""
         if isinstance(result, Services) and result.consistency == "stale":
             for service in result:
                 cached = self._services[canonical(service.service_id)]
@@ -220,14 +219,14 @@ class ServiceCache:
                     cached.apply_changes(changes.get(cached.name, ()), result.revision, now)
 
     def on_error(self, request: CacheRequest, error: Exception, now: float) -> None:
-        """``request`` got no answer. All services are read as a whole next: the registry may have lost its data, and
-        reached the known revision again since."""
+        """Handle a failed request. Every service is then read in full, because the registry may have lost its data and
+        since reached the cached revision again."""
         if isinstance(error, InvalidInput) and error.field == "wait" and self._wait_s_max > 0.001:
             self._wait_s = self._wait_s_max = self._wait_s_max / 2
             return
         self.invalidate_all(now)
         if request.is_poll and isinstance(error, Refused | InvalidInput):
-            self._next_at = now + WAIT_S  # from an earlier Artemis server without a watch, or a proxy
+            self._next_at = now + WAIT_S  # a proxy, or a Java or Rust server without watches
             return
         self._next_at = now + self._core.pause_s()
         if self.last_error is None:

@@ -1,4 +1,4 @@
-"""The blocking client: the shared operations with blocking IO, and one daemon thread for heartbeats."""
+"""The blocking client: the shared operations on blocking IO, with daemon threads for heartbeats and watches."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import httpx
 
 from artemis.client.actions import HttpResponse, SendRequest
 from artemis.client.aio import AsyncRegistration
+from artemis.client.base import BorrowedTransport
 from artemis.client.exits import close_at_exit
 from artemis.client.keepalive import CLOSE_STEP_S
 from artemis.client.operations import ClientOperations
@@ -28,8 +29,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _inherited_connections: list[object] = []
-"""Connections that a forked child inherited. They stay open: closing a TLS connection may write to the parent's
-socket."""
+"""Connections that a forked child inherited. They are never closed, because closing a TLS connection may write to the
+parent's socket."""
 
 
 def run_sync(work: Awaitable[T]) -> T:
@@ -87,13 +88,6 @@ class Registration(RegistrationView):
     wait = blocking(AsyncRegistration.wait)
 
 
-class _BorrowedTransport(httpx.BaseTransport):
-    """The transport of the client's owner. Closing an httpx client does not close it."""
-
-    def __init__(self, transport: httpx.BaseTransport) -> None:
-        self.handle_request = transport.handle_request  # type: ignore[method-assign]
-
-
 class ArtemisClient(ServiceWatcher[httpx.Client, httpx.BaseTransport, Registration]):
     """A blocking client for one cluster. Threads may share it.
 
@@ -140,8 +134,8 @@ class ArtemisClient(ServiceWatcher[httpx.Client, httpx.BaseTransport, Registrati
         close_at_exit(self)
 
     def _check_context(self) -> None:
-        """In a forked child begin anew, with a new lock and new connections. A thread that does not exist here may hold
-        the old lock, and answers on the old sockets may reach either process."""
+        """In a forked child, replace the lock and the connections. The old lock may be held by a thread that does not
+        exist here, and responses on the old sockets could reach either process."""
         if os.getpid() != self._pid:
             _inherited_connections.append(self._idle)
             self._core.reset_after_fork()
@@ -150,7 +144,7 @@ class ArtemisClient(ServiceWatcher[httpx.Client, httpx.BaseTransport, Registrati
     def _new_http(self) -> httpx.Client:
         custom = self._transport
         transport = (
-            _BorrowedTransport(custom) if custom else SyncTransport(self._tls, self._resolver, self._interruptible)
+            BorrowedTransport(custom) if custom else SyncTransport(self._tls, self._resolver, self._interruptible)
         )
         return httpx.Client(transport=transport, **self._http_options)
 
@@ -209,5 +203,5 @@ class ArtemisClient(ServiceWatcher[httpx.Client, httpx.BaseTransport, Registrati
         asyncio.run(wait())
 
     def _is_cancellation(self, exc: BaseException) -> bool:
-        """Never: exceptions from outside reach the main thread only."""
+        """Always False: signals raise exceptions only in the main thread."""
         return False

@@ -1,7 +1,7 @@
-"""Blocking connections to the nodes, as a transport for httpx on top of ``http.client``.
+"""A blocking httpx transport for connections to nodes, built on ``http.client``.
 
-The transport of httpx takes locks in Python code. If a signal handler raises an exception there, a lock stays locked,
-and the clean-up of the same request waits for it for ever. ``http.client`` has no locks.
+httpx's own transport acquires locks in Python code. If a signal handler raises there, a lock is never released, and the
+cleanup of the same request deadlocks. ``http.client`` has no locks.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ import httpx
 from artemis.client.resolver import Resolver, split_timeout
 
 KEEP_ALIVE_S = 50.0
-"""An idle connection is used again for so many seconds: longer than the pause between the heartbeats of common TTLs,
-and shorter than the 60 s after which many balancers close it, or the 90 s of nodes."""
+"""How long an idle connection is reused: longer than the heartbeat interval of common TTLs, and shorter than the idle
+timeouts of many load balancers (60 s) and of nodes (90 s)."""
 
 
 class _Connection(http.client.HTTPConnection):
@@ -47,7 +47,8 @@ class _Connection(http.client.HTTPConnection):
         self.sock = self._tls.wrap_socket(connected, server_hostname=self.host) if self._tls else connected
 
     def is_usable(self) -> bool:
-        """False without a socket, or if the other side closed it or sent something unasked."""
+        """Whether the connection can be reused. A readable idle socket was closed by the peer or has unexpected
+        data."""
         if self.sock is None or self.idle_since < time.monotonic() - KEEP_ALIVE_S:
             return False
         if not hasattr(select, "poll"):
@@ -58,27 +59,26 @@ class _Connection(http.client.HTTPConnection):
 
 
 class InterruptibleSockets:
-    """The long polls of a client. Each holds up a thread until the node answers, which another thread can end."""
+    """The sockets on which threads are blocked in long polls, so that ``close`` can wake them."""
 
     def __init__(self) -> None:
         self._sockets = set[socket.socket]()
         self._ended = False
 
     def add(self, connected: socket.socket) -> None:
-        """Note the socket of a new poll. Raises ``OSError`` after ``end``."""
+        """Track a socket. Raises ``OSError`` after ``interrupt_all``."""
         self._sockets.add(connected)
         if self._ended:
             raise ConnectionAbortedError("the client is closed")
 
     def discard(self, connected: socket.socket) -> None:
-        """Forget a poll."""
         self._sockets.discard(connected)
 
     def interrupt_all(self) -> None:
-        """End all polls, and refuse new ones."""
+        """Shut down all tracked sockets, and reject new ones."""
         self._ended = True
         for connected in self._sockets.copy():
-            with suppress(OSError):  # the node was faster
+            with suppress(OSError):  # already closed
                 connected.shutdown(socket.SHUT_RDWR)
 
 
@@ -98,7 +98,7 @@ class _ResponseStream(httpx.SyncByteStream):
         self._is_complete = True
 
     def close(self) -> None:
-        """Keep the connection for the next request, if the whole answer was read."""
+        """Keep the connection for reuse if the whole body was read."""
         if self._is_complete:
             self._connection.idle_since = time.monotonic()
         else:
@@ -106,7 +106,7 @@ class _ResponseStream(httpx.SyncByteStream):
 
 
 class SyncTransport(httpx.BaseTransport):
-    """One connection to each node. For one request at a time."""
+    """Keeps one connection to each node. Serves one request at a time."""
 
     def __init__(self, tls: ssl.SSLContext, resolver: Resolver, interruptible: InterruptibleSockets) -> None:
         self._tls = tls
@@ -115,7 +115,7 @@ class SyncTransport(httpx.BaseTransport):
         self._connections: dict[tuple[str, str, int | None], _Connection] = {}
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """Send ``request`` and read the head of the answer. Raises the exceptions of httpx."""
+        """Send ``request`` and read the response headers. Raises httpx exceptions."""
         url, timeouts = request.url, request.extensions["timeout"]
         origin = (url.scheme, url.host, url.port)
         connection = self._connections.get(origin)
@@ -155,7 +155,7 @@ class SyncTransport(httpx.BaseTransport):
             self._interruptible.discard(sock)
 
     def close(self) -> None:
-        """Close all connections. Possible at any time, also after an interrupted request."""
+        """Close all connections. Safe at any time, even after an interrupted request."""
         for connection in list(self._connections.values()):
             connection.close()
 

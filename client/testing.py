@@ -1,6 +1,6 @@
-"""A registry in memory, for tests of applications. It needs the ``server`` extra.
+"""An in-memory registry for application tests. It needs the ``server`` extra.
 
-It is the real state machine behind the real HTTP API, without ports, files or other nodes. Leases end only when
+It runs the real state machine behind the real HTTP API, without ports, files or other nodes. Leases expire only when
 ``advance`` is called, so a slow test loses no instance.
 """
 
@@ -47,7 +47,7 @@ class MemoryRegistry:
 
     def __init__(self) -> None:
         self.available = True
-        """Set it to False for an outage: no client can connect then."""
+        """Set to False to simulate an outage, in which no client can connect."""
         self._node = _Node()
         self._app = httpx.ASGITransport(create_app(self._node, HttpSettings(), now_ms=lambda: int(time.time() * 1000)))
         self._loop = asyncio.new_event_loop()
@@ -55,22 +55,22 @@ class MemoryRegistry:
         self._thread.start()
 
     def client(self, **options: Any) -> ArtemisClient:
-        """A new client of this registry. ``options`` are those of ``ArtemisClient``."""
+        """Create a client of this registry. ``options`` are passed to ``ArtemisClient``."""
         return ArtemisClient([URL], transport=_Transport(self), **options)
 
     def async_client(self, **options: Any) -> AsyncArtemisClient:
-        """A new client for asyncio. ``options`` are those of ``AsyncArtemisClient``."""
+        """Create an asyncio client of this registry. ``options`` are passed to ``AsyncArtemisClient``."""
         return AsyncArtemisClient([URL], transport=_Transport(self), **options)
 
     def advance(self, seconds: float) -> None:
-        """Let lease time pass at once, as if all clients had been silent. Instances with a shorter TTL end.
+        """Advance the lease clock as if no client had sent a heartbeat. Instances with a shorter TTL expire.
 
         A client that still keeps such an instance registers it again with its next heartbeat.
         """
         asyncio.run_coroutine_threadsafe(self._node.advance(round(seconds * 1000)), self._loop).result()
 
     def close(self) -> None:
-        """Stop the registry. Requests that still wait fail."""
+        """Stop the registry. Pending requests fail."""
         self.available = False
         asyncio.run_coroutine_threadsafe(self._cancel_all(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -84,7 +84,7 @@ class MemoryRegistry:
         self.close()
 
     def answer(self, request: httpx.Request, body: bytes) -> Future[httpx.Response]:
-        """Begin to answer ``request`` on the thread of the registry. Raises ``httpx.ConnectError`` in an outage."""
+        """Start handling ``request`` on the registry's thread. Raises ``httpx.ConnectError`` during an outage."""
         if not self.available:
             raise httpx.ConnectError("the registry in memory is not available", request=request)
         return asyncio.run_coroutine_threadsafe(self._handle(request, body), self._loop)
@@ -133,7 +133,7 @@ class _Node:
         self._seq = 0
         self._listeners: list[Callable[[int], None]] = []
         self._order(Announce(Member(node_id=NODE_ID, url=URL, region_id="", zone_id="")))
-        # ``advance`` shall end leases, however many there are.
+        # Self-preservation would keep ``advance`` from expiring many leases at once.
         self._order(SetProtection(ProtectionSettings(enabled=False)))
 
     async def advance(self, ms: int) -> None:
@@ -169,7 +169,7 @@ class _Node:
         return self._order(command, request, timeout_ms, address)
 
     async def barrier(self, *, timeout_ms: int) -> None:
-        """All that was acknowledged is applied here."""
+        """Do nothing: every acknowledged write is already applied."""
 
     async def applied(self, revision: int, *, timeout_ms: int) -> None:
         if self.registry.revision < revision:

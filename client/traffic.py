@@ -1,4 +1,4 @@
-"""Taking instances out of traffic, their history, and why one is not there: requests, answers and results. Pure."""
+"""Requests and results of ``pull_out``, ``bring_back``, ``history`` and ``why``. No IO."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WHY_PATH = "/artemis/api/why"
 
 
 class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All instances with this IP address, of all services. ``region_id``: that of the client if None."""
+    """All instances with this IP address, of any service. ``region_id`` defaults to the client's region."""
 
     ip: str
     region_id: str | None = None
@@ -43,11 +43,11 @@ class Group(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 Target = Instance | Machine | Zone | Group
-"""What is taken out of traffic. Of an instance only its IDs count."""
+"""What ``pull_out`` and ``bring_back`` apply to. For an ``Instance``, only its IDs matter."""
 
 
 class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
-    """What an order does to one service."""
+    """The effect of a pull-out or bring-back on one service."""
 
     service_id: str
     instances: int
@@ -55,25 +55,25 @@ class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
     registered: int
     """All registered instances of the service."""
     in_traffic: int
-    """Those that look-ups list after the order."""
+    """Instances that lookups return afterwards."""
 
 
 class Effect(msgspec.Struct, frozen=True):
-    """What an order does."""
+    """The effect of a pull-out or bring-back."""
 
     summary: str
-    """For people: ``3 of 5 instances of orders``."""
+    """Human-readable, such as ``3 of 5 instances of orders``."""
     services: tuple[CoveredService, ...]
 
 
 class Event(msgspec.Struct, frozen=True, rename="camel"):
-    """What happened to an instance, or the order of an operator with its target."""
+    """A change to an instance, or an operator's pull-out or bring-back with its target."""
 
     at: int
     """Unix milliseconds."""
     event: str
-    """``registered``, ``changed``, ``replaced``, ``expired``, ``unregistered``, ``pulled-out`` or ``brought-back``. Of
-    orders ``pull-out`` or ``bring-back``. ``removed``: expired or unregistered under version 0.1.0."""
+    """For instances: ``registered``, ``changed``, ``replaced``, ``expired``, ``unregistered``, ``pulled-out`` or
+    ``brought-back``. For operator actions: ``pull-out`` or ``bring-back``."""
     region_id: str | None = None
     zone_id: str | None = None
     service_id: str | None = None
@@ -83,24 +83,24 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     by: str | None = None
     reason: str | None = None
     address: str | None = None
-    """IP address of the client that asked for it."""
+    """IP address of the client that made the request."""
 
 
 class History(msgspec.Struct, frozen=True, rename="camel"):
-    """The newest events first."""
+    """The result of ``history``: events, newest first."""
 
     events: tuple[Event, ...]
     complete_since: int
     """All changes since this time are known. Unix milliseconds."""
     truncated: bool = False
-    """There are older events."""
+    """True if older events were omitted."""
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self.events)
 
 
 class Reason(msgspec.Struct, frozen=True, rename="camel"):
-    """Why an instance is not there, or not as expected."""
+    """One reason why an instance is missing from lookups, or differs from what is expected."""
 
     code: str
     text: str
@@ -121,11 +121,11 @@ parse_reasons: Parser[tuple[Reason, ...]] = make_parser(_ReasonsResponse, lambda
 def encode_override(
     target: Target, region_id: str | None, by: str, reason: str, until: datetime | None, *, dry_run: bool
 ) -> bytes:
-    """The body of an order. ``region_id``: the default. Raises ``InvalidInput``."""
+    """Encode a pull-out or bring-back. ``region_id`` applies to targets without one. Raises ``InvalidInput``."""
     if not isinstance(target, Target):
         raise InvalidInput("target", f"must be an Instance, Machine, Zone or Group, not {target!r}")
     if isinstance(target, Instance):
-        # The region is a part of its identity, also if it has none.
+        # The region is part of an instance's identity, so an empty one must not default to the client's.
         fields = {
             "service_id": target.service_id,
             "instance_id": target.instance_id,

@@ -1,13 +1,13 @@
-"""Calls by name: ``http://orders/api/7`` goes to an instance of the service ``orders``.
+"""httpx transports that resolve service names: ``http://orders/api/7`` goes to an instance of ``orders``.
 
-- The URL of the instance gives scheme, host and port. Its path comes before the path of the request.
-- ``https://orders`` goes to instances with an ``https`` URL only, ``http://orders`` to any.
-- A URL with a port or an IP address is not a name. It is called directly.
-- If no connection can be made, the request goes to another instance, to each one once at most. So does a GET, HEAD or
-  OPTIONS whose connection broke before the answer. No other request is sent twice.
-- Each attempt to connect may use half of what is left of the connect timeout.
-- ``Host`` is the address of the instance, unless the caller has set another one.
-- Redirects to the same instance go by name again.
+- The instance's URL supplies scheme, host and port. Its path is prepended to the request's path.
+- ``https://orders`` goes only to instances with an ``https`` URL, ``http://orders`` to any.
+- A URL with a port or an IP address is not a service name, and is called directly.
+- A request that cannot connect is retried on other instances, once each. So is a GET, HEAD or OPTIONS whose connection
+  breaks before the response. No other request is sent twice.
+- Each connection attempt may use half of the remaining connect timeout.
+- ``Host`` is the instance's address, unless the caller has set another.
+- Redirects to the same instance are rewritten to the service name.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ SendFunction = Callable[[httpx.Request], Awaitable[httpx.Response]]
 
 
 class ServiceTransport(httpx.BaseTransport):
-    """Transport of an ``httpx.Client`` that calls services by name.
+    """An ``httpx.Client`` transport that calls services by name.
 
-    ``prefer_zone`` and ``strategy`` are those of ``ServiceView.pick``. ``transport`` sends the requests; give an
-    ``httpx.HTTPTransport`` to change certificates, limits or HTTP/2. Closing it does not close ``client``.
+    ``prefer_zone`` and ``strategy`` are passed to ``ServiceView.pick``. ``transport`` sends the requests; pass an
+    ``httpx.HTTPTransport`` to configure certificates, limits or HTTP/2. Closing this transport does not close
+    ``client``.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class ServiceTransport(httpx.BaseTransport):
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
         if os.getpid() != self._pid:
-            self._inherited = self._transport  # of the parent process, which goes on with its connections
+            self._inherited = self._transport  # never closed: the parent still uses its connections
             self._open()
 
         async def follow(service_id: str) -> ServiceView:
@@ -86,7 +87,7 @@ class ServiceTransport(httpx.BaseTransport):
 
 
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
-    """``ServiceTransport`` for ``httpx.AsyncClient``."""
+    """An ``httpx.AsyncClient`` transport that calls services by name. Arguments are as for ``ServiceTransport``."""
 
     def __init__(
         self,
@@ -152,7 +153,7 @@ def _is_address(url: httpx.URL) -> bool:
 
 
 def _may_retry(request: httpx.Request, error: httpx.TransportError) -> bool:
-    """True if nothing was sent, or if a second request does no harm and can be sent again."""
+    """Whether nothing was sent, or the request is safe to repeat and its body can be replayed."""
     if isinstance(error, _NOT_SENT):
         return True
     is_broken = isinstance(error, httpx.NetworkError | httpx.RemoteProtocolError)
@@ -160,7 +161,7 @@ def _may_retry(request: httpx.Request, error: httpx.TransportError) -> bool:
 
 
 def _rewrite_request(request: httpx.Request, instance: Instance, connect_s: float) -> httpx.Request:
-    """The same request to ``instance``. Raises ``httpx.UnsupportedProtocol`` if its URL does not fit."""
+    """Address ``request`` to ``instance``. Raises ``httpx.UnsupportedProtocol`` if the instance has no suitable URL."""
     try:
         base = httpx.URL(instance.url or "")
     except httpx.InvalidURL:
@@ -180,7 +181,8 @@ def _rewrite_request(request: httpx.Request, instance: Instance, connect_s: floa
 
 
 def _rewrite_redirect(response: httpx.Response, sent_to: httpx.URL, original: httpx.URL) -> None:
-    """Let a redirect to the same instance go by name again. Else httpx would drop the credentials of the request."""
+    """Rewrite a redirect to the same instance to the service name. Otherwise httpx would see another origin and drop
+    the request's credentials."""
     with suppress(KeyError, httpx.InvalidURL):
         target = sent_to.join(response.headers["location"])
         prefix = sent_to.raw_path.removesuffix(original.raw_path)
@@ -191,5 +193,5 @@ def _rewrite_redirect(response: httpx.Response, sent_to: httpx.URL, original: ht
 
 
 def _base_path(base: httpx.URL) -> bytes:
-    """The path without query and last slash."""
+    """Return the URL's path without query and trailing slash."""
     return base.raw_path.partition(b"?")[0].rstrip(b"/")

@@ -1,4 +1,4 @@
-"""Live views of services: what an application sees of the tables."""
+"""``ServiceView``: the application's read-only view of a cached service."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
 
 STALE_S = 30.0
-"""A view without news from a node for this long is stale: three long polls."""
+"""A view is stale if no node has confirmed it for this long: three long polls."""
 
 
 class ServiceView:
-    """The instances of one service, kept up to date in the background. Reading it needs no network.
+    """The instances of one service, kept up to date in the background. Reading it makes no request.
 
-    While no node answers, it keeps the last known instances, however long that takes. Threads may share it.
+    During an outage it keeps the last known instances indefinitely. Threads may share it.
     """
 
     def __init__(
@@ -30,7 +30,7 @@ class ServiceView:
         clock: Callable[[], float],
         keep: Callable[[], None],
     ) -> None:
-        """``keep`` makes sure that the table is kept up to date, also in a forked child."""
+        """``keep`` restarts the client's watch loop if it is not running, for example after a fork."""
         self._service = table
         self._services = tables
         self._any_status = any_status
@@ -39,7 +39,6 @@ class ServiceView:
 
     @property
     def service_id(self) -> str:
-        """ID of the service."""
         return self._service.service_id
 
     @property
@@ -64,19 +63,19 @@ class ServiceView:
 
     @property
     def stale(self) -> bool:
-        """True while no node answers: the instances are the last known ones."""
+        """True during an outage, when the instances are the last known ones."""
         return self._services.last_error is not None or self.age_s > STALE_S
 
     def pick(
         self, *, prefer_zone: str | None = None, strategy: Strategy = "round-robin", rule: str | None = None
     ) -> Instance:
-        """Choose an instance that did not fail lately, see ``report_failure``.
+        """Choose an instance that has not failed recently; see ``report_failure``.
 
-        - ``prefer_zone``: one of this zone, if it has any that works.
-        - ``strategy``: ``round-robin``, ``random`` or ``least-recently-failed``. The first two follow the weights: the
-          metadata entry ``weight`` is an integer from 0 to 10,000, and 1 if it is missing.
-        - ``rule``: a route rule of the service. It first chooses a group by its weight, and then an instance of it.
-          Without such a rule, or instances in its groups, all instances are in question.
+        - ``prefer_zone``: choose from this zone if it has a working instance.
+        - ``strategy``: ``round-robin``, ``random`` or ``least-recently-failed``. The first two honour the metadata
+          entry ``weight``, an integer from 0 to 10,000 that defaults to 1.
+        - ``rule``: a route rule of the service, which chooses a group by weight and then an instance in it. If the rule
+          does not exist or its groups are empty, all instances are candidates.
 
         Raises ``NoInstance``.
         """
@@ -94,36 +93,36 @@ class ServiceView:
         tried: Collection[InstanceKey],
         rule: str | None = None,
     ) -> Instance | None:
-        """As ``pick``, but none of ``tried``. None if no other is left."""
+        """Choose an instance like ``pick``, excluding those in ``tried``. Return None if none is left."""
         self._ensure_watcher()
-        table = self._service
-        groups = table.groups.get(canonical(rule)) if rule else None
-        for balancer in ((groups and groups.draw()), table.balancer):
+        service = self._service
+        groups = service.groups.get(canonical(rule)) if rule else None
+        for balancer in ((groups and groups.draw()), service.balancer):
             found = balancer and balancer.pick(
-                strategy, prefer_zone, table.failures, self._clock(), any_status=self._any_status, tried=tried
+                strategy, prefer_zone, service.failures, self._clock(), any_status=self._any_status, tried=tried
             )
             if found:
                 return found
         return None
 
     def report_failure(self, instance: Instance) -> None:
-        """Say that ``instance`` did not answer. ``pick`` avoids it for a second, and longer after each further failure,
-        up to 30 s. If all instances failed, it returns the one whose failure is longest ago."""
+        """Report that ``instance`` did not respond. ``pick`` avoids it for a second, and longer after each further
+        failure, up to 30 s. If all instances have failed, ``pick`` returns the one that failed longest ago."""
         key = key_of(instance)
         if key in self._service.balancer.by_key:
             self._service.failures.report(key, self._clock())
 
     def _explain_no_instance(self) -> str:
-        table = self._service
-        if table.revision is None:
+        service = self._service
+        if service.revision is None:
             why = self._services.last_error or "no node has answered yet"
-            return f"nothing is known of service {table.service_id!r}: {why}"
-        seen = f"as of revision {table.revision}, {self.age_s:.0f} s ago"
-        statuses = Counter(instance.status for instance in table.balancer.by_key.values())
+            return f"nothing is known of service {service.service_id!r}: {why}"
+        seen = f"as of revision {service.revision}, {self.age_s:.0f} s ago"
+        statuses = Counter(instance.status for instance in service.balancer.by_key.values())
         if not statuses:
-            return f"service {table.service_id!r} has no instances, {seen}"
+            return f"service {service.service_id!r} has no instances, {seen}"
         listed = ", ".join(f"{count} {status!r}" for status, count in statuses.items())
-        return f"service {table.service_id!r} has no instance that is up, {seen}; statuses: {listed}"
+        return f"service {service.service_id!r} has no instance that is up, {seen}; statuses: {listed}"
 
     def __repr__(self) -> str:
         return (

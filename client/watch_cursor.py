@@ -1,7 +1,7 @@
-"""State of one watch: the next call, and the event that its answer makes. Pure.
+"""The state machine of one ``watch``. No IO.
 
-A watch remembers one revision. Each long poll asks any working node for the changes after it, so a watch can change
-nodes at any time. It reads all services again in two cases: the node no longer keeps the changes, or the cluster was
+A watch is a cursor at one revision. Each long poll asks any healthy node for the changes after it, so the watch can
+fail over at any time. It reads the services in full again if those changes have been compacted, or if the cluster was
 rebuilt and the revision belongs to the old history.
 """
 
@@ -17,15 +17,15 @@ from artemis.client.results import Services, WatchBookmark, WatchChanges, WatchE
 from artemis.errors import InvalidInput, Unavailable
 
 WAIT_S = 10.0
-"""Default duration of a long poll in seconds. A hanging node is noticed after this plus the read timeout."""
+"""Default duration of a long poll. A hung node is detected after this plus the read timeout."""
 WAIT_S_MAX = 300.0
-"""The longest poll that nodes accept by default. If a node accepts less, the client asks for less."""
+"""The longest poll that nodes accept by default."""
 
 ReadReason = Literal["start", "compacted", "rebuilt"]
 
 
 class WatchCursor:
-    """One watch. Repeat: ``take_pause_s``, ``next_call``, then ``answered``, ``failed`` or ``refused``."""
+    """Loop: ``take_pause_s``, ``next_call``, then ``on_response``, ``on_unavailable`` or ``on_invalid_input``."""
 
     def __init__(
         self, core: ClientCore, services: str | Sequence[str] | None, since: int | None, wait_s: float
@@ -36,27 +36,26 @@ class WatchCursor:
         """
         self._core = core
         self._service_ids = _check_arguments(services, since, wait_s)
-        core.poll(self._service_ids, since or 0, 1)  # refuses more names than a URL can hold
+        core.poll(self._service_ids, since or 0, 1)  # raises if the URL would be too long
         self._revision = since
         self._pause_s = 0.0
         self._wait_ms = max(1, int(wait_s * 1000))
         self._read_reason: ReadReason | None = "start" if since is None else None
-        """Reason to read the services next; None if a poll is next."""
+        """Why the next call is a full read; None if it is a poll."""
 
     def next_call(self) -> Call[WatchResult]:
-        """A read of the services or a long poll."""
         if self._read_reason is not None or self._revision is None:
             return self._core.read_services(self._service_ids)
         return self._core.poll(self._service_ids, self._revision, self._wait_ms)
 
     def take_pause_s(self) -> float:
-        """Seconds to wait before ``next_call``. Refused connections fail at once if the retry budget is used up.
-        Without a pause the watch would try a hundred times per second."""
+        """Return and clear the delay before ``next_call``. Once the retry budget is exhausted, refused connections fail
+        immediately, and the watch would spin without this delay."""
         pause_s, self._pause_s = self._pause_s, 0.0
         return pause_s
 
     def on_response(self, result: WatchResult) -> WatchEvent | None:
-        """The event for the caller, or None if another call is needed first."""
+        """Advance the cursor. Return the event for the caller, or None if another call is needed first."""
         match result:
             case Services():
                 return self._on_state(result)
@@ -68,7 +67,7 @@ class WatchCursor:
                 return None
 
     def on_unavailable(self, error: Unavailable) -> WatchInterrupted:
-        """The event for the caller after a failed call."""
+        """Schedule a retry, and return the event for the caller."""
         self._pause_s = self._core.pause_s()
         if self._revision is not None and self._read_reason is None:
             # The revision may belong to a lost history, which no node will ever reach. A read shows it.
@@ -92,7 +91,7 @@ class WatchCursor:
 
 
 def _check_arguments(services: str | Sequence[str] | None, since: int | None, wait_s: float) -> tuple[str, ...] | None:
-    """The service IDs without duplicates; None for all services. Raises ``InvalidInput``."""
+    """Validate the arguments of ``watch``. Return the distinct service IDs, or None for all services."""
     if since is not None and (isinstance(since, bool) or not isinstance(since, int) or since < 0):
         raise InvalidInput("since", f"must be a revision (0 or higher), not {since!r}")
     if not isinstance(wait_s, int | float) or not 0 < wait_s <= WAIT_S_MAX:

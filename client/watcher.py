@@ -1,7 +1,7 @@
-"""The part of both clients that follows services: one loop in the background keeps all tables up to date.
+"""The background watch loop that keeps the cache of followed services up to date.
 
-A loop that waits for a long poll cannot ask about a new service. Then another one takes over at once, and the first one
-ends with its poll.
+A loop that is blocked in a long poll cannot add a newly followed service to it. A new loop then takes over, and the old
+one exits when its poll returns.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ logger = logging.getLogger("artemis.client")
 
 
 class ServiceWatcher(LeaseKeeper[HttpT, TransportT, RegistrationT]):
-    """A client with a table of each service it follows."""
+    """The client layer behind ``follow``."""
 
     _watcher_token: object = None
-    """Identity of the present loop."""
+    """Identifies the current watch loop. A loop with another token has been superseded."""
 
     @abstractmethod
     def _watcher_is_running(self) -> bool:
-        """True if the latest loop runs, in this process and in an open event loop."""
+        """Whether the current watch loop is alive in this process and, with asyncio, in an open event loop."""
 
     @abstractmethod
     def _start_watcher(self, token: object) -> None:
@@ -37,7 +37,7 @@ class ServiceWatcher(LeaseKeeper[HttpT, TransportT, RegistrationT]):
 
     @abstractmethod
     async def _run_file_io(self, work: Callable[[], None]) -> None:
-        """Do ``work``, which uses files, without holding up the event loop."""
+        """Run ``work`` without blocking the event loop."""
 
     async def _follow(self, service_id: str, any_status: bool) -> ServiceView:
         self._check_usable()
@@ -50,12 +50,13 @@ class ServiceWatcher(LeaseKeeper[HttpT, TransportT, RegistrationT]):
         return ServiceView(cached, self._services, any_status=any_status, clock=self._clock, keep=self._ensure_watcher)
 
     async def _initialize(self, cached: CachedService) -> None:
-        """Read a new service, or wait while somebody else does: a thousand requests may begin with the same one."""
+        """Read a newly followed service, or wait for the caller that is already reading it: a thousand concurrent
+        requests should cause one read."""
         first_read = cached.first_read
         if first_read is not None:
             await self._wait(first_read, self._core.policy.budget_s)
             if cached.first_read is first_read:
-                cached.first_read = None  # its reader was interrupted
+                cached.first_read = None  # the first reader was interrupted
             return
         cached.first_read = first_read = self._event_type()
         try:
@@ -71,7 +72,8 @@ class ServiceWatcher(LeaseKeeper[HttpT, TransportT, RegistrationT]):
             first_read.set()
 
     def _ensure_watcher(self, *, restart: bool = False) -> None:
-        """Start the loop unless it runs. ``restart``: there is a new table, so let no long poll delay its changes."""
+        """Start the watch loop unless it is running. With ``restart``, also replace a loop whose pending poll would
+        delay a new service's changes."""
         self._check_usable()
         if self._watcher_is_running() and not restart:
             return
@@ -103,12 +105,12 @@ class ServiceWatcher(LeaseKeeper[HttpT, TransportT, RegistrationT]):
                 await self._refresh(request, token)
 
     async def _refresh(self, request: CacheRequest, token: object = None) -> None:
-        """Ask and apply the answer, unless another loop than ``token`` runs by then."""
+        """Send ``request`` and update the cache, unless the loop with ``token`` has been superseded meanwhile."""
         try:
             result = await self._read(request.call, self._stopping)
         except ClientClosed:
             return
-        except Exception as exc:  # a custom transport may raise anything, and no view may freeze for it
+        except Exception as exc:  # a custom transport may raise anything, and views must not stop updating
             if token is None and raised_by_signal_handler(exc):
                 raise
             if not isinstance(exc, ArtemisError):

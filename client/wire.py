@@ -1,7 +1,6 @@
-"""The bytes of requests and answers: JSON in camel case, as Artemis 2.x speaks it (``java-http.md`` 2-4, 6).
+"""The wire format: camelCase JSON, as in ``docs/contracts/java-http.md``, sections 2-4 and 6.
 
-Decoding is as lenient as in earlier clients: it ignores unknown fields, and accepts ``"8080"`` as a number.
-``artemis.client.responses`` interprets the decoded answers.
+Decoding is as lenient as in the Java and Rust clients: it ignores unknown fields and accepts ``"8080"`` as a number.
 """
 
 from __future__ import annotations
@@ -23,7 +22,8 @@ MEMBERS_PATH = "/artemis/api/cluster/up-registry-nodes.json"
 
 
 class WireInstance(msgspec.Struct, rename="camel", omit_defaults=True):
-    """An instance in a request or an answer. It begins with the fields of ``Instance``, in their order."""
+    """An instance on the wire. It starts with the fields of ``Instance`` in the same order, which ``to_wire`` relies
+    on."""
 
     service_id: str | None = None
     instance_id: str | None = None
@@ -43,12 +43,12 @@ class WireInstance(msgspec.Struct, rename="camel", omit_defaults=True):
     expected_epoch: int | None = None
     revision: int | None = None
     lease_epoch: int | None = None
-    """Both only in look-ups that request versions."""
+    """Like ``revision``, present only in lookups that request versions."""
     held: bool = False
 
 
 class Precondition(NamedTuple):
-    """Condition of a write: version of the present registration. 0 means that there is none, None that any will do."""
+    """The version that the current registration must have for a write to apply. 0 means none exists; None means any."""
 
     revision: int | None = None
     epoch: int | None = None
@@ -68,20 +68,20 @@ class ResponseStatus(msgspec.Struct, rename="camel"):
 
 
 class BaseResponse(msgspec.Struct, rename="camel"):
-    """Base of all answers. An answer without a status does not come from Artemis, and decoding it fails."""
+    """Base of all responses. Requiring the status rejects bodies that do not come from Artemis."""
 
     response_status: ResponseStatus
 
 
 class SnakeStatus(ResponseStatus):
-    """The same in snake_case."""
+    """Outcome of a request, in snake_case."""
 
     error_code: str | None = msgspec.field(default=None, name="error_code")
     message: str | None = msgspec.field(default=None, name="error_message")
 
 
 class SnakeResponse(BaseResponse):
-    """Base of the answers in snake_case."""
+    """Base of the responses in snake_case."""
 
     response_status: SnakeStatus = msgspec.field(name="response_status")
 
@@ -97,7 +97,7 @@ class WireFailedInstance(msgspec.Struct, rename="camel"):
 
 
 class RegistryResponse(BaseResponse, rename="camel"):
-    """The answer to register, heartbeat and unregister."""
+    """The response to register, heartbeat and unregister."""
 
     failed_instances: list[WireFailedInstance] | None = None
 
@@ -126,13 +126,13 @@ class WireService(msgspec.Struct, rename="camel"):
 
 
 class ServicesResponse(BaseResponse, rename="camel"):
-    """The answer to a look-up and to a list of services."""
+    """The response to a lookup or to a request for all services."""
 
     services: list[WireService] | None = None
 
 
 class WireChange(msgspec.Struct, rename="camel"):
-    """One change in the answer to a watch."""
+    """One change in the response to a watch."""
 
     revision: int
     change_type: Literal["new", "change", "delete", "reload"]
@@ -141,7 +141,7 @@ class WireChange(msgspec.Struct, rename="camel"):
 
 
 class WatchResponse(BaseResponse, rename="camel"):
-    """The changes after the requested revision. ``compacted``: the node no longer keeps them."""
+    """The changes after the requested revision. ``compacted`` means that the node no longer retains them."""
 
     changes: list[WireChange] | None = None
     revision: int = 0
@@ -160,7 +160,7 @@ class _ServiceNode(msgspec.Struct, rename="camel"):
 
 
 class NodesResponse(BaseResponse, rename="camel"):
-    """The nodes that serve now."""
+    """The nodes that are currently serving."""
 
     nodes: list[_ServiceNode] | None = None
 
@@ -169,13 +169,12 @@ _encode = msgspec.json.Encoder().encode
 
 
 def encode_instances(items: Iterable[WriteItem]) -> bytes:
-    """Body of register, heartbeat and unregister. It contains complete instances, because nodes validate them each
+    """Encode a register, heartbeat or unregister request. Instances are sent in full, because nodes validate them each
     time."""
     return _encode({"instances": [to_wire(instance, ttl_ms, expected) for instance, ttl_ms, expected in items]})
 
 
 def encode_lookup(service_ids: Iterable[str], region_id: str | None, zone_id: str | None) -> bytes:
-    """Body of a look-up of some services."""
     configs = [{"serviceId": service_id} for service_id in service_ids]
     return _encode({"discoveryConfigs": configs, "regionId": region_id, "zoneId": zone_id})
 
@@ -186,7 +185,7 @@ def encode_scope(region_id: str | None, zone_id: str | None) -> bytes:
 
 
 def from_wire(wire: WireInstance) -> Instance:
-    """The instance of the model. Missing IDs become empty strings."""
+    """Convert to the model's ``Instance``. Missing IDs become empty strings."""
     return Instance(
         service_id=wire.service_id or "",
         instance_id=wire.instance_id or "",
@@ -205,7 +204,7 @@ def from_wire(wire: WireInstance) -> Instance:
 
 
 def decode_members(response: NodesResponse) -> tuple[Member, ...]:
-    """The members of the model. ``node_id`` is empty from an earlier Artemis server, which does not send it."""
+    """Convert to the model's ``Member``. The Java and Rust servers send no ``node_id``, so it is empty for them."""
     return tuple(
         Member(
             node_id=node.node_id or "",
@@ -218,6 +217,5 @@ def decode_members(response: NodesResponse) -> tuple[Member, ...]:
 
 
 def to_wire(instance: Instance, ttl_ms: int | None = None, expected: Precondition = UNCONDITIONAL) -> WireInstance:
-    """The instance in camel case."""
     fields: list[Any] = [*msgspec.structs.astuple(instance), ttl_ms, expected.revision, expected.epoch]
     return WireInstance(*fields)

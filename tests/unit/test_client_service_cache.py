@@ -226,7 +226,7 @@ def test_an_outage_is_logged_once_for_all_services(caplog: pytest.LogCaptureFixt
 
 
 def test_a_service_is_followed_once_in_any_case() -> None:
-    tables = Story().tables
+    tables = Story().services
     assert tables.get_or_add("Orders") is tables.get_or_add("orders")
 
 

@@ -56,7 +56,7 @@ class Fleet:
         self.call(client.close())
 
     def kill(self, client):
-        client._core.plan.close_all()
+        client._core.scheduler.close_all()
         self.stop(client)
 
     def is_idle(self, client):
