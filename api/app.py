@@ -11,7 +11,7 @@ from starlette.routing import BaseRoute
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.console import urls as console
-from artemis.api.console.site import Site
+from artemis.api.console.site import Console
 from artemis.api.http.application import Application
 from artemis.api.http.auth import authorize
 from artemis.api.http.dependencies import Dependencies
@@ -81,7 +81,7 @@ def create_app(
     _register_collectors(metrics, components, requests)
     routes = [route for protocol in PROTOCOLS for route in protocol(components)]
     routes += openapi_routes()
-    site = Site(deps, sockets.budget) if settings.console else None
+    site = Console(deps, sockets.budget) if settings.console else None
     if site is not None:
         routes += console.routes(site)
     app = Application(

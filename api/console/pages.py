@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import orjson
 
-from artemis.api.console.asking import ROWS_MAX, Api, Refused, Row
+from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
 from artemis.model import canonical
 
 Query = Mapping[str, str]
@@ -19,10 +19,10 @@ HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 WIDTH, HEIGHT = 240, 24
 """Of the picture of a service over the last hour."""
-_STEPS = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1}
-EVENTS = 15
-EVENTS_FOLDED = 200
-"""The newest ones, of which the first page makes at most ``EVENTS`` rows."""
+_COUNT_CHANGES = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1}
+EVENT_ROWS = 15
+OVERVIEW_EVENTS = 200
+"""The newest ones, of which the first page makes at most ``EVENT_ROWS`` rows."""
 TARGETS = {
     "region": "region_id",
     "service": "service_id",
@@ -32,7 +32,7 @@ TARGETS = {
     "group": "group_id",
 }
 """Parts of a target: as the orders of the console name them, and as the API does."""
-EVENTS_CALLED = {
+EVENT_LABELS = {
     "pull-out": "pulled out",
     "bring-back": "brought back",
     "pulled-out": "out of traffic",
@@ -41,7 +41,7 @@ EVENTS_CALLED = {
 """Orders, and what follows for each instance. The other events are words already."""
 
 
-class Shown(NamedTuple):
+class PageContent(NamedTuple):
     """A page: fields of its template, and how to get the same without it."""
 
     fields: Mapping[str, Any]
@@ -51,18 +51,18 @@ class Shown(NamedTuple):
     """After ``/api/``."""
 
     @property
-    def line(self) -> str:
+    def command_line(self) -> str:
         """The command as one types it."""
         return shlex.join(("artemis", *filter(None, self.command)))
 
 
-Page = Callable[[Api, Query], Awaitable[Shown]]
+Page = Callable[[ApiClient, Query], Awaitable[PageContent]]
 
 
-def path_of(path: str, **query: object) -> str:
+def build_url(path: str, **query: object) -> str:
     """A path with those parts of the query that are there: neither None, nor undefined in a template."""
-    given = {name: value for name, value in query.items() if isinstance(value, str | int)}
-    return f"{path}?{urlencode(given)}" if given else path
+    params = {name: value for name, value in query.items() if isinstance(value, str | int)}
+    return f"{path}?{urlencode(params)}" if params else path
 
 
 def target_of(row: Row) -> Row:
@@ -70,14 +70,14 @@ def target_of(row: Row) -> Row:
     return {name: row[field] for name, field in TARGETS.items() if field in row}
 
 
-def state_of(instance: Row) -> str:
+def instance_state(instance: Row) -> str:
     """What matters most of the state of an instance, in the words of ``artemis instances``."""
     if not instance["in_traffic"]:
         return "pulled out"
     return "silent" if instance["held"] else (instance.get("status") or "up").lower()
 
 
-def folded(events: Iterable[Row]) -> list[Row]:
+def collapse_events(events: Iterable[Row]) -> list[Row]:
     """Neighbours that say the same of several instances of a service, within a minute, are one row with a ``count``."""
     rows: list[Row] = []
     for _, same in groupby(events, lambda row: (row["event"], row.get("service_id"), row["at"] // MINUTE_MS)):
@@ -89,128 +89,128 @@ def folded(events: Iterable[Row]) -> list[Row]:
     return rows
 
 
-class Steps(NamedTuple):
+class Sparkline(NamedTuple):
     """A number over the last hour."""
 
     path: str
     """``d`` of the line, in a box of ``WIDTH`` and ``HEIGHT``."""
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
 
-def steps(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> Steps | None:
+def sparkline(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> Sparkline | None:
     """How many instances were registered. ``count``: now. ``events``: the newest first, complete after ``since_ms``.
     None if the number did not change, or only just now."""
     corners = [(now_ms, count)]
     for event in events:
-        step = _STEPS.get(event["event"], 0)
+        step = _COUNT_CHANGES.get(event["event"], 0)
         if step and event["at"] > since_ms:
             corners += [(event["at"], corners[-1][1]), (event["at"], corners[-1][1] - step)]
     if now_ms - corners[-1][0] < MINUTE_MS:
         return None
     corners.append((since_ms, corners[-1][1]))
-    least, most = min(number for _, number in corners), max(number for _, number in corners)
-    scale = (HEIGHT - 4) / (most - least or 1)
+    minimum, maximum = min(number for _, number in corners), max(number for _, number in corners)
+    scale = (HEIGHT - 4) / (maximum - minimum or 1)
     points = [
-        f"{WIDTH * (1 - (now_ms - at) / HOUR_MS):.1f} {HEIGHT - 2 - (number - least) * scale:.1f}"
+        f"{WIDTH * (1 - (now_ms - at) / HOUR_MS):.1f} {HEIGHT - 2 - (number - minimum) * scale:.1f}"
         for at, number in corners
     ]
-    return Steps(f"M{'L'.join(points)}", least, most)
+    return Sparkline(f"M{'L'.join(points)}", minimum, maximum)
 
 
-async def overview(api: Api, _: Query) -> Shown:
+async def overview(api: ApiClient, _: Query) -> PageContent:
     """Is the cluster well? Services of which clients find the smallest part come first."""
     found = await api.read("services", trouble="true", limit=ROWS_MAX)
-    events = await api.read("history", limit=EVENTS_FOLDED)
+    events = await api.read("history", limit=OVERVIEW_EVENTS)
     troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] or 1))
-    fields = {"troubled": troubled, "more": "next" in found, "events": folded(events["events"])[:EVENTS]}
-    return Shown(fields, ("status",), "status/report")
+    fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
+    return PageContent(fields, ("status",), "status/report")
 
 
-async def services(api: Api, query: Query) -> Shown:
+async def services(api: ApiClient, query: Query) -> PageContent:
     """Services by name."""
-    asked = {"text": query.get("text"), "trouble": query.get("trouble")}
-    found = await api.read("services", **asked, after=query.get("after"))
-    return Shown({"found": found}, ("services", query.get("text", "")), path_of("services", **asked))
+    params = {"text": query.get("text"), "trouble": query.get("trouble")}
+    found = await api.read("services", **params, after=query.get("after"))
+    return PageContent({"found": found}, ("services", query.get("text", "")), build_url("services", **params))
 
 
-async def service(api: Api, query: Query) -> Shown:
+async def service(api: ApiClient, query: Query) -> PageContent:
     """One service with its instances and its last changes."""
     name, text = query.get("id", ""), query.get("text")
     if not name:
-        raise Refused(HTTPStatus.NOT_FOUND, "There is no service without a name.")
+        raise ConsoleError(HTTPStatus.NOT_FOUND, "There is no service without a name.")
     before = orjson.dumps([canonical(name)[:-1]]).decode()  # else others that contain its name may fill the list
     hour_ago_ms = api.now_ms - HOUR_MS
     trouble = query.get("trouble")
     # One after the other: each may fill a turn of the event loop.
     found = await api.read("instances", service=name, text=text, trouble=trouble, after=query.get("after"))
-    alike = await api.read("services", text=name, after=before, limit=ROWS_MAX)
-    history = await api.read("history", service=name, limit=EVENTS)
-    lately = await api.read("history", service=name, since=hour_ago_ms, limit=ROWS_MAX)
-    row = next((row for row in alike["services"] if canonical(row["service_id"]) == canonical(name)), None)
-    events = lately["events"]
-    since_ms = max(hour_ago_ms, lately["complete_since"], events[-1]["at"] if len(events) == ROWS_MAX else 0)
+    similar = await api.read("services", text=name, after=before, limit=ROWS_MAX)
+    history = await api.read("history", service=name, limit=EVENT_ROWS)
+    last_hour = await api.read("history", service=name, since=hour_ago_ms, limit=ROWS_MAX)
+    row = next((row for row in similar["services"] if canonical(row["service_id"]) == canonical(name)), None)
+    events = last_hour["events"]
+    since_ms = max(hour_ago_ms, last_hour["complete_since"], events[-1]["at"] if len(events) == ROWS_MAX else 0)
     fields = {
         "name": name if row is None else row["service_id"],
         "row": row,
         "found": found,
         "events": history["events"],
-        "steps": steps(0 if row is None else row["registered"], events, since_ms, api.now_ms),
+        "steps": sparkline(0 if row is None else row["registered"], events, since_ms, api.now_ms),
         # A service with a past is not misspelled.
         "reasons": () if row or history["events"] else (await api.read("why", service=name, instance="-"))["reasons"],
     }
-    return Shown(fields, ("describe", name), path_of("instances", service=name, text=text, trouble=trouble))
+    return PageContent(fields, ("describe", name), build_url("instances", service=name, text=text, trouble=trouble))
 
 
-async def find(api: Api, query: Query) -> Shown:
+async def find(api: ApiClient, query: Query) -> PageContent:
     """Instances of all services by address, machine or id."""
     text = query.get("text", "").strip()
     found = await api.read("instances", text=text, after=query.get("after")) if text else None
-    return Shown({"text": text, "found": found}, ("find", text or "TEXT"), path_of("instances", text=text))
+    return PageContent({"text": text, "found": found}, ("find", text or "TEXT"), build_url("instances", text=text))
 
 
-async def why(api: Api, query: Query) -> Shown:
+async def why(api: ApiClient, query: Query) -> PageContent:
     """Why is an instance not there?"""
     names = ("service", "instance", "ip", "region", "zone")
-    asked = {name: text for name in names if (text := query.get(name, "").strip())}
-    is_asked = "ip" in asked or {"service", "instance"} <= asked.keys()
-    found = await api.read("why", **asked) if is_asked else None
-    options = (f"--{name}={asked[name]}" for name in names[2:] if name in asked)
-    command = ("why", asked.get("service", ""), asked.get("instance", ""), *options)
-    return Shown({"found": found}, command, path_of("why", **asked) if is_asked else "")
+    params = {name: text for name in names if (text := query.get(name, "").strip())}
+    is_complete = "ip" in params or {"service", "instance"} <= params.keys()
+    found = await api.read("why", **params) if is_complete else None
+    options = (f"--{name}={params[name]}" for name in names[2:] if name in params)
+    command = ("why", params.get("service", ""), params.get("instance", ""), *options)
+    return PageContent({"found": found}, command, build_url("why", **params) if is_complete else "")
 
 
-async def history(api: Api, query: Query) -> Shown:
+async def history(api: ApiClient, query: Query) -> PageContent:
     """What happened, and who did it."""
-    asked = {name: text for name in ("service", "instance") if (text := query.get(name, "").strip())}
-    found = await api.read("history", **asked, limit=200)
-    return Shown({"found": found}, ("history", *asked.values()), path_of("history", **asked))
+    params = {name: text for name in ("service", "instance") if (text := query.get(name, "").strip())}
+    found = await api.read("history", **params, limit=200)
+    return PageContent({"found": found}, ("history", *params.values()), build_url("history", **params))
 
 
-async def traffic(api: Api, query: Query) -> Shown:
+async def traffic(api: ApiClient, query: Query) -> PageContent:
     """What is out of traffic, and where the rest goes."""
     service = query.get("service", "").strip()
     found = await api.read("traffic", service=service)
     out = [(target_of(row), row["orders"]) for row in found["out"]]
-    path = path_of("traffic", service=service or None)
-    return Shown({"out": out, "found": found}, ("traffic", service), path)
+    path = build_url("traffic", service=service or None)
+    return PageContent({"out": out, "found": found}, ("traffic", service), path)
 
 
-async def members(_api: Api, _: Query) -> Shown:
+async def members(_api: ApiClient, _: Query) -> PageContent:
     """Who belongs to the cluster, and who leads it. Every page is given that report."""
-    return Shown({}, ("member", "list"), "status/report")
+    return PageContent({}, ("member", "list"), "status/report")
 
 
-async def tokens(api: Api, _: Query) -> Shown:
+async def tokens(api: ApiClient, _: Query) -> PageContent:
     """Who may do what."""
-    return Shown({"tokens": (await api.read("tokens"))["tokens"]}, ("token", "list"), "tokens")
+    return PageContent({"tokens": (await api.read("tokens"))["tokens"]}, ("token", "list"), "tokens")
 
 
-async def listeners(api: Api, query: Query) -> Shown:
+async def listeners(api: ApiClient, query: Query) -> PageContent:
     """Who listens to changes."""
     service = query.get("service", "").strip() or None
     found = await api.read("status/listeners", service=service)
-    return Shown({"found": found}, ("listeners", service or ""), path_of("status/listeners", service=service))
+    return PageContent({"found": found}, ("listeners", service or ""), build_url("status/listeners", service=service))
 
 
 PAGES: Mapping[str, Page] = {

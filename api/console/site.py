@@ -16,10 +16,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from artemis.api.console.asking import Api, Refused, Row
-from artemis.api.console.live import Live
-from artemis.api.console.orders import ORDERS, ask_order, carry_out
-from artemis.api.console.pages import EVENTS_CALLED, HEIGHT, PAGES, WIDTH, Shown, path_of, state_of
+from artemis.api.console.actions import ACTIONS, perform_action, preview_action
+from artemis.api.console.api_client import ApiClient, ConsoleError, Row
+from artemis.api.console.live import ChangeNotifier
+from artemis.api.console.pages import EVENT_LABELS, HEIGHT, PAGES, WIDTH, PageContent, build_url, instance_state
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.server.arrivals import CERTIFICATE
@@ -34,11 +34,11 @@ COOKIE_SECONDS: Final = 12 * 3600
 SECRET_CHARACTERS_MAX: Final = 200
 FORM_BYTES_MAX: Final = 16 * 1024
 FORM_FIELDS_MAX: Final = 50
-SHARED_SECONDS: Final = 0.5
-SHARED_MAX: Final = 32
-HERE: Final = Path(__file__).parent
-KINDS: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
-AS_JSON: Final = frozenset(
+RENDER_CACHE_SECONDS: Final = 0.5
+RENDER_CACHE_ENTRIES: Final = 32
+PACKAGE_DIR: Final = Path(__file__).parent
+MEDIA_TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+JSON_PATHS: Final = frozenset(
     f"api/{path}"
     for path in (
         "services",
@@ -63,18 +63,20 @@ HEADERS: Final = {
 """Of each answer: nothing from other hosts, and no script or style inside a page."""
 
 
-class Site:
+class Console:
     """Serves everything below ``/ui/``."""
 
     def __init__(self, deps: Dependencies, streams: Budget) -> None:
         """``streams``: how many clients may listen for changes."""
-        self.live = Live(deps.node)
+        self.live = ChangeNotifier(deps.node)
         self._now_ms = deps.layer.clock.now_ms
         self._client_of = deps.budgets.client_of
         self._streams = streams
         self._compressor = Compressor()
-        self._shared: dict[tuple[object, ...], asyncio.Future[bytes]] = {}
-        self._files = {path.name: path.read_bytes() for path in (HERE / "static").iterdir() if path.suffix in KINDS}
+        self._renders: dict[tuple[object, ...], asyncio.Future[bytes]] = {}
+        self._files = {
+            path.name: path.read_bytes() for path in (PACKAGE_DIR / "static").iterdir() if path.suffix in MEDIA_TYPES
+        }
         self._templates: dict[str, Template] = {}
         self._compiling = asyncio.Lock()
 
@@ -86,29 +88,29 @@ class Site:
         async with self._compiling:
             if not self._templates:
                 # At the first request: many nodes are never asked. It takes 90 ms.
-                self._templates = await asyncio.to_thread(self._compiled)
+                self._templates = await asyncio.to_thread(self._compile_templates)
         try:
             response = await self._serve(request)
-        except Refused as refused:
-            response = await self._refuse(request, refused)
+        except ConsoleError as error:
+            response = await self._error_page(request, error)
         except ClientDisconnect:
             return  # within a form: nothing was done, and nobody is left to tell
         await response(scope, receive, send)
 
-    def _compiled(self) -> dict[str, Template]:
+    def _compile_templates(self) -> dict[str, Template]:
         """All templates by file name."""
         from jinja2 import Environment, FileSystemLoader
 
-        made = Environment(
-            loader=FileSystemLoader(HERE / "templates"), autoescape=True, lstrip_blocks=True, auto_reload=False
+        environment = Environment(
+            loader=FileSystemLoader(PACKAGE_DIR / "templates"), autoescape=True, lstrip_blocks=True, auto_reload=False
         )
-        made.filters |= {"time": self._time, "duration": duration, "state": state_of, "link": is_link}
-        made.filters |= {"count": "{:,}".format, "event": lambda name: EVENTS_CALLED.get(name, name)}
-        made.globals |= {"url": path_of, "static": self._static}
-        return {name: made.get_template(name) for name in made.list_templates()}
+        environment.filters |= {"time": self._time, "duration": duration, "state": instance_state, "link": is_link}
+        environment.filters |= {"count": "{:,}".format, "event": lambda name: EVENT_LABELS.get(name, name)}
+        environment.globals |= {"url": build_url, "static": self._static}
+        return {name: environment.get_template(name) for name in environment.list_templates()}
 
     async def _serve(self, request: Request) -> Response:
-        """Raises ``Refused``."""
+        """Raises ``ConsoleError``."""
         name, query = request.url.path.removeprefix(ROOT), request.query_params
         if name.startswith("static/"):
             return self._file(name.removeprefix("static/"))
@@ -116,22 +118,22 @@ class Site:
         if request.method == "POST":
             return await self._post(request, api, name)
         if request.method not in ("GET", "HEAD"):
-            raise Refused(HTTPStatus.METHOD_NOT_ALLOWED, f"{request.method}: must be GET or POST")
+            raise ConsoleError(HTTPStatus.METHOD_NOT_ALLOWED, f"{request.method}: must be GET or POST")
         if name == "log-in":  # where a browser is after a wrong token
             return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
-        if name in AS_JSON:
+        if name in JSON_PATHS:
             found = await api.read(name.removeprefix("api/"), **dict(query))
             return Response(orjson.dumps(found, option=orjson.OPT_INDENT_2), 200, HEADERS, "application/json")
         report = await api.read("status/report")
-        if name in ORDERS:
+        if name in ACTIONS:
             return await self._respond(
-                request, self._render(request, report, "order", await ask_order(api, name, query))
+                request, self._render(request, report, "order", await preview_action(api, name, query))
             )
         if name not in PAGES:
-            raise Refused(HTTPStatus.NOT_FOUND, f"There is no page {request.url.path!r}.")
+            raise ConsoleError(HTTPStatus.NOT_FOUND, f"There is no page {request.url.path!r}.")
         return await self._respond(request, await self._page(request, api, name, report))
 
-    async def _page(self, request: Request, api: Api, name: str, report: Row) -> bytes:
+    async def _page(self, request: Request, api: ApiClient, name: str, report: Row) -> bytes:
         """The page. After a change, all who look at it ask for it: they share it."""
         page, state = PAGES[name], self.live.state()
 
@@ -141,14 +143,14 @@ class Site:
         # Whoever has the same rights: by token, certificate or address.
         client = request.client.host if request.client is not None else None
         key = f"{state} {request.url}", request.cookies.get(COOKIE), client, tuple(request.scope.get(CERTIFICATE, ()))
-        if key not in self._shared:
-            if len(self._shared) == SHARED_MAX:
+        if key not in self._renders:
+            if len(self._renders) == RENDER_CACHE_ENTRIES:
                 return await render()
-            self._shared[key] = asyncio.ensure_future(render())
-            asyncio.get_running_loop().call_later(SHARED_SECONDS, self._shared.pop, key)
-        return await asyncio.shield(self._shared[key])
+            self._renders[key] = asyncio.ensure_future(render())
+            asyncio.get_running_loop().call_later(RENDER_CACHE_SECONDS, self._renders.pop, key)
+        return await asyncio.shield(self._renders[key])
 
-    def _render(self, request: Request, report: Row, template: str, shown: Shown, state: str = "") -> bytes:
+    def _render(self, request: Request, report: Row, template: str, shown: PageContent, state: str = "") -> bytes:
         """``state``: that of the node, for pages that follow it."""
         query = request.query_params
         text = self._templates[f"{template}.html"].render(
@@ -158,9 +160,9 @@ class Site:
             state=state,
             query=query,
             page=template,
-            here=getattr(request.state, "next", None) or _address_of(request),
+            here=getattr(request.state, "next", None) or _return_url(request),
             has_token=COOKIE in request.cookies,
-            done=ORDERS.get(query.get("done", "")),
+            done=ACTIONS.get(query.get("done", "")),
             now_ms=self._now_ms(),
             box=(WIDTH, HEIGHT),
         )
@@ -173,40 +175,40 @@ class Site:
             body = await self._compressor.compressed(body)
         return Response(body, status, headers, "text/html")
 
-    async def _refuse(self, request: Request, refused: Refused) -> Response:
+    async def _error_page(self, request: Request, error: ConsoleError) -> Response:
         """The page that says why. It shows nothing of the registry that its reader may not see."""
         try:
             report = await self._api(request).read("status/report")
-        except Refused:
+        except ConsoleError:
             report = {}
-        template = "log_in" if refused.status == HTTPStatus.UNAUTHORIZED else "refused"
-        body = self._render(request, report, template, Shown({"message": refused.message}))
-        return await self._respond(request, body, refused.status)
+        template = "log_in" if error.status == HTTPStatus.UNAUTHORIZED else "refused"
+        body = self._render(request, report, template, PageContent({"message": error.message}))
+        return await self._respond(request, body, error.status)
 
-    async def _post(self, request: Request, api: Api, name: str) -> Response:
-        if is_foreign(request.headers):
-            raise Refused(HTTPStatus.FORBIDDEN, "Another web page has sent this form. Nothing was changed.")
-        form = await _form(request)
+    async def _post(self, request: Request, api: ApiClient, name: str) -> Response:
+        if is_cross_site(request.headers):
+            raise ConsoleError(HTTPStatus.FORBIDDEN, "Another web page has sent this form. Nothing was changed.")
+        form = await _read_form(request)
         if name == "log-in":
             return await self._log_in(request, form.get("token", "").strip(), form.get("next", ""))
         if name == "log-out":
             response = RedirectResponse(ROOT, HTTPStatus.SEE_OTHER, HEADERS)
             response.delete_cookie(COOKIE, ROOT)
             return response
-        if name not in ORDERS:
-            raise Refused(HTTPStatus.NOT_FOUND, f"{request.url.path} takes no forms.")
-        return RedirectResponse(ROOT + await carry_out(api, name, form), HTTPStatus.SEE_OTHER, HEADERS)
+        if name not in ACTIONS:
+            raise ConsoleError(HTTPStatus.NOT_FOUND, f"{request.url.path} takes no forms.")
+        return RedirectResponse(ROOT + await perform_action(api, name, form), HTTPStatus.SEE_OTHER, HEADERS)
 
     async def _log_in(self, request: Request, secret: str, page: str) -> Response:
         """Keep the token in a cookie that no script can read, and no other site can use."""
         request.state.next = page
         if not (secret.isascii() and secret.isprintable() and 0 < len(secret) <= SECRET_CHARACTERS_MAX):
-            raise Refused(HTTPStatus.UNAUTHORIZED, "this is no token")
+            raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is no token")
         try:
             # Tokens are always checked there.
-            await Api(request.app, request.scope, secret, self._now_ms()).read("tokens")
-        except Refused as refused:
-            if refused.status != HTTPStatus.FORBIDDEN:  # then it is valid, but not an administrator's
+            await ApiClient(request.app, request.scope, secret, self._now_ms()).read("tokens")
+        except ConsoleError as error:
+            if error.status != HTTPStatus.FORBIDDEN:  # then it is valid, but not an administrator's
                 raise
         response = RedirectResponse(ROOT + page.removeprefix(ROOT).lstrip("/\\"), HTTPStatus.SEE_OTHER, HEADERS)
         secure = request.url.scheme == "https"
@@ -228,14 +230,14 @@ class Site:
         finally:
             self._streams.give(client)
 
-    def _api(self, request: Request, seen: str = "") -> Api:
-        return Api(request.app, request.scope, request.cookies.get(COOKIE), self._now_ms(), seen)
+    def _api(self, request: Request, seen: str = "") -> ApiClient:
+        return ApiClient(request.app, request.scope, request.cookies.get(COOKIE), self._now_ms(), seen)
 
     def _file(self, name: str) -> Response:
         if name not in self._files:
-            raise Refused(HTTPStatus.NOT_FOUND, f"There is no file {name!r}.")
+            raise ConsoleError(HTTPStatus.NOT_FOUND, f"There is no file {name!r}.")
         headers = {**HEADERS, "cache-control": "max-age=31536000, immutable"}
-        return Response(self._files[name], 200, headers, KINDS[Path(name).suffix])
+        return Response(self._files[name], 200, headers, MEDIA_TYPES[Path(name).suffix])
 
     def _static(self, name: str) -> str:
         """The URL of a file. Another content has another one, because browsers keep files for ever."""
@@ -260,7 +262,7 @@ def is_link(url: str | None) -> bool:
     return (url or "").lower().startswith(("http://", "https://"))
 
 
-def is_foreign(headers: Mapping[str, str]) -> bool:
+def is_cross_site(headers: Mapping[str, str]) -> bool:
     """Whether the page of another site sent a form. Programs send what they like, but have no cookie of others."""
     site = headers.get("sec-fetch-site")
     if site is not None:
@@ -269,20 +271,20 @@ def is_foreign(headers: Mapping[str, str]) -> bool:
     return origin is not None and origin.partition("://")[2] != headers.get("host")
 
 
-def _address_of(request: Request) -> str:
+def _return_url(request: Request) -> str:
     """The page, or the one with the form that was sent."""
     url = str(request.url) if request.method != "POST" else request.headers.get("referer", "")
     return "/" + url.partition("://")[2].partition("/")[2]
 
 
-async def _form(request: Request) -> dict[str, str]:
-    """Raises ``Refused``."""
+async def _read_form(request: Request) -> dict[str, str]:
+    """Raises ``ConsoleError``."""
     body = b""
     async for part in request.stream():
         body += part
         if len(body) > FORM_BYTES_MAX:
-            raise Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {FORM_BYTES_MAX} bytes.")
+            raise ConsoleError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {FORM_BYTES_MAX} bytes.")
     try:
         return dict(parse_qsl(body.decode("latin-1"), keep_blank_values=True, max_num_fields=FORM_FIELDS_MAX))
     except ValueError as exc:
-        raise Refused(HTTPStatus.BAD_REQUEST, f"A form has at most {FORM_FIELDS_MAX} fields.") from exc
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"A form has at most {FORM_FIELDS_MAX} fields.") from exc

@@ -9,12 +9,12 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount
 
-from artemis.api.console.site import HEADERS, ROOT, Site
+from artemis.api.console.site import HEADERS, ROOT, Console
 from artemis.api.http.errors import not_found
 from artemis.api.http.routing import ProtectedRoute
 
 
-def routes(site: Site) -> Iterator[BaseRoute]:
+def routes(site: Console) -> Iterator[BaseRoute]:
     yield Mount(ROOT, routes=[ProtectedRoute("/{page:path}", site, permission=None)])
     for path in ("/", ROOT.removesuffix("/")):
         yield ProtectedRoute(path, _redirect, permission=None, methods=("GET", "POST", "PUT", "PATCH", "DELETE"))

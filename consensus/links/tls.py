@@ -39,7 +39,7 @@ class LinkTls:
         """
         if self.mode == "off":
             return protocol
-        connection = _EitherConnection(self.certificates.current.listener, protocol, failed)
+        connection = _OptionalTlsConnection(self.certificates.current.listener, protocol, failed)
         connection.opened = opened
         return connection
 
@@ -50,7 +50,7 @@ class LinkTls:
         return TlsConnection(self.certificates.current.dialer, protocol, failed, server_side=False)
 
 
-class _EitherConnection(TlsConnection):
+class _OptionalTlsConnection(TlsConnection):
     """Is plain if its first byte is not that of TLS."""
 
     opened: Callable[[], None]
@@ -65,9 +65,9 @@ class _EitherConnection(TlsConnection):
             super().data_received(data)
 
     def _receive(self, data: bytes) -> None:
-        was_open = self._is_open
+        was_open = self._handshake_done
         super()._receive(data)
-        if self._is_open and not was_open:
+        if self._handshake_done and not was_open:
             self.opened()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

@@ -16,13 +16,13 @@ from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
 """Largest content of a TLS record. OpenSSL's buffers keep the size of the largest piece that they held."""
-TURN_BYTES: Final = 512 * 1024
+CHUNK_BYTES: Final = 512 * 1024
 """Bytes of a long answer that are encrypted in one turn of the event loop."""
 
-Later = Callable[[Callable[[], None]], Callable[[], None]]
+Defer = Callable[[Callable[[], None]], Callable[[], None]]
 """Calls a function in a later turn of the event loop. Returns the function that cancels this."""
 
-_NOBODY: Final = asyncio.Protocol()
+_CLOSED_PROTOCOL: Final = asyncio.Protocol()
 
 
 def explained(error: ssl.SSLError) -> str:
@@ -43,7 +43,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         protocol: asyncio.BaseProtocol,
         failed: Callable[[ssl.SSLError], None],
         *,
-        later: Later | None = None,
+        later: Defer | None = None,
         server_side: bool = True,
     ) -> None:
         super().__init__()
@@ -53,21 +53,21 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._context = context
         self._server_side = server_side
         self._protocol = cast(asyncio.Protocol, protocol)
-        self._failed = failed
-        self._later = later
+        self._on_error = failed
+        self._defer = later
         """None once the handshake has begun."""
-        self._cancel: Callable[[], None] | None = None
-        self._hello = b""
-        self._early: list[bytes] = []
+        self._cancel_deferred: Callable[[], None] | None = None
+        self._client_hello = b""
+        self._pending_writes: list[bytes] = []
         self._unsent: deque[memoryview] = deque()
         """The rest of a long answer, and what was written after it. The protocol is paused while there is some."""
-        self._is_full = False
+        self._tcp_paused = False
         """The TCP transport wants no more bytes for now."""
-        self._closes = False
+        self._close_when_sent = False
         """The connection ends after ``_unsent``."""
-        self._is_open = False
+        self._handshake_done = False
         """The handshake is done."""
-        self._at_end = False
+        self._eof = False
         """The other end sends nothing more."""
 
     # The protocol of the TCP transport
@@ -76,23 +76,23 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._tcp = cast(asyncio.Transport, transport)  # uvloop's transport has another base class
         self._protocol.connection_made(self)
         if not self._server_side:
-            self._shake_hands()
+            self._try_handshake()
             self._flush()
 
     def data_received(self, data: bytes) -> None:
-        if self._later is not None:
+        if self._defer is not None:
             # Only the first bytes wait. A request may come with the last ones of the handshake, and must not grow old.
             # Reading goes on, to notice a client that leaves meanwhile.
-            if not self._hello:
-                self._cancel = self._later(self._begin)
-            self._hello += data
-            if len(self._hello) > RECORD_BYTES:
+            if not self._client_hello:
+                self._cancel_deferred = self._defer(self._start_handshake)
+            self._client_hello += data
+            if len(self._client_hello) > RECORD_BYTES:
                 self._tcp.pause_reading()
-        elif not self._at_end:
+        elif not self._eof:
             self._receive(data)
 
-    def _begin(self) -> None:
-        data, self._hello, self._later, self._cancel = self._hello, b"", None, None
+    def _start_handshake(self) -> None:
+        data, self._client_hello, self._defer, self._cancel_deferred = self._client_hello, b"", None, None
         if not self._tcp.is_closing():
             self._tcp.resume_reading()
             self._receive(data)
@@ -103,28 +103,28 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         try:
             for start in range(0, len(data), RECORD_BYTES):
                 self._incoming.write(data if len(data) <= RECORD_BYTES else data[start : start + RECORD_BYTES])
-                if self._is_open or self._shake_hands():
+                if self._handshake_done or self._try_handshake():
                     ended = ended or self._read(parts)
         except ssl.SSLError as exc:
             self._flush()  # the alert, which tells the other end why
-            self._failed(exc)
+            self._on_error(exc)
             self._tcp.close()
             return
         self._flush()
         if parts:
             self._deliver(parts[0] if len(parts) == 1 else b"".join(parts))
         if ended:
-            self._end()
+            self._on_eof()
 
-    def _shake_hands(self) -> bool:
+    def _try_handshake(self) -> bool:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
-        self._is_open = True
-        for data in self._early:
+        self._handshake_done = True
+        for data in self._pending_writes:
             self.write(data)
-        self._early.clear()
+        self._pending_writes.clear()
         return True
 
     def _read(self, parts: list[bytes]) -> bool:
@@ -151,34 +151,34 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             data = data[len(part) :]
 
     def eof_received(self) -> bool:
-        if self._later is not None:
+        if self._defer is not None:
             self._tcp.close()
-        elif not self._at_end:
-            self._end()
+        elif not self._eof:
+            self._on_eof()
         return True
 
-    def _end(self) -> None:
-        self._at_end = True
+    def _on_eof(self) -> None:
+        self._eof = True
         if not self._protocol.eof_received():
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         # The two refer to each other. Both would stay in memory until a full garbage collection.
         protocol = self._protocol
-        self._protocol, self._later = _NOBODY, None
+        self._protocol, self._defer = _CLOSED_PROTOCOL, None
         self._unsent.clear()
-        if self._cancel is not None:
-            self._cancel()
-            self._cancel = None
+        if self._cancel_deferred is not None:
+            self._cancel_deferred()
+            self._cancel_deferred = None
         protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        self._is_full = True
+        self._tcp_paused = True
         if not self._unsent:
             self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._is_full = False
+        self._tcp_paused = False
         if self._unsent:
             asyncio.get_running_loop().call_soon(self._send_more)
         else:
@@ -187,8 +187,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     # The transport of the protocol
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._is_open:
-            self._early.append(bytes(data))
+        if not self._handshake_done:
+            self._pending_writes.append(bytes(data))
         elif self._unsent:
             self._unsent.append(memoryview(bytes(data)))
         else:
@@ -197,30 +197,34 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
         """A long answer is encrypted as the client reads it: 40 MB at once take 0.2 s, and three copies."""
         pieces = list(list_of_data)
-        if not (self._server_side and self._is_open) or self.is_closing() or sum(map(len, pieces)) <= TURN_BYTES:
+        if (
+            not (self._server_side and self._handshake_done)
+            or self.is_closing()
+            or sum(map(len, pieces)) <= CHUNK_BYTES
+        ):
             self.write(b"".join(pieces))
             return
-        is_paused = self._is_full or bool(self._unsent)
+        is_paused = self._tcp_paused or bool(self._unsent)
         self._unsent.extend(memoryview(bytes(piece)) for piece in pieces)
         if not is_paused:
             asyncio.get_running_loop().call_soon(self._send_more)
             self._protocol.pause_writing()
 
     def _send_more(self) -> None:
-        if self._is_full or not self._unsent or self._tcp.is_closing():
+        if self._tcp_paused or not self._unsent or self._tcp.is_closing():
             return
         part = bytearray()
-        while len(self._unsent) > 1 and len(part) + len(self._unsent[0]) <= TURN_BYTES:
+        while len(self._unsent) > 1 and len(part) + len(self._unsent[0]) <= CHUNK_BYTES:
             part += self._unsent.popleft()
-        room, last = TURN_BYTES - len(part), self._unsent[0]
+        room, last = CHUNK_BYTES - len(part), self._unsent[0]
         self._send(part + last[:room])  # while ``last`` is still there, so that the protocol is not paused twice
         self._unsent.popleft()
         if len(last) > room:
             self._unsent.appendleft(last[room:])
             asyncio.get_running_loop().call_soon(self._send_more)
-        elif self._closes:
+        elif self._close_when_sent:
             self.close()
-        elif not self._is_full:
+        elif not self._tcp_paused:
             self._protocol.resume_writing()
 
     def _send(self, data: bytes | bytearray | memoryview) -> None:
@@ -243,7 +247,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     def close(self) -> None:
         if self._unsent:
-            self._closes = self._at_end = True
+            self._close_when_sent = self._eof = True
         elif not self._tcp.is_closing():
             with suppress(ssl.SSLError):  # it would wait for the other end to say the same
                 self._tls.unwrap()
@@ -254,7 +258,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._tcp.abort()
 
     def is_closing(self) -> bool:
-        return self._closes or self._tcp.is_closing()
+        return self._close_when_sent or self._tcp.is_closing()
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast(asyncio.Protocol, protocol)

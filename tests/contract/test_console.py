@@ -314,17 +314,17 @@ def test_forms_of_other_sites_change_nothing(headers: dict[str, str], status: in
 
 
 def test_without_fetch_metadata_the_origin_of_a_form_decides() -> None:
-    assert site.is_foreign({"origin": "http://evil.test", "host": "node.test"})
-    assert site.is_foreign({"origin": "null", "host": "node.test"})
-    assert not site.is_foreign({"origin": "https://node.test", "host": "node.test"})
-    assert not site.is_foreign({"host": "node.test"})
+    assert site.is_cross_site({"origin": "http://evil.test", "host": "node.test"})
+    assert site.is_cross_site({"origin": "null", "host": "node.test"})
+    assert not site.is_cross_site({"origin": "https://node.test", "host": "node.test"})
+    assert not site.is_cross_site({"host": "node.test"})
 
 
 def test_open_pages_hear_of_changes_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "LOOK_SECONDS", 3600)
+    monkeypatch.setattr(live, "POLL_SECONDS", 3600)
     console = Console()
     console.register()
-    following = live.Live(console.node)
+    following = live.ChangeNotifier(console.node)
 
     async def story() -> None:
         first = following.state()
@@ -350,13 +350,13 @@ def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> Non
     console = Console()
     console.register()
     rendered: list[str] = []
-    render = site.Site._render
+    render = site.Console._render
 
-    def counted(self: site.Site, *arguments: Any) -> bytes:
+    def counted(self: site.Console, *arguments: Any) -> bytes:
         rendered.append(arguments[2])
         return render(self, *arguments)
 
-    monkeypatch.setattr(site.Site, "_render", counted)
+    monkeypatch.setattr(site.Console, "_render", counted)
 
     async def story() -> None:
         asked = [console.api.sending("GET", "/ui/services", content=None, headers={}) for _ in range(20)]

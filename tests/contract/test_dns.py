@@ -25,8 +25,8 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.protocols.common.targets import LeftOut
-from artemis.api.protocols.dns.lookups import Lookups
-from artemis.api.protocols.dns.messages import Questions
+from artemis.api.protocols.dns.messages import QueryBatch
+from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.dns.server import serve
 from artemis.api.service.filters import DiscoveryFilters
@@ -280,7 +280,7 @@ def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest
     async def run() -> None:
         near, far = socket.socketpair()
         reader, writer = await asyncio.open_unix_connection(sock=far)
-        lookups = Lookups(reader, writer, Questions)
+        lookups = NodeClient(reader, writer, QueryBatch)
         async with asyncio.timeout(10):
             running = asyncio.ensure_future(lookups.run())
             await asyncio.sleep(0)
@@ -290,7 +290,7 @@ def test_it_ends_with_its_node_which_may_start_again_at_once(monkeypatch: pytest
             writer.close()
             await writer.wait_closed()
 
-    monkeypatch.setattr("artemis.api.protocols.dns.lookups.REPORT_SECONDS", 1e6)
+    monkeypatch.setattr("artemis.api.protocols.dns.node_client.REPORT_SECONDS", 1e6)
     asyncio.run(run())
 
 

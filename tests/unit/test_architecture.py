@@ -138,7 +138,7 @@ CACHES = {
     "api/config/table.py:settings": "one value",
     "api/protocols/artemis/dialects/snake.py:camel": "by names in the code",
     "api/protocols/artemis/dialects/snake.py:snake": "by names in the code",
-    "api/protocols/dns/clients.py:__init__": "4,096 addresses",
+    "api/protocols/dns/access.py:__init__": "4,096 addresses",
     "api/http/openapi/document.py:document": "one value",
     "api/http/openapi/document.py:page": "one value",
     "api/server/scheduler.py:__init__": "4,096 addresses",

@@ -17,7 +17,7 @@ from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, Authority
 from artemis.client.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
-from artemis.consensus.tls.connection import RECORD_BYTES, TURN_BYTES, Later, TlsConnection
+from artemis.consensus.tls.connection import CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
 from artemis.errors import InvalidInput
 from tests.support.cycles import freed_at_once
 from tests.support.transports import ToldTransport
@@ -79,7 +79,7 @@ class Talk:
         certificates: Certificates,
         client: ssl.SSLContext,
         piece: int = 100_000,
-        later: Later | None = None,
+        later: Defer | None = None,
     ) -> None:
         self.tcp = ToldTransport()
         self.server = TlsConnection(certificates.current.server, Echo(), certificates.client_failed, later=later)
@@ -376,7 +376,7 @@ def test_a_client_names_the_file_that_it_cannot_use(verify: str | bool, cert: st
 async def test_a_long_answer_is_encrypted_as_the_client_reads_it(files: Files, closes: bool) -> None:
     talk = Talk(Certificates(files.node), files.client_context())
     talk.shake_hands()
-    protocol, pieces = Mock(asyncio.Protocol), [b"a", b"b" * 3 * TURN_BYTES, b"", b"c"]
+    protocol, pieces = Mock(asyncio.Protocol), [b"a", b"b" * 3 * CHUNK_BYTES, b"", b"c"]
     talk.server.set_protocol(protocol)
     talk.server.writelines(pieces)
     talk.server.write(b"next")
@@ -386,7 +386,7 @@ async def test_a_long_answer_is_encrypted_as_the_client_reads_it(files: Files, c
     talk.server.pause_writing()
     for _ in range(5):
         await asyncio.sleep(0)
-    assert TURN_BYTES < len(talk.tcp.written) < 2 * TURN_BYTES < talk.server.get_write_buffer_size()
+    assert CHUNK_BYTES < len(talk.tcp.written) < 2 * CHUNK_BYTES < talk.server.get_write_buffer_size()
     talk.server.resume_writing()
     for _ in range(5):
         await asyncio.sleep(0)

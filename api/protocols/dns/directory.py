@@ -20,7 +20,7 @@ import msgspec
 
 from artemis.api.config.addresses import Url
 from artemis.api.protocols.common.targets import LeftOut, Target
-from artemis.api.protocols.dns.messages import Found, Host, Lookup
+from artemis.api.protocols.dns.messages import Host, NameQuery, NameResult
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
@@ -35,7 +35,7 @@ FRESH_MS_PER_RECORD = 0.2
 TEXT_BYTES_MAX = 255
 
 
-class Directory:
+class NameDirectory:
     """Answers the look-ups of the DNS process from the applied state, also without a majority."""
 
     def __init__(self, node: ReplicatedRegistry, left_out: LeftOut, region: str, filters: DiscoveryFilters) -> None:
@@ -43,17 +43,22 @@ class Directory:
         self._node = node
         self._filters = filters
         self._left_out = left_out
-        self._of_service = (".service", f".service.{region}")
-        self._of_node = f".node.{region}"
-        self._above = {"", "service", region, *(f"{name}.{region}" for name in ("service", "node", "addr"))}
+        self._service_suffixes = (".service", f".service.{region}")
+        self._node_suffix = f".node.{region}"
+        self._empty_non_terminals = {
+            "",
+            "service",
+            region,
+            *(f"{name}.{region}" for name in ("service", "node", "addr")),
+        }
         """Names that others end with. They exist, or resolvers would not ask for the others."""
 
-    async def find(self, lookup: Lookup) -> Found | None:
+    async def find(self, lookup: NameQuery) -> NameResult | None:
         """None if the DNS process has the present version."""
         status, registry = self._node.status(), self._node.registry
         if not status.ready:
             # Never "missing" because of the state of this node: programs would drop every server.
-            return Found("unable")
+            return NameResult("unable")
         name, revision = lookup.name, registry.revision
         for service_id, tag in self._services(name):
             service = registry.service(service_id)
@@ -64,18 +69,20 @@ class Directory:
                 records = await self._filters.apply(service.service_id, service.records)
                 fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
                 hosts = await self._hosts(records, tag, with_text=lookup.with_text)
-                return Found("present" if hosts else "missing", revision, version, fresh_ms, _encoded(hosts))
-        member_id = status.node_id if name == "ns" else name.removesuffix(self._of_node)
+                return NameResult("present" if hosts else "missing", revision, version, fresh_ms, _encoded(hosts))
+        member_id = status.node_id if name == "ns" else name.removesuffix(self._node_suffix)
         for member in registry.members.values():
             if member_id != name and canonical(member.node_id) == canonical(member_id):
-                return Found("present", revision, hosts=_encoded([_host_of(member)]))
-        is_above = name in self._above or (name.startswith("_") and "." not in name.removesuffix(self._of_service[0]))
-        return Found("present" if is_above else "missing", revision)
+                return NameResult("present", revision, hosts=_encoded([_host_of(member)]))
+        exists = name in self._empty_non_terminals or (
+            name.startswith("_") and "." not in name.removesuffix(self._service_suffixes[0])
+        )
+        return NameResult("present" if exists else "missing", revision)
 
     def _services(self, name: str) -> Iterator[tuple[str, str | None]]:
         """Services that ``name`` may mean, each with the tag of its instances, if only some are meant. The first one
         that exists is it: ids may have dots."""
-        ending = next(filter(name.endswith, self._of_service), "")
+        ending = next(filter(name.endswith, self._service_suffixes), "")
         if not ending and not name.startswith("_"):
             return
         name = name.removesuffix(ending)
@@ -95,7 +102,12 @@ class Directory:
             healthy = (each for each in some if is_available(each.instance))
             for target in self._left_out.targets(VIEW, healthy):
                 if tag is None or tag in map(canonical, target.tags):
-                    host = Host(*_place(target.host), target.port, target.weight, _text(target) if with_text else b"")
+                    host = Host(
+                        *_address_and_name(target.host),
+                        target.port,
+                        target.weight,
+                        _txt_data(target) if with_text else b"",
+                    )
                     size += len(host.address) + len(host.name) + len(host.text)
                     if size > HOSTS_BYTES_MAX:
                         return hosts
@@ -103,7 +115,7 @@ class Directory:
         return hosts
 
 
-def _place(host: str) -> tuple[bytes, str]:
+def _address_and_name(host: str) -> tuple[bytes, str]:
     """Address and name as in ``Host``."""
     try:
         return ip_address(host).packed, ""
@@ -113,10 +125,10 @@ def _place(host: str) -> tuple[bytes, str]:
 
 def _host_of(member: Member) -> Host:
     address = Url(member.url).address
-    return Host(*_place(address.host), address.port, 1)
+    return Host(*_address_and_name(address.host), address.port, 1)
 
 
-def _text(target: Target) -> bytes:
+def _txt_data(target: Target) -> bytes:
     """The metadata, without entries that no text record can hold."""
     entries = [f"{key}={value}".encode() for key, value in target.metadata.items()]
     return b"".join([len(entry).to_bytes() + entry for entry in entries if len(entry) <= TEXT_BYTES_MAX])

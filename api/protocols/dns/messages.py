@@ -1,6 +1,6 @@
 """What a node and its DNS process tell each other over their socket.
 
-The DNS process sends ``Questions``. The node answers each lookup in order with a ``Found``, or with None if the
+The DNS process sends ``QueryBatch``. The node answers each lookup in order with a ``NameResult``, or with None if the
 ``version`` that the other side has is still right.
 """
 
@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 
-class Setup(msgspec.Struct, frozen=True, kw_only=True):
+class DnsServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of the DNS process. Its file descriptors are those of the node."""
 
     node_fd: int
@@ -28,7 +28,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     exempt: tuple[str, ...]
 
 
-class Lookup(msgspec.Struct, frozen=True, array_like=True):
+class NameQuery(msgspec.Struct, frozen=True, array_like=True):
     """A name under the zone, in lower case and without the zone."""
 
     name: str
@@ -37,10 +37,10 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True):
     """Of what the DNS process has; 0 for nothing."""
 
 
-class Questions(msgspec.Struct, frozen=True, array_like=True):
+class QueryBatch(msgspec.Struct, frozen=True, array_like=True):
     """Names, which may be none, and the counters of the DNS process since its start."""
 
-    lookups: list[Lookup] = []
+    lookups: list[NameQuery] = []
     answers: dict[str, int] = {}
     """By response code."""
     ignored: dict[str, int] = {}
@@ -59,7 +59,7 @@ class Host(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Its metadata as a text record has it: strings, each with its length before it."""
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True):
+class NameResult(msgspec.Struct, frozen=True, array_like=True):
     """What the node knows of a name. ``unable``: it cannot tell now."""
 
     state: Literal["present", "missing", "unable"]

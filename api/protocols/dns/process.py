@@ -13,8 +13,8 @@ from artemis.api.http.rate_limits import DEFAULT_LIMITS
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.targets import REGION, LeftOut
-from artemis.api.protocols.dns.directory import Directory
-from artemis.api.protocols.dns.messages import Questions, Setup
+from artemis.api.protocols.dns.directory import NameDirectory
+from artemis.api.protocols.dns.messages import DnsServerSettings, QueryBatch
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
@@ -25,7 +25,7 @@ START_TICKS_MAX = 60
 SECONDS_PER_LOOKUP = 0.0001
 """10,000 look-ups a second take a tenth of the node's time. No flood of new names gets more."""
 
-_questions = msgspec.msgpack.Decoder(Questions)
+_batch_decoder = msgspec.msgpack.Decoder(QueryBatch)
 
 
 class DnsSockets(NamedTuple):
@@ -50,7 +50,7 @@ class DnsProcess:
         region = http.region_id.lower() or REGION
         limits = {**DEFAULT_LIMITS, **http.rate_limits}
         self._sockets = sockets
-        self._setup = Setup(
+        self._setup = DnsServerSettings(
             node_fd=-1,  # a new one for each process
             udp_fd=sockets.udp.fileno(),
             tcp_fd=sockets.tcp.fileno(),
@@ -62,9 +62,9 @@ class DnsProcess:
             client_percent=http.client_percent_max,
             exempt=tuple(map(str, http.client_percent_exempt)),
         )
-        self._directory = Directory(node, left_out, region, filters or DiscoveryFilters({}))
+        self._directory = NameDirectory(node, left_out, region, filters or DiscoveryFilters({}))
         self.child = ChildProcess("dns", "artemis.api.protocols.dns.server", required=True)
-        self.report = Questions()
+        self.report = QueryBatch()
         """The latest message from the DNS process, with its counters."""
         self._ticks_left = START_TICKS_MAX
 
@@ -94,14 +94,14 @@ class DnsProcess:
             self._ticks_left -= 1
         writer.transport.abort()
 
-    def setup(self, node_fd: int) -> Setup:
+    def setup(self, node_fd: int) -> DnsServerSettings:
         """The settings of a DNS process that has the other end of the node's socket as ``node_fd``."""
         return msgspec.structs.replace(self._setup, node_fd=node_fd)
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
         """Answer the look-ups of one DNS process until it is gone (``IncompleteReadError``, ``ConnectionError``)."""
         while True:
-            self.report = await read_frame(reader, _questions)
+            self.report = await read_frame(reader, _batch_decoder)
             self.child.mark_up()
             self._ticks_left = SILENT_TICKS_MAX
             for lookup in self.report.lookups:

@@ -10,36 +10,36 @@ from collections import Counter
 import msgspec
 import uvloop
 
-from artemis.api.protocols.dns.answers import Answers
-from artemis.api.protocols.dns.clients import HERE, Clients
-from artemis.api.protocols.dns.connections import CONNECTIONS_MAX, Connections
-from artemis.api.protocols.dns.datagrams import Datagrams
-from artemis.api.protocols.dns.lookups import Lookups
-from artemis.api.protocols.dns.messages import Lookup, Questions, Setup
-from artemis.api.protocols.dns.packets import QUESTION_BYTES_MAX
+from artemis.api.protocols.dns.access import LOOPBACK, ClientPolicy
+from artemis.api.protocols.dns.messages import DnsServerSettings, NameQuery, QueryBatch
+from artemis.api.protocols.dns.node_client import NodeClient
+from artemis.api.protocols.dns.responder import Responder
+from artemis.api.protocols.dns.tcp import CONNECTIONS_MAX, TcpServer
+from artemis.api.protocols.dns.udp import UdpServer
+from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX
 from artemis.api.protocols.dns.zone import Zone
 from artemis.api.server.limits import Budgets
 
 
-async def serve(setup: Setup) -> None:
+async def serve(setup: DnsServerSettings) -> None:
     """Answer questions until the node is gone."""
-    budgets = Budgets(client_percent=setup.client_percent, exempt=(*HERE, *setup.exempt))
+    budgets = Budgets(client_percent=setup.client_percent, exempt=(*LOOPBACK, *setup.exempt))
     connections = budgets.budget("connections", CONNECTIONS_MAX)
-    clients = Clients(setup.allowed, setup.udp_limit, budgets)
+    policy = ClientPolicy(setup.allowed, setup.udp_limit, budgets)
     ignored: Counter[str] = Counter()
 
-    def report(lookups: list[Lookup]) -> Questions:
-        codes = {code.name: count for code, count in answers.counts.items()}
-        return Questions(lookups, codes, dict(ignored), connections.used, answers.size_bytes + node.size_bytes)
+    def report(lookups: list[NameQuery]) -> QueryBatch:
+        codes = {code.name: count for code, count in responder.counts.items()}
+        return QueryBatch(lookups, codes, dict(ignored), connections.used, responder.size_bytes + node.size_bytes)
 
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=setup.node_fd))
-    node = Lookups(reader, writer, report)
-    answers = Answers(Zone(setup.domain, setup.region, setup.ttl_s), node)
+    node = NodeClient(reader, writer, report)
+    responder = Responder(Zone(setup.domain, setup.region, setup.ttl_s), node)
     udp = socket.socket(fileno=setup.udp_fd)
     tcp = socket.socket(fileno=setup.tcp_fd)
-    handler = Connections(answers, clients, connections, ignored).serve
+    handler = TcpServer(responder, policy, connections, ignored).serve
     server = await asyncio.start_server(handler, sock=tcp, limit=QUESTION_BYTES_MAX)
-    asyncio.get_running_loop().add_reader(udp, Datagrams(udp, answers, clients, ignored).read)
+    asyncio.get_running_loop().add_reader(udp, UdpServer(udp, responder, policy, ignored).read)
     try:
         await node.run()
     finally:
@@ -50,8 +50,8 @@ async def serve(setup: Setup) -> None:
 
 
 def main() -> None:
-    """Run with a ``Setup`` as the only argument."""
-    uvloop.run(serve(msgspec.json.decode(sys.argv[1], type=Setup)))
+    """Run with a ``DnsServerSettings`` as the only argument."""
+    uvloop.run(serve(msgspec.json.decode(sys.argv[1], type=DnsServerSettings)))
 
 
 if __name__ == "__main__":

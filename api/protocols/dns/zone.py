@@ -11,26 +11,26 @@ from dns.rcode import Rcode
 from dns.rdataclass import IN
 from dns.rdatatype import RdataType
 
-from artemis.api.protocols.dns.messages import Found, Host
-from artemis.api.protocols.dns.packets import (
+from artemis.api.protocols.dns.messages import Host, NameResult
+from artemis.api.protocols.dns.wire import (
     HEADER_BYTES,
     QUESTION_NAME,
     SHUFFLES,
+    EncodedResponse,
     Question,
-    Reply,
+    encode_response,
     record,
-    reply,
 )
 
 SRV_PRIORITY = 1
 _POINTER = 0xC000
 _TRANSFERS = (RdataType.AXFR, RdataType.IXFR)
-_OF_SIZE = {4: RdataType.A, 16: RdataType.AAAA}
+_TYPE_BY_SIZE = {4: RdataType.A, 16: RdataType.AAAA}
 """Types of address records by the size of the address."""
-_PLACES = (RdataType.A, RdataType.AAAA, RdataType.ANY, RdataType.CNAME)
+_ADDRESS_TYPES = (RdataType.A, RdataType.AAAA, RdataType.ANY, RdataType.CNAME)
 """Questions for where a host is."""
 
-_hosts = msgspec.msgpack.Decoder(list[Host])
+_hosts_decoder = msgspec.msgpack.Decoder(list[Host])
 
 NEGATIVE_TTL_S = 0
 """Time for which resolvers may keep the answer that there is no such name or record."""
@@ -49,7 +49,7 @@ class Zone:
         self._address_suffix = self._addresses.to_digestable()
         self._server = dns.name.from_text("ns", self._name).to_digestable()
 
-    def refusal(self, question: Question) -> Rcode | None:
+    def rejection_code(self, question: Question) -> Rcode | None:
         """The code for a question that is not for this server, else None."""
         if question.edns:
             return Rcode.BADVERS
@@ -57,11 +57,11 @@ class Zone:
             return Rcode.REFUSED
         return None
 
-    def relative(self, question: Question) -> str:
+    def relative_name(self, question: Question) -> str:
         """The name that a question is about, in lower case and without the zone."""
         return b".".join(question.name.relativize(self._name).labels).decode("utf-8", "replace").lower()
 
-    def of_address(self, question: Question) -> Found | None:
+    def decode_address_name(self, question: Question) -> NameResult | None:
         """What a name below ``addr`` says by itself: ``0a000007`` is 10.0.0.7. None for other names."""
         name = question.name
         if len(name) != len(self._addresses) + 1 or not name.is_subdomain(self._addresses):
@@ -69,43 +69,45 @@ class Zone:
         try:
             address = bytes.fromhex(name.labels[0].decode("ascii"))
         except ValueError:
-            return Found("missing")
-        if len(address) not in _OF_SIZE or len(name.labels[0]) != 2 * len(address):
-            return Found("missing")
-        return Found("present", hosts=msgspec.Raw(msgspec.msgpack.encode([Host(address)])))
+            return NameResult("missing")
+        if len(address) not in _TYPE_BY_SIZE or len(name.labels[0]) != 2 * len(address):
+            return NameResult("missing")
+        return NameResult("present", hosts=msgspec.Raw(msgspec.msgpack.encode([Host(address)])))
 
-    def answer(self, question: Question, found: Found) -> Reply:
+    def answer(self, question: Question, found: NameResult) -> EncodedResponse:
         """The answer to a question that is for this server."""
         if found.state == "unable":
-            return reply(question, Rcode.SERVFAIL, authoritative=False)
-        hosts = _hosts.decode(found.hosts)
+            return encode_response(question, Rcode.SERVFAIL, authoritative=False)
+        hosts = _hosts_decoder.decode(found.hosts)
         aliases = self._aliases(question, hosts)
         if aliases:
             # A name has one alias, and nothing beside it.
-            return Reply(Rcode.NOERROR, [reply(question, Rcode.NOERROR, [each]).forms[0] for each in aliases])
+            return EncodedResponse(
+                Rcode.NOERROR, [encode_response(question, Rcode.NOERROR, [each]).variants[0] for each in aliases]
+            )
         answers, additional = self._records(question, found, hosts)
         if answers:
-            return reply(question, Rcode.NOERROR, answers, b"", additional)
+            return encode_response(question, Rcode.NOERROR, answers, b"", additional)
         soa = self._start_of_authority(question, found.revision, NEGATIVE_TTL_S)
-        return reply(question, Rcode.NXDOMAIN if found.state == "missing" else Rcode.NOERROR, (), soa)
+        return encode_response(question, Rcode.NXDOMAIN if found.state == "missing" else Rcode.NOERROR, (), soa)
 
     def _aliases(self, question: Question, hosts: list[Host]) -> list[bytes]:
         """Some of the host names, if there is no address."""
         names = dict.fromkeys(host.name for host in hosts if host.name)
-        if question.rdtype not in _PLACES or any(host.address for host in hosts):
+        if question.rdtype not in _ADDRESS_TYPES or any(host.address for host in hosts):
             return []
         chosen = random.sample(list(names), min(SHUFFLES, len(names)))
         return [record(QUESTION_NAME, RdataType.CNAME, self._ttl_s, _wire(name)) for name in chosen]
 
-    def _records(self, question: Question, found: Found, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
+    def _records(self, question: Question, found: NameResult, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
         """For the answer section, and for the additional section."""
         match question.rdtype:
             case RdataType.A | RdataType.AAAA | RdataType.ANY as rdtype:
                 addresses = dict.fromkeys(host.address for host in hosts if host.address)
-                wanted = (each for each in addresses if rdtype in (RdataType.ANY, _OF_SIZE[len(each)]))
+                wanted = (each for each in addresses if rdtype in (RdataType.ANY, _TYPE_BY_SIZE[len(each)]))
                 return [self._address(QUESTION_NAME, each) for each in wanted], []
             case RdataType.SRV:
-                return self._services(question, hosts)
+                return self._srv_records(question, hosts)
             case RdataType.TXT:
                 texts = (host.text for host in hosts if host.text)
                 return [record(QUESTION_NAME, RdataType.TXT, self._ttl_s, text) for text in texts], []
@@ -115,10 +117,10 @@ class Zone:
                 return [record(QUESTION_NAME, RdataType.NS, self._ttl_s, self._server)], []
         return [], []
 
-    def _services(self, question: Question, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
+    def _srv_records(self, question: Question, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
         answers: dict[bytes, None] = {}
         additional: dict[bytes, None] = {}
-        zone = self._pointer(question)
+        zone = self._zone_pointer(question)
         for host in hosts:
             if not host.port:
                 continue
@@ -134,14 +136,14 @@ class Zone:
         return list(answers), list(additional)
 
     def _address(self, owner: bytes, address: bytes) -> bytes:
-        return record(owner, _OF_SIZE[len(address)], self._ttl_s, address)
+        return record(owner, _TYPE_BY_SIZE[len(address)], self._ttl_s, address)
 
-    def _pointer(self, question: Question) -> bytes:
+    def _zone_pointer(self, question: Question) -> bytes:
         """To the name of the zone, with which every question ends."""
         return struct.pack("!H", _POINTER | HEADER_BYTES + question.name_bytes - self._name_bytes)
 
     def _start_of_authority(self, question: Question, revision: int, ttl_s: int) -> bytes:
-        zone = self._pointer(question)
+        zone = self._zone_pointer(question)
         times = (3600, 600, 86_400, NEGATIVE_TTL_S)  # refresh, retry, expire, minimum
         data = b"\2ns%b\nhostmaster%b%b" % (zone, zone, struct.pack("!5I", revision % 2**32, *times))
         return record(zone, RdataType.SOA, ttl_s, data)

@@ -36,7 +36,7 @@ QUESTION_NAME = b"\xc0\x0c"
 """A pointer to the name in the question."""
 
 
-class Unreadable(Exception):
+class MalformedQuery(Exception):
     """No question that can be answered."""
 
     def __init__(self, rcode: Rcode) -> None:
@@ -61,46 +61,46 @@ class Question(NamedTuple):
     """The largest answer that may be sent."""
 
 
-class Reply(NamedTuple):
+class EncodedResponse(NamedTuple):
     """An answer in several forms that are all right: pairs of the bytes before the question, without the id, and of
     those after it."""
 
     rcode: Rcode
-    forms: list[tuple[bytes, bytes]]
+    variants: list[tuple[bytes, bytes]]
 
 
-def is_question(message: bytes) -> bool:
+def is_query(message: bytes) -> bool:
     """False if it gets no answer at all: two servers that answer each other's answers would never stop."""
     return len(message) >= HEADER_BYTES and message[2] < QR >> 8
 
 
-def read_question(message: bytes, *, over_tcp: bool) -> Question:
-    """Raises ``Unreadable``."""
+def parse_query(message: bytes, *, over_tcp: bool) -> Question:
+    """Raises ``MalformedQuery``."""
     _, flags, questions, answers, authorities, additional = struct.unpack_from("!6H", message)
     if flags & _OPCODE:
-        raise Unreadable(Rcode.NOTIMP)
+        raise MalformedQuery(Rcode.NOTIMP)
     # Counted before they are read. Zone transfers have a record in the authority section.
     if questions != 1 or answers or authorities > 1 or additional > 2:
-        raise Unreadable(Rcode.FORMERR)
+        raise MalformedQuery(Rcode.FORMERR)
     try:
-        read = dns.message.from_wire(message, keyring=False)
+        parsed = dns.message.from_wire(message, keyring=False)
     except dns.exception.DNSException as exc:
-        raise Unreadable(Rcode.FORMERR) from exc
-    asked = read.question[0]
-    name = asked.name.to_digestable()  # on the wire, in lower case
+        raise MalformedQuery(Rcode.FORMERR) from exc
+    question = parsed.question[0]
+    name = question.name.to_digestable()  # on the wire, in lower case
     if message[HEADER_BYTES : HEADER_BYTES + len(name)].lower() != name:
-        raise Unreadable(Rcode.FORMERR)  # it points elsewhere
+        raise MalformedQuery(Rcode.FORMERR)  # it points elsewhere
     bytes_max = TCP_BYTES_MAX
     if not over_tcp:
         # Two sizes are enough, and each has answers of its own.
-        bytes_max = EDNS_BYTES_MAX if read.edns >= 0 and read.payload >= EDNS_BYTES_MAX else PLAIN_BYTES_MAX
+        bytes_max = EDNS_BYTES_MAX if parsed.edns >= 0 and parsed.payload >= EDNS_BYTES_MAX else PLAIN_BYTES_MAX
     return Question(
-        name=asked.name,
-        rdtype=asked.rdtype,
-        rdclass=asked.rdclass,
+        name=question.name,
+        rdtype=question.rdtype,
+        rdclass=question.rdclass,
         flags=flags & RD,
-        edns=read.edns if read.edns >= 0 else None,
-        wants_dnssec=bool(read.ednsflags & _DNSSEC_OK),
+        edns=parsed.edns if parsed.edns >= 0 else None,
+        wants_dnssec=bool(parsed.ednsflags & _DNSSEC_OK),
         name_bytes=len(name),
         bytes_max=bytes_max,
     )
@@ -111,7 +111,7 @@ def record(owner: bytes, rdtype: RdataType, ttl_s: int, data: bytes) -> bytes:
     return owner + struct.pack("!HHIH", rdtype, IN, ttl_s, len(data)) + data
 
 
-def reply(
+def encode_response(
     question: Question,
     rcode: Rcode,
     answers: Sequence[bytes] = (),
@@ -119,7 +119,7 @@ def reply(
     additional: Sequence[bytes] = (),
     *,
     authoritative: bool = True,
-) -> Reply:
+) -> EncodedResponse:
     """The answer, in several orders of its records.
 
     If it is too long, it loses the additional section first, and then records from the end. These are the same in every
@@ -130,28 +130,30 @@ def reply(
         extended = (rcode >> 4) << 24 | (_DNSSEC_OK if question.wants_dnssec else 0)
         opt = b"\0" + struct.pack("!HHIH", RdataType.OPT, EDNS_BYTES_MAX, extended, 0)
     room = question.bytes_max - HEADER_BYTES - question.name_bytes - TYPE_AND_CLASS_BYTES - len(opt) - len(authority)
-    kept: list[bytes] = []
+    included: list[bytes] = []
     for each in answers:
         room -= len(each)
         if room < 0:
             break
-        kept.append(each)
-    is_cut = len(kept) < len(answers)
-    further = additional if not is_cut and sum(map(len, additional)) <= room else ()
-    flags = QR | question.flags | rcode & 15 | (AA if authoritative else 0) | (TC if is_cut else 0)
-    head = struct.pack("!5H", flags, 1, len(kept), bool(authority), len(further) + bool(opt))
-    rest = b"".join((authority, *further, opt))
-    orders = SHUFFLES if len(kept) > 1 else 1
-    return Reply(rcode, [(head, b"".join((*random.sample(kept, len(kept)), rest))) for _ in range(orders)])
+        included.append(each)
+    truncated = len(included) < len(answers)
+    extra = additional if not truncated and sum(map(len, additional)) <= room else ()
+    flags = QR | question.flags | rcode & 15 | (AA if authoritative else 0) | (TC if truncated else 0)
+    head = struct.pack("!5H", flags, 1, len(included), bool(authority), len(extra) + bool(opt))
+    rest = b"".join((authority, *extra, opt))
+    orders = SHUFFLES if len(included) > 1 else 1
+    return EncodedResponse(
+        rcode, [(head, b"".join((*random.sample(included, len(included)), rest))) for _ in range(orders)]
+    )
 
 
-def bare(message: bytes, rcode: Rcode) -> bytes:
+def header_only(message: bytes, rcode: Rcode) -> bytes:
     """An answer that is a header only. ``message`` has one."""
     flags = int.from_bytes(message[2:4], "big")
     return message[:2] + struct.pack("!5H", QR | flags & (_OPCODE | RD) | rcode, 0, 0, 0, 0)
 
 
-def over_tcp_please(message: bytes) -> bytes:
+def truncated_response(message: bytes) -> bytes:
     """The answer without records that makes a client ask again over TCP. It is no longer than ``message``."""
     end = message.find(b"\0", HEADER_BYTES) + 1 + TYPE_AND_CLASS_BYTES
     flags = int.from_bytes(message[2:4], "big")

@@ -9,23 +9,23 @@ from ipaddress import ip_address, ip_network
 from artemis.api.http.rate_limits import RateLimit
 from artemis.api.server.limits import CLIENTS_KEPT, Budgets, Client
 
-HERE = ("127.0.0.0/8", "::1/128")
+LOOPBACK = ("127.0.0.0/8", "::1/128")
 """Nobody can forge these from another machine, so they always may ask, and as often as they like."""
-OF_ALL_PERCENT = 1
+CLIENT_PERCENT = 1
 """The part of what all clients together may ask for that one may."""
 
 
-class Clients:
+class ClientPolicy:
     """The clients of the server by address. An IPv6 client is a network of 64 bits."""
 
     def __init__(self, allowed: Iterable[str], limit: int | None, budgets: Budgets) -> None:
         """``allowed``: networks. ``limit``: answers over UDP to one client in ten seconds, None for any number."""
-        self._allowed = tuple(map(ip_network, (*HERE, *allowed)))
-        self._limit = None if limit is None else RateLimit(limit, OF_ALL_PERCENT)
+        self._allowed = tuple(map(ip_network, (*LOOPBACK, *allowed)))
+        self._limit = None if limit is None else RateLimit(limit, CLIENT_PERCENT)
         self._budgets = budgets
-        self.may_ask = lru_cache(maxsize=CLIENTS_KEPT)(self._may_ask)
+        self.is_allowed = lru_cache(maxsize=CLIENTS_KEPT)(self._is_allowed)
 
-    def _may_ask(self, host: str) -> bool:
+    def _is_allowed(self, host: str) -> bool:
         address = ip_address(host)
         address = getattr(address, "ipv4_mapped", None) or address
         return any(address in network for network in self._allowed)

@@ -18,13 +18,13 @@ Row = dict[str, Any]
 """An answer in snake_case, or an object in one. Fields without a value are missing."""
 
 ROWS_MAX = 1_000
-OUTCOME = (("error_code", "errorCode"), ("error_message", "message"))
+ERROR_FIELDS = (("error_code", "errorCode"), ("error_message", "message"))
 """Names of code and text in an answer, in both spellings."""
 STALE = (b"x-artemis-consistency", b"stale")
 JSON = (b"content-type", b"application/json")
 
 
-class Refused(Exception):
+class ConsoleError(Exception):
     """The API did not do it. ``status`` is the HTTP status of the page that says so."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -33,55 +33,55 @@ class Refused(Exception):
         self.message = message
 
 
-class Reply(NamedTuple):
+class WriteResult(NamedTuple):
     """An answer and the revision of the state that it shows."""
 
     content: Row
     revision: int
 
 
-class Api:
-    """The API for one request to the console. Each method raises ``Refused``."""
+class ApiClient:
+    """The API for one request to the console. Each method raises ``ConsoleError``."""
 
-    def __init__(self, app: ASGIApp, scope: Scope, secret: str | None, now_ms: int, seen: str = "") -> None:
-        """``secret``: that of the token, if there is one. ``seen``: a revision that all answers must include."""
+    def __init__(self, app: ASGIApp, scope: Scope, secret: str | None, now_ms: int, min_revision: str = "") -> None:
+        """``secret``: the token, if any."""
         self.now_ms = now_ms
         self._app = app
         self._scope = scope
         self._headers = [(name, value) for name, value in scope["headers"] if name == b"host"]
         if secret is not None:
             self._headers.append((b"authorization", b"Bearer " + secret.encode()))
-        self._seen = seen
+        self._min_revision = min_revision
 
     async def read(self, path: str, /, **query: str | int | None) -> Row:
         """What this node knows. ``path``: what follows ``/api/``. Without a majority it may be old."""
-        given = {name: value for name, value in query.items() if value not in (None, "")}
+        params = {name: value for name, value in query.items() if value not in (None, "")}
         headers = [STALE]
-        if self._seen.isdecimal():
-            headers.append((b"x-artemis-min-revision", self._seen.encode()))
-        return (await self._ask("GET", path, headers, urlencode(given).encode())).content
+        if self._min_revision.isdecimal():
+            headers.append((b"x-artemis-min-revision", self._min_revision.encode()))
+        return (await self._request("GET", path, headers, urlencode(params).encode())).content
 
-    async def would(self, path: str, body: Mapping[str, object]) -> Row:
+    async def dry_run(self, path: str, body: Mapping[str, object]) -> Row:
         """What an order would do."""
-        asked = orjson.dumps({**body, "reason": "?", "by": "?", "dry_run": True})
-        return (await self._ask("POST", path, [STALE, JSON], body=asked)).content
+        payload = orjson.dumps({**body, "reason": "?", "by": "?", "dry_run": True})
+        return (await self._request("POST", path, [STALE, JSON], body=payload)).content
 
-    async def write(self, path: str, body: Mapping[str, object]) -> Reply:
+    async def write(self, path: str, body: Mapping[str, object]) -> WriteResult:
         """Change something."""
-        return await self._ask("POST", path, [JSON], body=orjson.dumps(body))
+        return await self._request("POST", path, [JSON], body=orjson.dumps(body))
 
-    async def _ask(
+    async def _request(
         self, method: str, path: str, headers: list[tuple[bytes, bytes]], query: bytes = b"", body: bytes = b""
-    ) -> Reply:
-        status, said, parts = 0, dict[bytes, bytes](), list[bytes]()
+    ) -> WriteResult:
+        status, response_headers, parts = 0, dict[bytes, bytes](), list[bytes]()
 
         async def receive() -> Message:
             return {"type": "http.request", "body": body}
 
         async def send(message: Message) -> None:
-            nonlocal status, said
+            nonlocal status, response_headers
             if message["type"] == "http.response.start":
-                status, said = message["status"], dict(message["headers"])
+                status, response_headers = message["status"], dict(message["headers"])
             else:
                 parts.append(message.get("body", b""))
 
@@ -97,13 +97,15 @@ class Api:
         }
         await self._app(scope, receive, send)
         await asyncio.sleep(0)  # making the answer may have filled this turn
-        answer = orjson.loads(b"".join(parts))
-        content: Row = answer if isinstance(answer, dict) else {"found": answer}
+        document = orjson.loads(b"".join(parts))
+        content: Row = document if isinstance(document, dict) else {"found": document}
         if status != HTTPStatus.OK:
-            raise Refused(status, content.get("message") or f"{path}: HTTP {status}")
+            raise ConsoleError(status, content.get("message") or f"{path}: HTTP {status}")
         outcome = content.get("response_status") or content.get("responseStatus") or {}
         if outcome.get("status") == "fail":
-            code, text = (outcome.get(name) or outcome.get(other) for name, other in OUTCOME)
+            code, text = (outcome.get(name) or outcome.get(other) for name, other in ERROR_FIELDS)
             unavailable = code == "service-unavailable"
-            raise Refused(HTTPStatus.SERVICE_UNAVAILABLE if unavailable else HTTPStatus.BAD_REQUEST, f"{code}: {text}")
-        return Reply(content, int(said.get(b"x-artemis-revision", b"0")))
+            raise ConsoleError(
+                HTTPStatus.SERVICE_UNAVAILABLE if unavailable else HTTPStatus.BAD_REQUEST, f"{code}: {text}"
+            )
+        return WriteResult(content, int(response_headers.get(b"x-artemis-revision", b"0")))
