@@ -1,4 +1,4 @@
-"""What operators can do in the console. Each order first says what it would hit."""
+"""The changes that operators can make in the console. Each is previewed before it is performed."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ ACTIONS: Mapping[str, str] = {
     "release": "Released",
     "lead": "Handed over",
 }
-"""Those that exist, and what is said when one is done."""
+"""The message shown after each action, by the action's name."""
 
 
 async def preview_action(api: ApiClient, action: str, query: Query) -> PageContent:
-    """The question before an order. ``all``: nothing would be left, so its reader must type the name ``scope``."""
+    """Return the confirmation page.
+
+    If the field ``all`` is true, no instance would be left in traffic, and the operator must type ``named`` to confirm.
+    """
     fields: Row = {"order": action, "all": False, "named": query.get("ip") or query.get("service", "")}
     if action == "unregister":
         service, instance = query.get("service", ""), query.get("instance", "")
@@ -44,7 +47,7 @@ async def preview_action(api: ApiClient, action: str, query: Query) -> PageConte
 
 
 async def perform_action(api: ApiClient, action: str, form: Query) -> str:
-    """Do it. Returns the page that shows the state after it. Raises ``ConsoleError``."""
+    """Perform a confirmed action and return the URL of the page that shows its result."""
     preview = (await preview_action(api, action, form)).fields
     if preview["all"] and form.get("sure", "").strip() != preview["named"]:
         text = f"Nothing was changed. Nothing would be left: type {preview['named']!r} to do it."
@@ -70,7 +73,7 @@ async def perform_action(api: ApiClient, action: str, form: Query) -> str:
 
 
 def _target(query: Query) -> Row:
-    """What an order is on, as ``pull-out`` reads it."""
+    """Return the target of the action in the format of the ``pull-out`` API."""
     place = {"region_id": query["region"]} if "region" in query else {}
     if query.get("ip"):
         return {"machine": {"ip": query["ip"], **place}}
@@ -83,19 +86,19 @@ def _target(query: Query) -> Row:
 
 
 async def _find_instance(api: ApiClient, query: Query) -> Row | None:
-    """The instance that is meant, if it is registered."""
+    """Return the instance that ``query`` names, or None if it is not registered."""
     found = await api.read("instances", service=query.get("service"), instance=query.get("instance"))
     region = query.get("region", "").lower()
     return next((each for each in found["instances"] if (each.get("region_id") or "").lower() == region), None)
 
 
 def _rule(query: Query) -> Row:
-    """The route rule that is meant, as ``release`` reads it."""
+    """Return the route rule that ``query`` names, in the format of the ``release`` API."""
     return {"service_id": query.get("service", ""), "rule": query.get("rule", "")}
 
 
 def _covers(query: Row, instance: Row) -> bool:
-    """Whether an order on what ``query`` names keeps ``instance`` out of traffic."""
+    """Whether a pull-out of the target ``query`` applies to ``instance``."""
     own = {name: canonical(instance.get(field)) for name, field in TARGETS.items()}
     own["group"] = own["group"] or DEFAULT_GROUP
     return all(own[name] == canonical(value) for name, value in query.items())

@@ -1,6 +1,6 @@
-"""The API of this node, as the pages ask it: in process, with the rights of whoever looks at them.
+"""The console's client for the node's own API. It calls the application in process, with the viewer's credentials.
 
-So a page shows and does only what its reader could ask for with ``artemis`` or ``curl``.
+A page can therefore show and do only what its viewer could with ``artemis`` or ``curl``.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ import orjson
 from starlette.types import ASGIApp, Message, Scope
 
 Row = dict[str, Any]
-"""An answer in snake_case, or an object in one. Fields without a value are missing."""
+"""A snake_case response body, or an object inside one. Fields without a value are absent."""
 
 ROWS_MAX = 1_000
 ERROR_FIELDS = (("error_code", "errorCode"), ("error_message", "message"))
-"""Names of code and text in an answer, in both spellings."""
+"""The names of the error code and the error message, in snake_case and in camelCase responses."""
 STALE = (b"x-artemis-consistency", b"stale")
 JSON = (b"content-type", b"application/json")
 
 
 class ConsoleError(Exception):
-    """The API did not do it. ``status`` is the HTTP status of the page that says so."""
+    """A request failed. ``status`` is the HTTP status of the error page."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -34,17 +34,17 @@ class ConsoleError(Exception):
 
 
 class WriteResult(NamedTuple):
-    """An answer and the revision of the state that it shows."""
+    """A response body and the revision of the state that it reflects."""
 
     content: Row
     revision: int
 
 
 class ApiClient:
-    """The API for one request to the console. Each method raises ``ConsoleError``."""
+    """Calls the API on behalf of one console request. Every method raises ``ConsoleError`` on failure."""
 
     def __init__(self, app: ASGIApp, scope: Scope, secret: str | None, now_ms: int, min_revision: str = "") -> None:
-        """``secret``: the token, if any."""
+        """``secret`` is the viewer's token, if any. Reads wait until the node has applied ``min_revision``."""
         self.now_ms = now_ms
         self._app = app
         self._scope = scope
@@ -54,7 +54,7 @@ class ApiClient:
         self._min_revision = min_revision
 
     async def read(self, path: str, /, **query: str | int | None) -> Row:
-        """What this node knows. ``path``: what follows ``/api/``. Without a majority it may be old."""
+        """GET ``/api/<path>`` with stale consistency, so that pages also work without a quorum."""
         params = {name: value for name, value in query.items() if value not in (None, "")}
         headers = [STALE]
         if self._min_revision.isdecimal():
@@ -62,12 +62,12 @@ class ApiClient:
         return (await self._request("GET", path, headers, urlencode(params).encode())).content
 
     async def dry_run(self, path: str, body: Mapping[str, object]) -> Row:
-        """What an order would do."""
+        """Return what the action at ``/api/<path>`` would do."""
         payload = orjson.dumps({**body, "reason": "?", "by": "?", "dry_run": True})
         return (await self._request("POST", path, [STALE, JSON], body=payload)).content
 
     async def write(self, path: str, body: Mapping[str, object]) -> WriteResult:
-        """Change something."""
+        """POST to ``/api/<path>``."""
         return await self._request("POST", path, [JSON], body=orjson.dumps(body))
 
     async def _request(
@@ -96,7 +96,7 @@ class ApiClient:
             "extensions": {},
         }
         await self._app(scope, receive, send)
-        await asyncio.sleep(0)  # making the answer may have filled this turn
+        await asyncio.sleep(0)  # building the response may have used up this event-loop iteration
         document = orjson.loads(b"".join(parts))
         content: Row = document if isinstance(document, dict) else {"found": document}
         if status != HTTPStatus.OK:

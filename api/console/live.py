@@ -1,8 +1,8 @@
-"""``GET /ui/live``: tells open pages that something has changed. They then reload their content.
+"""``GET /ui/live``: server-sent events that tell open pages to reload their content.
 
-The stream has no data, so it needs no rights. All streams share one look at the state, twice a second: pages follow a
-busy registry at that pace, and one in which nothing happens costs next to nothing. If there are many streams, the looks
-are rarer, because each change makes all of them ask.
+The events carry no registry data, so the stream needs no permission. All streams share one poll of the node's state,
+twice a second. That caps how often pages reload on a busy registry and costs almost nothing on an idle one. With many
+streams the poll slows down, because each change makes all of them reload.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 POLL_SECONDS = 0.5
 STREAMS_AT_FULL_RATE = 20
-"""Twice as many look half as often."""
+"""Beyond this number of streams, the poll interval grows in proportion."""
 KEEPALIVE_SECONDS = 15.0
 """Interval of the comments that keep proxies from closing a stream."""
 AGE_STEP_MS = 10_000
-"""Without a leader, pages show the age of the state in such steps."""
+"""Without a leader, pages update the displayed age of the state at this interval."""
 
 
 class ChangeNotifier:
-    """The streams of one node."""
+    """Notifies the open pages of one node when its state changes."""
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
@@ -30,10 +30,10 @@ class ChangeNotifier:
         self._changed: asyncio.Future[None] | None = None
         self._last_state = ""
         self.ended = False
-        """The node is about to stop."""
+        """Whether the node is shutting down."""
 
     def state(self) -> str:
-        """Another text for each state that pages show: the revision, and a number for everything else."""
+        """Return a fingerprint of everything that pages show: the revision and a hash of the node's status."""
         status, registry = self._node.status(), self._node.registry
         age = 0 if status.known_leader else status.apply_lag_ms // AGE_STEP_MS
         disconnected = [peer.node_id for peer in status.peers if not peer.connected]
@@ -49,7 +49,7 @@ class ChangeNotifier:
         return f"{registry.revision}-{hash(repr(summary)) & 0xFFFFFFFF:x}"
 
     async def events(self, page_state: str) -> AsyncIterator[bytes]:
-        """Server-sent events. ``page_state``: the ``state`` of the page."""
+        """Yield server-sent events for a page that was rendered at ``page_state``."""
         self._streams += 1
         if self._changed is None:
             self._changed = asyncio.get_running_loop().create_future()
@@ -57,7 +57,7 @@ class ChangeNotifier:
         try:
             yield b"retry: 1000\n\n"
             while not self.ended:
-                changed = self._changed  # first: what changes from now on counts
+                changed = self._changed  # before reading the state, so that no change is missed
                 state = self.state()
                 if state != page_state:
                     page_state = state
@@ -69,7 +69,7 @@ class ChangeNotifier:
             self._streams -= 1
 
     def end(self) -> None:
-        """Let all streams end, because the node stops."""
+        """End all streams, for shutdown."""
         self.ended = True
         self._wake()
 

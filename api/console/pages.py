@@ -1,4 +1,4 @@
-"""What each page shows, as the API answers it."""
+"""One function per console page, which fetches the page's data from the API."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Query = Mapping[str, str]
 HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 WIDTH, HEIGHT = 240, 24
-"""Of the picture of a service over the last hour."""
+"""Size of a service's sparkline, in pixels."""
 _COUNT_CHANGES = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1}
 EVENT_ROWS = 15
 OVERVIEW_EVENTS = 200
-"""The newest ones, of which the first page makes at most ``EVENT_ROWS`` rows."""
+"""The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
 TARGETS = {
     "region": "region_id",
     "service": "service_id",
@@ -31,28 +31,28 @@ TARGETS = {
     "zone": "zone_id",
     "group": "group_id",
 }
-"""Parts of a target: as the orders of the console name them, and as the API does."""
+"""The API's field for each query parameter that identifies the target of an action."""
 EVENT_LABELS = {
     "pull-out": "pulled out",
     "bring-back": "brought back",
     "pulled-out": "out of traffic",
     "brought-back": "in traffic again",
 }
-"""Orders, and what follows for each instance. The other events are words already."""
+"""Display names of the events whose API names do not read well."""
 
 
 class PageContent(NamedTuple):
-    """A page: fields of its template, and how to get the same without it."""
+    """The variables of a page's template, and how to get the same data without the console."""
 
     fields: Mapping[str, Any]
     command: tuple[str, ...] = ()
-    """After ``artemis``."""
+    """The equivalent arguments of ``artemis``."""
     path: str = ""
-    """After ``/api/``."""
+    """The equivalent API path, after ``/api/``."""
 
     @property
     def command_line(self) -> str:
-        """The command as one types it."""
+        """The equivalent command, quoted for a shell."""
         return shlex.join(("artemis", *filter(None, self.command)))
 
 
@@ -60,29 +60,29 @@ Page = Callable[[ApiClient, Query], Awaitable[PageContent]]
 
 
 def build_url(path: str, **query: object) -> str:
-    """A path with those parts of the query that are there: neither None, nor undefined in a template."""
+    """Append a query string to ``path``, omitting values that are None or undefined in a template."""
     params = {name: value for name, value in query.items() if isinstance(value, str | int)}
     return f"{path}?{urlencode(params)}" if params else path
 
 
 def target_of(row: Row) -> Row:
-    """What an operator took out of traffic, as the orders of the console name it."""
+    """Return the target of a pull-out as query parameters of the console."""
     return {name: row[field] for name, field in TARGETS.items() if field in row}
 
 
 def instance_state(instance: Row) -> str:
-    """What matters most of the state of an instance, in the words of ``artemis instances``."""
+    """Summarize an instance's state in one phrase, as ``artemis instances`` does."""
     if not instance["in_traffic"]:
         return "pulled out"
     return "silent" if instance["held"] else (instance.get("status") or "up").lower()
 
 
 def collapse_events(events: Iterable[Row]) -> list[Row]:
-    """Neighbours that say the same of several instances of a service, within a minute, are one row with a ``count``."""
+    """Merge consecutive events of the same kind, service and minute into one row with a ``count``."""
     rows: list[Row] = []
     for _, same in groupby(events, lambda row: (row["event"], row.get("service_id"), row["at"] // MINUTE_MS)):
         first, *others = same
-        if "target" in first or not others:  # each order of an operator has a row of its own
+        if "target" in first or not others:  # an operator's action always gets its own row
             rows += [first, *others]
         else:
             rows.append({**{name: first[name] for name in ("at", "event", "service_id")}, "count": len(others) + 1})
@@ -90,17 +90,19 @@ def collapse_events(events: Iterable[Row]) -> list[Row]:
 
 
 class Sparkline(NamedTuple):
-    """A number over the last hour."""
+    """A step chart of a service's instance count over the last hour."""
 
     path: str
-    """``d`` of the line, in a box of ``WIDTH`` and ``HEIGHT``."""
+    """The SVG path data, for a box of ``WIDTH`` by ``HEIGHT``."""
     minimum: int
     maximum: int
 
 
 def sparkline(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> Sparkline | None:
-    """How many instances were registered. ``count``: now. ``events``: the newest first, complete after ``since_ms``.
-    None if the number did not change, or only just now."""
+    """Chart the instance count by working backwards from the current ``count``.
+
+    ``events`` are newest first and complete after ``since_ms``. Returns None if there is no change older than a minute.
+    """
     corners = [(now_ms, count)]
     for event in events:
         step = _COUNT_CHANGES.get(event["event"], 0)
@@ -119,7 +121,7 @@ def sparkline(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> 
 
 
 async def overview(api: ApiClient, _: Query) -> PageContent:
-    """Is the cluster well? Services of which clients find the smallest part come first."""
+    """The cluster's health, with the services that have the smallest share of available instances first."""
     found = await api.read("services", trouble="true", limit=ROWS_MAX)
     events = await api.read("history", limit=OVERVIEW_EVENTS)
     troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] or 1))
@@ -135,14 +137,14 @@ async def services(api: ApiClient, query: Query) -> PageContent:
 
 
 async def service(api: ApiClient, query: Query) -> PageContent:
-    """One service with its instances and its last changes."""
+    """One service with its instances and recent events."""
     name, text = query.get("id", ""), query.get("text")
     if not name:
         raise ConsoleError(HTTPStatus.NOT_FOUND, "There is no service without a name.")
-    before = orjson.dumps([canonical(name)[:-1]]).decode()  # else others that contain its name may fill the list
+    before = orjson.dumps([canonical(name)[:-1]]).decode()  # or similar names could fill the page
     hour_ago_ms = api.now_ms - HOUR_MS
     trouble = query.get("trouble")
-    # One after the other: each may fill a turn of the event loop.
+    # Sequential on purpose: each call may use up an event-loop iteration.
     found = await api.read("instances", service=name, text=text, trouble=trouble, after=query.get("after"))
     similar = await api.read("services", text=name, after=before, limit=ROWS_MAX)
     history = await api.read("history", service=name, limit=EVENT_ROWS)
@@ -156,21 +158,21 @@ async def service(api: ApiClient, query: Query) -> PageContent:
         "found": found,
         "events": history["events"],
         "steps": sparkline(0 if row is None else row["registered"], events, since_ms, api.now_ms),
-        # A service with a past is not misspelled.
+        # Suggest other spellings only for a service that has no history.
         "reasons": () if row or history["events"] else (await api.read("why", service=name, instance="-"))["reasons"],
     }
     return PageContent(fields, ("describe", name), build_url("instances", service=name, text=text, trouble=trouble))
 
 
 async def find(api: ApiClient, query: Query) -> PageContent:
-    """Instances of all services by address, machine or id."""
+    """Search the instances of all services by address, machine or id."""
     text = query.get("text", "").strip()
     found = await api.read("instances", text=text, after=query.get("after")) if text else None
     return PageContent({"text": text, "found": found}, ("find", text or "TEXT"), build_url("instances", text=text))
 
 
 async def why(api: ApiClient, query: Query) -> PageContent:
-    """Why is an instance not there?"""
+    """The reasons why clients do not see an instance."""
     names = ("service", "instance", "ip", "region", "zone")
     params = {name: text for name in names if (text := query.get(name, "").strip())}
     is_complete = "ip" in params or {"service", "instance"} <= params.keys()
@@ -181,14 +183,14 @@ async def why(api: ApiClient, query: Query) -> PageContent:
 
 
 async def history(api: ApiClient, query: Query) -> PageContent:
-    """What happened, and who did it."""
+    """Recent events and who caused them."""
     params = {name: text for name in ("service", "instance") if (text := query.get(name, "").strip())}
     found = await api.read("history", **params, limit=200)
     return PageContent({"found": found}, ("history", *params.values()), build_url("history", **params))
 
 
 async def traffic(api: ApiClient, query: Query) -> PageContent:
-    """What is out of traffic, and where the rest goes."""
+    """Active pull-outs and route rules."""
     service = query.get("service", "").strip()
     found = await api.read("traffic", service=service)
     out = [(target_of(row), row["orders"]) for row in found["out"]]
@@ -197,17 +199,17 @@ async def traffic(api: ApiClient, query: Query) -> PageContent:
 
 
 async def members(_api: ApiClient, _: Query) -> PageContent:
-    """Who belongs to the cluster, and who leads it. Every page is given that report."""
+    """The members and the leader. The data is in the status report, which every template receives."""
     return PageContent({}, ("member", "list"), "status/report")
 
 
 async def tokens(api: ApiClient, _: Query) -> PageContent:
-    """Who may do what."""
+    """The access tokens and their permissions."""
     return PageContent({"tokens": (await api.read("tokens"))["tokens"]}, ("token", "list"), "tokens")
 
 
 async def listeners(api: ApiClient, query: Query) -> PageContent:
-    """Who listens to changes."""
+    """The clients that watch for changes."""
     service = query.get("service", "").strip() or None
     found = await api.read("status/listeners", service=service)
     return PageContent({"found": found}, ("listeners", service or ""), build_url("status/listeners", service=service))
@@ -225,4 +227,4 @@ PAGES: Mapping[str, Page] = {
     "members": members,
     "tokens": tokens,
 }
-"""By path below ``/ui/``. The template has the name of the function."""
+"""Pages by path below ``/ui/``. Each template is named after its function."""

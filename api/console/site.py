@@ -1,4 +1,4 @@
-"""The web server of the console: log-in, headers and errors, around the pages."""
+"""The console's ASGI application: login, security headers, rendering and error pages."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ JSON_PATHS: Final = frozenset(
         "status/listeners",
     )
 )
-"""What pages link to. Other answers can be too long to write again in one turn, or a proxy forbids their path."""
+"""The API paths that pages link to. Others may be too large to re-encode at once, or be blocked by a proxy."""
 
 HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -60,14 +60,14 @@ HEADERS: Final = {
     "referrer-policy": "same-origin",
     "x-content-type-options": "nosniff",
 }
-"""Of each answer: nothing from other hosts, and no script or style inside a page."""
+"""Sent with every response: no content from other hosts, and no inline scripts or styles."""
 
 
 class Console:
     """Serves everything below ``/ui/``."""
 
     def __init__(self, deps: Dependencies, streams: Budget) -> None:
-        """``streams``: how many clients may listen for changes."""
+        """``streams`` limits the number of open event streams."""
         self.live = ChangeNotifier(deps.node)
         self._now_ms = deps.layer.clock.now_ms
         self._client_of = deps.budgets.client_of
@@ -87,18 +87,18 @@ class Console:
             return
         async with self._compiling:
             if not self._templates:
-                # At the first request: many nodes are never asked. It takes 90 ms.
+                # Compiled on first use: it takes 90 ms, and many nodes never serve the console.
                 self._templates = await asyncio.to_thread(self._compile_templates)
         try:
             response = await self._serve(request)
         except ConsoleError as error:
             response = await self._error_page(request, error)
         except ClientDisconnect:
-            return  # within a form: nothing was done, and nobody is left to tell
+            return  # while sending a form, so nothing was changed
         await response(scope, receive, send)
 
     def _compile_templates(self) -> dict[str, Template]:
-        """All templates by file name."""
+        """Return all templates by file name."""
         from jinja2 import Environment, FileSystemLoader
 
         environment = Environment(
@@ -110,7 +110,7 @@ class Console:
         return {name: environment.get_template(name) for name in environment.list_templates()}
 
     async def _serve(self, request: Request) -> Response:
-        """Raises ``ConsoleError``."""
+        """Route a request. Raises ``ConsoleError``."""
         name, query = request.url.path.removeprefix(ROOT), request.query_params
         if name.startswith("static/"):
             return self._file(name.removeprefix("static/"))
@@ -119,7 +119,7 @@ class Console:
             return await self._post(request, api, name)
         if request.method not in ("GET", "HEAD"):
             raise ConsoleError(HTTPStatus.METHOD_NOT_ALLOWED, f"{request.method}: must be GET or POST")
-        if name == "log-in":  # where a browser is after a wrong token
+        if name == "log-in":  # the browser's address after a failed login
             return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
         if name in JSON_PATHS:
             found = await api.read(name.removeprefix("api/"), **dict(query))
@@ -134,13 +134,13 @@ class Console:
         return await self._respond(request, await self._page(request, api, name, report))
 
     async def _page(self, request: Request, api: ApiClient, name: str, report: Row) -> bytes:
-        """The page. After a change, all who look at it ask for it: they share it."""
+        """Render a page. After a change all its viewers reload at once, so identical requests share one rendering."""
         page, state = PAGES[name], self.live.state()
 
         async def render() -> bytes:
             return self._render(request, report, page.__name__, await page(api, request.query_params), state)
 
-        # Whoever has the same rights: by token, certificate or address.
+        # Share only among viewers with the same permissions: the same token, address and certificate.
         client = request.client.host if request.client is not None else None
         key = f"{state} {request.url}", request.cookies.get(COOKIE), client, tuple(request.scope.get(CERTIFICATE, ()))
         if key not in self._renders:
@@ -151,7 +151,7 @@ class Console:
         return await asyncio.shield(self._renders[key])
 
     def _render(self, request: Request, report: Row, template: str, shown: PageContent, state: str = "") -> bytes:
-        """``state``: that of the node, for pages that follow it."""
+        """``state`` is the node's state fingerprint, for pages that update live."""
         query = request.query_params
         text = self._templates[f"{template}.html"].render(
             shown.fields,
@@ -176,7 +176,7 @@ class Console:
         return Response(body, status, headers, "text/html")
 
     async def _error_page(self, request: Request, error: ConsoleError) -> Response:
-        """The page that says why. It shows nothing of the registry that its reader may not see."""
+        """Render an error. The page shows only what the viewer is permitted to see."""
         try:
             report = await self._api(request).read("status/report")
         except ConsoleError:
@@ -200,15 +200,15 @@ class Console:
         return RedirectResponse(ROOT + await perform_action(api, name, form), HTTPStatus.SEE_OTHER, HEADERS)
 
     async def _log_in(self, request: Request, secret: str, page: str) -> Response:
-        """Keep the token in a cookie that no script can read, and no other site can use."""
+        """Validate the token and store it in a cookie that scripts cannot read and other sites cannot send."""
         request.state.next = page
         if not (secret.isascii() and secret.isprintable() and 0 < len(secret) <= SECRET_CHARACTERS_MAX):
             raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is no token")
         try:
-            # Tokens are always checked there.
+            # This route checks the token in every access mode.
             await ApiClient(request.app, request.scope, secret, self._now_ms()).read("tokens")
         except ConsoleError as error:
-            if error.status != HTTPStatus.FORBIDDEN:  # then it is valid, but not an administrator's
+            if error.status != HTTPStatus.FORBIDDEN:  # 403 means a valid token without the admin permission
                 raise
         response = RedirectResponse(ROOT + page.removeprefix(ROOT).lstrip("/\\"), HTTPStatus.SEE_OTHER, HEADERS)
         secure = request.url.scheme == "https"
@@ -240,17 +240,17 @@ class Console:
         return Response(self._files[name], 200, headers, MEDIA_TYPES[Path(name).suffix])
 
     def _static(self, name: str) -> str:
-        """The URL of a file. Another content has another one, because browsers keep files for ever."""
+        """Return the URL of a static file. It includes a checksum, because browsers cache these files indefinitely."""
         return f"{ROOT}static/{name}?{crc32(self._files[name]):x}"
 
     def _time(self, at_ms: int) -> str:
-        """A time of today without its day."""
+        """Format a timestamp, omitting the date if it is today."""
         at, now = (datetime.fromtimestamp(each / 1000, UTC) for each in (at_ms, self._now_ms()))
         return f"{at:%H:%M:%S}" if at.date() == now.date() else f"{at:%Y-%m-%d %H:%M:%S}"
 
 
 def duration(ms: int) -> str:
-    """Such as ``14 s``."""
+    """Format a duration, such as ``14 s``."""
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
         if ms >= 2 * length:
             return f"{ms // length} {unit}"
@@ -258,12 +258,12 @@ def duration(ms: int) -> str:
 
 
 def is_link(url: str | None) -> bool:
-    """Whether a registered URL may be a link. One that runs a script may not."""
+    """Whether a registered URL is safe to render as a link, which a ``javascript:`` URL is not."""
     return (url or "").lower().startswith(("http://", "https://"))
 
 
 def is_cross_site(headers: Mapping[str, str]) -> bool:
-    """Whether the page of another site sent a form. Programs send what they like, but have no cookie of others."""
+    """Whether a form was submitted by another site (CSRF). Other programs can fake this, but lack the cookie."""
     site = headers.get("sec-fetch-site")
     if site is not None:
         return site not in ("same-origin", "none")
@@ -272,13 +272,13 @@ def is_cross_site(headers: Mapping[str, str]) -> bool:
 
 
 def _return_url(request: Request) -> str:
-    """The page, or the one with the form that was sent."""
+    """Return the path of the current page or, for a POST, of the page with the form."""
     url = str(request.url) if request.method != "POST" else request.headers.get("referer", "")
     return "/" + url.partition("://")[2].partition("/")[2]
 
 
 async def _read_form(request: Request) -> dict[str, str]:
-    """Raises ``ConsoleError``."""
+    """Parse a URL-encoded form. Raises ``ConsoleError`` if it is too large."""
     body = b""
     async for part in request.stream():
         body += part

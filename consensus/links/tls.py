@@ -1,9 +1,9 @@
-"""TLS on the links between members.
+"""Mutual TLS on the connections between members.
 
-The certificate of each end must name its node id. So a certificate that the same CA gave to a client opens no link.
+Each side's certificate must name its node id, so a client certificate from the same CA cannot open such a connection.
 
-A running cluster changes in three steps, each on one member after the other: ``accept`` both kinds of
-connections, ``send`` over TLS, ``require`` it.
+A running cluster enables TLS in three rolling steps: ``accept`` both kinds of connection, ``send`` over TLS, and
+``require`` it.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from artemis.consensus.tls.connection import TlsConnection
 from artemis.consensus.tls.validation import peer_names
 
 TLS_HANDSHAKE = 0x16
-"""First byte of a TLS connection. A plain one begins with ``handshake.MAGIC``."""
+"""The first byte of a TLS connection. A plaintext connection starts with ``handshake.MAGIC``."""
 
 
 @dataclass(slots=True)
 class LinkTls:
-    """How this node uses TLS on its links."""
+    """Wraps connections between members in TLS, depending on the setting ``tls_members``."""
 
     certificates: Certificates
     mode: Literal["off", "accept", "send", "require"]
-    """For connections that begin now."""
+    """A change applies to new connections only."""
 
     def accepted(
         self, protocol: asyncio.BufferedProtocol, failed: Callable[[ssl.SSLError], None], opened: Callable[[], None]
     ) -> asyncio.BaseProtocol:
-        """The protocol of an accepted connection, plain or with TLS, for ``protocol``.
+        """Wrap ``protocol`` for an inbound connection, which may turn out to be plaintext or TLS.
 
-        ``opened`` is called when TLS has checked the certificate of the other end.
+        ``opened`` is called once TLS has verified the peer's certificate.
         """
         if self.mode == "off":
             return protocol
@@ -44,14 +44,14 @@ class LinkTls:
         return connection
 
     def dialed(self, protocol: asyncio.BaseProtocol, failed: Callable[[ssl.SSLError], None]) -> asyncio.BaseProtocol:
-        """The protocol of a connection that this node opens."""
+        """Wrap ``protocol`` for an outbound connection, if the mode calls for TLS."""
         if self.mode in ("off", "accept"):
             return protocol
         return TlsConnection(self.certificates.current.dialer, protocol, failed, server_side=False)
 
 
 class _OptionalTlsConnection(TlsConnection):
-    """Is plain if its first byte is not that of TLS."""
+    """Falls back to plaintext unless the first byte starts a TLS handshake."""
 
     opened: Callable[[], None]
     _is_plain: bool | None = None
@@ -87,6 +87,6 @@ class _OptionalTlsConnection(TlsConnection):
 
 
 def names_of(transport: asyncio.BaseTransport) -> frozenset[str] | None:
-    """The names in the certificate of the other end. None for a plain connection."""
+    """Return the names in the peer's certificate, or None for a plaintext connection."""
     tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     return None if tls is None else peer_names(tls)

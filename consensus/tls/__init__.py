@@ -1,1 +1,1 @@
-"""TLS for clients and for links: certificates from files, and the connection itself."""
+"""TLS for HTTP clients and between members: certificate loading, validation and the connection wrapper."""

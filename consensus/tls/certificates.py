@@ -194,7 +194,7 @@ def _build_contexts(files: TlsFiles, contents: list[bytes], clients: ClientCerti
     for context in (server, listener, dialer):
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         try:
-            # Without a password, OpenSSL would ask for one at the terminal.
+            # The empty password stops OpenSSL from prompting for one at the terminal.
             context.load_cert_chain(files.cert_file, files.key_file, password="")
         except ssl.SSLError as exc:
             rule = f"is not a PEM key without a password that belongs to tls_cert_file ({exc.reason or exc})"

@@ -1,8 +1,8 @@
-"""TLS between a TCP connection and its protocol.
+"""A TLS layer between a TCP transport and its protocol.
 
-The event loops have TLS of their own. Theirs tells a protocol nothing before the handshake is done, keeps bytes that no
-limit counts, and gives no answer to a client that has closed its side. With this one, a protocol sees what it would see
-without TLS, so every limit for clients holds.
+The TLS of asyncio and uvloop hides a connection from its protocol until the handshake is done, buffers bytes that no
+limit accounts for, and cannot respond to a client that has half-closed. With this layer a protocol sees the same events
+as without TLS, so all client limits apply.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
-"""Largest content of a TLS record. OpenSSL's buffers keep the size of the largest piece that they held."""
+"""Maximum payload of a TLS record. Data is fed in such pieces because OpenSSL's buffers never shrink."""
 CHUNK_BYTES: Final = 512 * 1024
-"""Bytes of a long answer that are encrypted in one turn of the event loop."""
+"""Bytes of a large response that are encrypted per event-loop iteration."""
 
 Defer = Callable[[Callable[[], None]], Callable[[], None]]
-"""Calls a function in a later turn of the event loop. Returns the function that cancels this."""
+"""Schedules a callback for a later event-loop iteration, and returns a function that cancels it."""
 
 _CLOSED_PROTOCOL: Final = asyncio.Protocol()
 
 
 def explained(error: ssl.SSLError) -> str:
-    """Why TLS ended a connection, such as "certificate has expired"."""
+    """Return a readable reason for a TLS error, such as "certificate has expired"."""
     return getattr(error, "verify_message", "") or (error.reason or str(error)).replace("_", " ").lower()
 
 
 class TlsConnection(asyncio.Protocol, asyncio.Transport):
-    """One connection: the protocol of its TCP transport, and the transport of ``protocol``.
+    """Acts as the protocol of a TCP transport, and as the transport of ``protocol``.
 
-    Bytes written before the end of the handshake follow it. ``failed`` gets the error if TLS ends the connection.
-    The handshake begins ``later``, or else at once.
+    Data written during the handshake is sent after it. ``failed`` receives the error if TLS ends the connection. If
+    ``later`` is given, it schedules the handshake, which lets the server throttle that CPU-heavy step.
     """
 
     def __init__(
@@ -55,22 +55,19 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._protocol = cast(asyncio.Protocol, protocol)
         self._on_error = failed
         self._defer = later
-        """None once the handshake has begun."""
+        """None once the handshake has started."""
         self._cancel_deferred: Callable[[], None] | None = None
         self._client_hello = b""
         self._pending_writes: list[bytes] = []
         self._unsent: deque[memoryview] = deque()
-        """The rest of a long answer, and what was written after it. The protocol is paused while there is some."""
+        """The unencrypted rest of a large response, and later writes. The protocol is paused until it is empty."""
         self._tcp_paused = False
-        """The TCP transport wants no more bytes for now."""
         self._close_when_sent = False
-        """The connection ends after ``_unsent``."""
         self._handshake_done = False
-        """The handshake is done."""
         self._eof = False
-        """The other end sends nothing more."""
+        """Whether to ignore further input, because the peer or this side has closed."""
 
-    # The protocol of the TCP transport
+    # asyncio.Protocol, called by the TCP transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._tcp = cast(asyncio.Transport, transport)  # uvloop's transport has another base class
@@ -81,8 +78,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     def data_received(self, data: bytes) -> None:
         if self._defer is not None:
-            # Only the first bytes wait. A request may come with the last ones of the handshake, and must not grow old.
-            # Reading goes on, to notice a client that leaves meanwhile.
+            # Only the ClientHello is deferred: a request may arrive with the end of the handshake and must not wait.
+            # Reading continues, to notice a client that disconnects in the meantime.
             if not self._client_hello:
                 self._cancel_deferred = self._defer(self._start_handshake)
             self._client_hello += data
@@ -128,8 +125,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         return True
 
     def _read(self, parts: list[bytes]) -> bool:
-        """Add what can be decrypted to ``parts``. Returns True if the other end sends nothing more."""
-        with suppress(ssl.SSLWantReadError):  # the rest of a record is on its way
+        """Append the decrypted data to ``parts``. Returns True if the peer has sent close_notify."""
+        with suppress(ssl.SSLWantReadError):  # an incomplete record
             while self._incoming.pending or self._tls.pending():
                 part = self._tls.read(RECORD_BYTES)
                 if not part:
@@ -138,7 +135,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         return False
 
     def _deliver(self, data: bytes) -> None:
-        """Give ``data`` to the protocol. One that has its own buffer and has closed makes no more room in it."""
+        """Pass ``data`` to the protocol. Stops early for a closed buffered protocol, which frees no more space."""
         protocol: object = self._protocol
         if not isinstance(protocol, asyncio.BufferedProtocol):
             self._protocol.data_received(data)
@@ -163,7 +160,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # The two refer to each other. Both would stay in memory until a full garbage collection.
+        # Break the reference cycle with the protocol, which would otherwise last until a full garbage collection.
         protocol = self._protocol
         self._protocol, self._defer = _CLOSED_PROTOCOL, None
         self._unsent.clear()
@@ -184,7 +181,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         else:
             self._protocol.resume_writing()
 
-    # The transport of the protocol
+    # asyncio.Transport, called by the wrapped protocol
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._handshake_done:
@@ -195,7 +192,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             self._send(data)
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """A long answer is encrypted as the client reads it: 40 MB at once take 0.2 s, and three copies."""
+        """Encrypt a large response as the client reads it. All at once, 40 MB would take 0.2 s and three copies."""
         pieces = list(list_of_data)
         if (
             not (self._server_side and self._handshake_done)
@@ -249,7 +246,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         if self._unsent:
             self._close_when_sent = self._eof = True
         elif not self._tcp.is_closing():
-            with suppress(ssl.SSLError):  # it would wait for the other end to say the same
+            with suppress(ssl.SSLError):  # send close_notify without waiting for the peer's
                 self._tls.unwrap()
             self._flush()
             self._tcp.close()

@@ -9,6 +9,8 @@ import ssl
 from contextlib import suppress
 from typing import Any
 
+from artemis.consensus.tls.connection import explained
+
 _ROUNDS = 4
 """Flights of messages after which any TLS 1.2 or 1.3 handshake has completed or failed."""
 
@@ -25,7 +27,7 @@ def link_error(dialer: ssl.SSLContext, listener: ssl.SSLContext, node_id: str) -
     try:
         names = peer_names(_handshake(dialer, listener, mutual=True))
     except ssl.SSLError as exc:
-        return _reason(exc)
+        return explained(exc)
     return None if node_id in names else f"it names {', '.join(sorted(names))}, but not the node id {node_id}"
 
 
@@ -42,8 +44,10 @@ def client_error(
         if trusted:
             client.load_verify_locations(cadata=b"".join(trusted))
         _handshake(client, server, host=host)
-    except (ssl.SSLError, ValueError) as exc:  # ValueError: a host that is not a valid DNS name
-        return _reason(exc)
+    except ssl.SSLError as exc:
+        return explained(exc)
+    except ValueError as exc:  # a host that is not a valid DNS name
+        return str(exc)
     return None
 
 
@@ -62,7 +66,3 @@ def _handshake(
         with suppress(ssl.SSLWantReadError):
             server.do_handshake()
     return client
-
-
-def _reason(error: Exception) -> str:
-    return str(getattr(error, "verify_message", None) or getattr(error, "reason", None) or error).rstrip(".")

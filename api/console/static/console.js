@@ -1,8 +1,8 @@
-// Keeps the open page up to date: when the node says that something has changed, the page asks for itself again.
+// Keeps the open page up to date: when the node reports a change, the page fetches itself again.
 "use strict";
 {
   const page = () => document.getElementById("page");
-  // What somebody types or has opened must not vanish.
+  // A refresh must not discard what the user is typing or has expanded.
   const busy = () => page().querySelector("details[open], input:focus, button:focus");
   let stream = null;
   let missed = false;
@@ -41,7 +41,7 @@
       listen();
     }
   });
-  // The token has ended: the page must not go on to show an old state as the present one.
+  // The token has expired: show the login page rather than stale data.
   document.addEventListener("htmx:responseError", (event) => event.detail.xhr.status === 401 && location.reload());
   for (const event of ["focusout", "toggle"]) {
     document.addEventListener(event, () => setTimeout(() => missed && refresh()), true);

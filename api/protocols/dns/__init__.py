@@ -1,5 +1,5 @@
-"""The registry over DNS, for load balancers and everything else that resolves names.
+"""The registry over DNS, for load balancers and anything else that resolves names.
 
-A process of its own answers (``server``). It keeps what the node last said about a name, and asks the node again over a
-socket (``messages``) when that is older than a moment. So a flood of questions costs the node next to nothing.
+A child process (``server``) serves the queries. It caches what the node last reported about each name and refreshes
+that over a socket (``messages``) after a fraction of a second, so a flood of queries costs the node almost nothing.
 """

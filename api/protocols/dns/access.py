@@ -1,4 +1,4 @@
-"""Who may ask, and how often."""
+"""Access control and rate limiting for DNS clients."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from artemis.api.http.rate_limits import RateLimit
 from artemis.api.server.limits import CLIENTS_KEPT, Budgets, Client
 
 LOOPBACK = ("127.0.0.0/8", "::1/128")
-"""Nobody can forge these from another machine, so they always may ask, and as often as they like."""
+"""These source addresses cannot be spoofed from another machine, so they are always allowed and never limited."""
 CLIENT_PERCENT = 1
-"""The part of what all clients together may ask for that one may."""
+"""One client's limit as a percentage of the limit for all clients together."""
 
 
 class ClientPolicy:
-    """The clients of the server by address. An IPv6 client is a network of 64 bits."""
+    """Decides which addresses may query, and how often. An IPv6 /64 counts as one client."""
 
     def __init__(self, allowed: Iterable[str], limit: int | None, budgets: Budgets) -> None:
-        """``allowed``: networks. ``limit``: answers over UDP to one client in ten seconds, None for any number."""
+        """``allowed`` lists networks. ``limit`` is the UDP responses per client in ten seconds, or None for no
+        limit."""
         self._allowed = tuple(map(ip_network, (*LOOPBACK, *allowed)))
         self._limit = None if limit is None else RateLimit(limit, CLIENT_PERCENT)
         self._budgets = budgets
@@ -31,14 +32,14 @@ class ClientPolicy:
         return any(address in network for network in self._allowed)
 
     def client_at(self, peer: tuple[str, int]) -> Client:
-        """None for those without a limit of their own."""
+        """Return the client to charge for ``peer``, or None if it is exempt from limits."""
         return self._budgets.client_at(peer)
 
     def admits(self, now_s: float, peer: tuple[str, int]) -> bool:
-        """Count one more answer over UDP, if it is within the limit.
+        """Count one UDP response and return whether it is within the rate limit.
 
-        The address of a datagram can be forged, and its answer is larger. So this bounds what a stranger can direct at
-        somebody else.
+        A datagram's source can be spoofed and a response is larger than its query, so this limits amplification
+        attacks.
         """
         client = self._budgets.client_at(peer)
         return client is None or self._limit is None or self._limit.admits(now_s, client)

@@ -1,7 +1,7 @@
-"""What a node and its DNS process tell each other over their socket.
+"""The messages between a node and its DNS process.
 
-The DNS process sends ``QueryBatch``. The node answers each lookup in order with a ``NameResult``, or with None if the
-``version`` that the other side has is still right.
+The DNS process sends a ``QueryBatch``. The node responds to each query, in order, with a ``NameResult``, or with None
+if the version that the DNS process has cached is still current.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import msgspec
 
 
 class DnsServerSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of the DNS process. Its file descriptors are those of the node."""
+    """The command-line argument of the DNS process. The file descriptors are inherited from the node."""
 
     node_fd: int
     udp_fd: int
@@ -21,51 +21,51 @@ class DnsServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     region: str
     ttl_s: int
     allowed: tuple[str, ...]
-    """Networks whose questions are answered, besides this machine."""
+    """Networks that may query, in addition to loopback."""
     udp_limit: int | None
-    """Answers over UDP to one client in ten seconds. None: no limit."""
+    """UDP responses per client in ten seconds, or None for no limit."""
     client_percent: int
     exempt: tuple[str, ...]
 
 
 class NameQuery(msgspec.Struct, frozen=True, array_like=True):
-    """A name under the zone, in lower case and without the zone."""
+    """A request to resolve ``name``, which is in lower case and relative to the zone."""
 
     name: str
     with_text: bool
     version: int
-    """Of what the DNS process has; 0 for nothing."""
+    """The version of the cached result, or 0 if there is none."""
 
 
 class QueryBatch(msgspec.Struct, frozen=True, array_like=True):
-    """Names, which may be none, and the counters of the DNS process since its start."""
+    """Zero or more queries, and the counters of the DNS process since it started."""
 
     lookups: list[NameQuery] = []
     answers: dict[str, int] = {}
-    """By response code."""
+    """Responses by response code."""
     ignored: dict[str, int] = {}
-    """Questions without a real answer, by reason."""
+    """Queries that were dropped, refused or redirected to TCP, by reason."""
     connections: int = 0
     cache_bytes: int = 0
 
 
 class Host(msgspec.Struct, frozen=True, array_like=True, gc=False):
     address: bytes
-    """IPv4 or IPv6, in network order. Empty for a host name."""
+    """A packed IPv4 or IPv6 address. Empty if the host has only a name."""
     name: str = ""
     port: int = 0
     weight: int = 0
     text: bytes = b""
-    """Its metadata as a text record has it: strings, each with its length before it."""
+    """The metadata as TXT record data: length-prefixed strings."""
 
 
 class NameResult(msgspec.Struct, frozen=True, array_like=True):
-    """What the node knows of a name. ``unable``: it cannot tell now."""
+    """The node's result for one name. The state ``unable`` means that the node is not ready."""
 
     state: Literal["present", "missing", "unable"]
     revision: int = 0
     version: int = 0
     fresh_ms: int = 200
-    """How long this may be used without asking again."""
+    """How long the DNS process may cache this result."""
     hosts: msgspec.Raw = msgspec.Raw(b"\x90")
     """An encoded list of ``Host``."""

@@ -1,4 +1,4 @@
-"""What the node said about names, as the DNS process keeps it."""
+"""The DNS process's connection to its node, with a cache of the node's results."""
 
 from __future__ import annotations
 
@@ -17,38 +17,38 @@ from artemis.api.service.bounded_cache import BoundedCache
 CACHE_BYTES_MAX = 16 * 1024 * 1024
 CACHE_OVERHEAD_BYTES = 800
 BATCH_SIZE = 100
-"""Names in one message to the node."""
+"""Maximum number of names in one message to the node."""
 TIMEOUT_SECONDS = 1.0
-"""How long the node may take. After that, resolvers should ask another one."""
+"""How long to wait for the node before responding with SERVFAIL, so that resolvers try another one."""
 REPORT_SECONDS = 1.0
-"""How often the node gets the counters if there is nothing to ask."""
+"""Interval of the counter reports while there are no queries. The node also uses them as heartbeats."""
 
 _result_decoder = msgspec.msgpack.Decoder(NameResult | None)
 
 NameKey = tuple[str, bool]
-"""A name, and whether the text of its hosts is needed."""
+"""A name, and whether the TXT data of its hosts is needed."""
 UNAVAILABLE = NameResult("unable")
 
 
 class CachedName(msgspec.Struct):
-    """What the node said about ``key``, and when."""
+    """The node's result for ``key``, and when it was requested."""
 
     key: NameKey
     found: NameResult
     read_at: float
 
     def age(self, now: float) -> float:
-        """1 is the age at which the node must be asked again."""
+        """Return the age as a fraction of the lifetime: at 1 the result has expired."""
         return (now - self.read_at) * 1000 / self.found.fresh_ms
 
 
 def never_expiring(found: NameResult) -> CachedName:
-    """What is right without the node, and for ever."""
+    """Wrap a result that does not depend on the node's state."""
     return CachedName(("", False), found, inf)
 
 
 class NodeClient:
-    """Asks the node about many names at once, and one message after the other."""
+    """Resolves names through the node, in batches, with one batch in flight at a time."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class NodeClient:
         writer: asyncio.StreamWriter,
         report: Callable[[list[NameQuery]], QueryBatch],
     ) -> None:
-        """``report`` adds the present counters to a message."""
+        """``report`` builds a message from a batch of queries and the current counters."""
         self._reader = reader
         self._writer = writer
         self._report = report
@@ -71,7 +71,7 @@ class NodeClient:
         return self._cache.size_bytes
 
     async def find(self, key: NameKey) -> CachedName:
-        """What the node says now, or said a moment ago. ``UNAVAILABLE`` if it says nothing in time."""
+        """Return a fresh result for ``key``, or ``UNAVAILABLE`` if the node does not respond in time."""
         cached = self._cache.get(key)
         if cached is not None and cached.age(monotonic()) < 1:
             return cached
@@ -82,7 +82,7 @@ class NodeClient:
             return CachedName(key, UNAVAILABLE, -inf)
 
     def refresh(self, key: NameKey) -> asyncio.Future[CachedName]:
-        """Ask the node again, without waiting for it."""
+        """Queue ``key`` for the next batch, and return a future for the result."""
         future = self._pending.get(key)
         if future is None:
             future = self._pending[key] = asyncio.get_running_loop().create_future()
@@ -90,12 +90,12 @@ class NodeClient:
         return future
 
     async def run(self) -> None:
-        """Until the node is gone."""
+        """Exchange batches with the node until it closes the connection."""
         try:
             self._writer.write(frame(self._report([])))  # the node is not ready until it hears from this process
             while True:
                 await self._wait()
-                # Taken out now: what is kept may be dropped before the answer says that it is still right.
+                # Hold on to the entries: the cache may evict one before the node confirms that it is current.
                 batch = {key: self._cache.get(key) for key in islice(self._pending, BATCH_SIZE)}
                 now = monotonic()
                 lookups = [
@@ -108,12 +108,12 @@ class NodeClient:
             return
 
     async def _wait(self) -> None:
-        """Until there is a question, or it is time to report. Raises ``ConnectionError`` if the node is gone: a new
-        one needs the port at once."""
+        """Wait for a query or for the next report. Raises ``ConnectionError`` as soon as the node is gone, because
+        its successor needs the port."""
         self._has_pending.clear()
         if self._pending:
             return
-        gone = asyncio.ensure_future(self._reader.read(1))  # the node says nothing unasked
+        gone = asyncio.ensure_future(self._reader.read(1))  # the node sends nothing unprompted, so this is EOF
         has_pending = asyncio.ensure_future(self._has_pending.wait())
         await asyncio.wait((gone, has_pending), timeout=REPORT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         is_gone = gone.done()
@@ -124,12 +124,12 @@ class NodeClient:
             raise ConnectionResetError
 
     def _store(self, key: NameKey, cached: CachedName | None, found: NameResult | None, requested_at: float) -> None:
-        """``found`` is None if ``cached`` is still right."""
+        """Record the node's result. ``found`` is None if ``cached`` is still current."""
         if found is None and cached is not None:
             cached.read_at = requested_at
         else:
             if cached is not None:
-                cached.read_at = -inf  # for the answers that were made from it
+                cached.read_at = -inf  # expires the responses that were built from it
             cached = CachedName(key, found or UNAVAILABLE, requested_at)
             self._cache.put(key, cached)
         self._pending.pop(key).set_result(cached)

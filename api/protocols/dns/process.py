@@ -1,4 +1,4 @@
-"""The node's side of the DNS process: starts it, answers its look-ups, and starts it again if it ends."""
+"""The node's side of the DNS process: supervises it and resolves the names that it asks for."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ SILENT_TICKS_MAX = 10
 """The DNS process reports every second. Its silence is counted in ticks, so a stalled node does not blame it."""
 START_TICKS_MAX = 60
 SECONDS_PER_LOOKUP = 0.0001
-"""10,000 look-ups a second take a tenth of the node's time. No flood of new names gets more."""
+"""Pause per resolved name. It caps a flood of new names at 10,000 a second, a tenth of the node's time."""
 
 _batch_decoder = msgspec.msgpack.Decoder(QueryBatch)
 
 
 class DnsSockets(NamedTuple):
-    """Where questions arrive. They stay open in the node, so that the next DNS process can go on."""
+    """The listening sockets. The node holds them open, so queries queue up while the DNS process restarts."""
 
     udp: socket.socket
     tcp: socket.socket
 
 
 class DnsProcess:
-    """Runs beside one node."""
+    """Manages the DNS child process of a node."""
 
     def __init__(
         self,
@@ -95,11 +95,11 @@ class DnsProcess:
         writer.transport.abort()
 
     def setup(self, node_fd: int) -> DnsServerSettings:
-        """The settings of a DNS process that has the other end of the node's socket as ``node_fd``."""
+        """Return the settings for a DNS process that inherits its connection to the node as ``node_fd``."""
         return msgspec.structs.replace(self._setup, node_fd=node_fd)
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
-        """Answer the look-ups of one DNS process until it is gone (``IncompleteReadError``, ``ConnectionError``)."""
+        """Serve one DNS process until it disconnects, which raises ``IncompleteReadError`` or ``ConnectionError``."""
         while True:
             self.report = await read_frame(reader, _batch_decoder)
             self.child.mark_up()

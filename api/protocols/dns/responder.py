@@ -1,4 +1,4 @@
-"""Answers to whole messages, most of them from bytes that exist already."""
+"""Turns DNS query messages into response messages, most of them from a cache."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ CACHE_OVERHEAD_BYTES = 1_000
 OPT_BYTES = 11
 """Size of an OPT record without options."""
 REFRESH_AGE = 0.5
-"""From this age on the node is asked again while the answer is still used."""
+"""Fraction of its lifetime after which a cached name is refreshed in the background."""
 
 
 class _CachedResponse(msgspec.Struct):
-    """An answer that was made, and what it was made from."""
+    """An encoded response and the cached name that it was built from."""
 
     response: EncodedResponse
     name: CachedName
@@ -40,22 +40,21 @@ class _CachedResponse(msgspec.Struct):
 
 
 class Responder:
-    """Everything that the server answers. Answers over TCP may be longer."""
+    """Builds and caches the responses for UDP and TCP."""
 
     def __init__(self, zone: Zone, node: NodeClient) -> None:
         self.counts: Counter[Rcode] = Counter()
-        """By response code."""
+        """Responses by response code."""
         self._zone = zone
         self._node = node
         self._cache: BoundedCache[bytes, _CachedResponse] = BoundedCache(CACHE_BYTES_MAX, _size)
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the answers that are kept."""
         return self._cache.size_bytes
 
     def cached(self, message: bytes, now: float, *, over_tcp: bool) -> bytes | None:
-        """The answer that an equal question got a moment ago. ``now``: seconds of the monotonic clock."""
+        """Return the response to an equivalent recent query, if it is still fresh. ``now`` is monotonic time."""
         entry = self._cache.get(_cache_key(message, over_tcp))
         if entry is None:
             return None
@@ -68,7 +67,7 @@ class Responder:
         return self._personalize(message, entry)
 
     async def resolve(self, message: bytes, *, over_tcp: bool) -> bytes:
-        """A new answer."""
+        """Build a response, asking the node if necessary, and cache it."""
         try:
             question = parse_query(message, over_tcp=over_tcp)
         except MalformedQuery as exc:
@@ -89,7 +88,7 @@ class Responder:
         return self._personalize(message, entry)
 
     def _personalize(self, message: bytes, entry: _CachedResponse) -> bytes:
-        """The answer with the id and the spelling of ``message``, each time in another form."""
+        """Return the next variant of the response, with the id and the letter case of ``message``."""
         code, variants = entry.response
         self.counts[code] += 1
         entry.variant = (entry.variant + 1) % len(variants)
@@ -98,10 +97,9 @@ class Responder:
 
 
 def _cache_key(message: bytes, over_tcp: bool) -> bytes:
-    """The same for all questions with the same answer: without id, spelling and EDNS options. Empty if that is not easy
-    to tell.
+    """Return the query without its id, letter case and EDNS options, or b"" if it cannot be cached.
 
-    Only readable questions are kept, so an equal key needs no check.
+    Only valid queries are cached, so a message whose key matches needs no parsing.
     """
     end = message.find(0, HEADER_BYTES) + 1 + TYPE_AND_CLASS_BYTES
     opt = message[end : end + OPT_BYTES]

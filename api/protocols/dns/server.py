@@ -1,4 +1,4 @@
-"""The DNS process. The node starts it (``process``) and gives it its sockets; it ends with the node."""
+"""Entry point of the DNS process. It inherits its sockets from the node (``process``) and exits with it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from artemis.api.server.limits import Budgets
 
 
 async def serve(setup: DnsServerSettings) -> None:
-    """Answer questions until the node is gone."""
+    """Serve DNS queries until the node closes its connection."""
     budgets = Budgets(client_percent=setup.client_percent, exempt=(*LOOPBACK, *setup.exempt))
     connections = budgets.budget("connections", CONNECTIONS_MAX)
     policy = ClientPolicy(setup.allowed, setup.udp_limit, budgets)
@@ -50,7 +50,7 @@ async def serve(setup: DnsServerSettings) -> None:
 
 
 def main() -> None:
-    """Run with a ``DnsServerSettings`` as the only argument."""
+    """Run with ``DnsServerSettings``, in JSON, as the only argument."""
     uvloop.run(serve(msgspec.json.decode(sys.argv[1], type=DnsServerSettings)))
 
 

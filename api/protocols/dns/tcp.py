@@ -1,4 +1,4 @@
-"""Questions over TCP: each with its length before it, several at a time, answered in any order (RFC 7766)."""
+"""DNS over TCP: length-prefixed, pipelined queries with responses in any order (RFC 7766)."""
 
 from __future__ import annotations
 
@@ -13,23 +13,22 @@ from artemis.api.server.limits import Budget, LimitReached
 
 CONNECTIONS_MAX = 200
 IDLE_SECONDS = 10.0
-"""Time without a complete question, or with unread answers, after which a connection is closed."""
+"""A connection is closed after this long without a complete query, or with unread responses."""
 PENDING_MAX = 8
-"""Questions of one connection that wait for the node. Further ones are read later."""
+"""Queries per connection that may wait for the node before reading pauses."""
 
 
 class TcpServer:
-    """All connections of the server."""
+    """Serves all TCP connections."""
 
     def __init__(self, responder: Responder, policy: ClientPolicy, budget: Budget, ignored: Counter[str]) -> None:
-        """``budget``: their number. ``ignored`` counts those that were refused, by reason."""
+        """``budget`` limits the number of connections. ``ignored`` counts the rejected ones by reason."""
         self._responder = responder
         self._policy = policy
         self._budget = budget
         self._ignored = ignored
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one connection until it ends."""
         peer = writer.get_extra_info("peername")
         if not self._policy.is_allowed(peer[0]):
             self._ignored["not-allowed"] += 1
@@ -46,7 +45,7 @@ class TcpServer:
         try:
             await self._read_queries(reader, writer, pending)
         except asyncio.IncompleteReadError:
-            # The client has asked everything, and may still read.
+            # The client has closed its sending side, but may still be reading.
             await asyncio.gather(*pending)
             writer.close()
         except (ConnectionError, TimeoutError):
@@ -59,14 +58,14 @@ class TcpServer:
     async def _read_queries(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pending: set[asyncio.Task[None]]
     ) -> None:
-        """Raises ``IncompleteReadError`` at the end of the questions, ``ConnectionError`` and ``TimeoutError``."""
+        """Serve queries until ``IncompleteReadError`` (end of input), ``ConnectionError`` or ``TimeoutError``."""
         while True:
             async with asyncio.timeout(IDLE_SECONDS):
                 await writer.drain()
                 size = int.from_bytes(await reader.readexactly(2), "big")
                 message = await reader.readexactly(min(size, QUESTION_BYTES_MAX))
             if size > QUESTION_BYTES_MAX or not is_query(message):
-                raise ConnectionError("this is no question")
+                raise ConnectionError("not a DNS query")
             response = self._responder.cached(message, monotonic(), over_tcp=True)
             if response is not None:
                 _write(writer, response)

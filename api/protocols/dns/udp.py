@@ -1,4 +1,4 @@
-"""Questions over UDP."""
+"""DNS over UDP."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from artemis.api.protocols.dns.responder import Responder
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX, header_only, is_query, truncated_response
 
 READ_BATCH_SIZE = 64
-"""Datagrams before connections get their turn."""
+"""Datagrams handled per event-loop iteration, so that TCP connections are not starved."""
 PENDING_MAX = 2_000
-"""Questions that wait for the node. Further ones are dropped."""
+"""Queries that may wait for the node. Further ones are dropped."""
 BUFFER_BYTES = 1 << 20
 
 _IP_PKTINFO = 8
-"""Of Linux. Python has no name for it."""
+"""Linux's value; the socket module of Python 3.11 lacks the constant."""
 _ANCILLARY_BYTES = 64
 
 Ancillary = list[tuple[int, int, bytes]]
-"""Says at which of the machine's addresses a question arrived. Its answer must come from there."""
+"""Control messages with the local address that a query arrived at. The response must be sent from it."""
 
 
 class UdpServer:
-    """Answers what arrives at one socket."""
+    """Serves the queries on one UDP socket."""
 
     def __init__(self, sock: socket.socket, responder: Responder, policy: ClientPolicy, ignored: Counter[str]) -> None:
-        """``ignored`` counts the questions without a real answer, by reason."""
+        """``ignored`` counts, by reason, the queries that were dropped, refused or redirected to TCP."""
         self._sock = sock
         self._responder = responder
         self._policy = policy
@@ -47,7 +47,7 @@ class UdpServer:
             sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
     def read(self) -> None:
-        """Answer what has arrived. Call it when the socket is readable."""
+        """Handle the datagrams that have arrived. Call it when the socket is readable."""
         now = monotonic()
         for _ in range(READ_BATCH_SIZE):
             try:
@@ -80,5 +80,5 @@ class UdpServer:
         try:
             self._sock.sendmsg((response,), ancillary, 0, peer)
         except OSError:
-            # No way to the client, or no room in the network card. Clients ask again.
+            # No route to the client, or the send buffer is full. Clients retry.
             self._ignored["unsendable"] += 1

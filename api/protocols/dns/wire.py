@@ -1,7 +1,7 @@
-"""Questions and answers on the wire (RFC 1035, 6891).
+"""The DNS wire format (RFC 1035, RFC 6891).
 
-An answer is kept without the id and the question, which the one who asks gets back exactly as sent. Names in records
-point to the name in the question, so the same bytes fit every spelling of it.
+Responses are encoded without the id and the question, which are copied from each query. Names in records are
+compression pointers to the question, so the same bytes serve every letter case of a name.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from dns.rdatatype import RdataType
 HEADER_BYTES = 12
 TYPE_AND_CLASS_BYTES = 4
 PLAIN_BYTES_MAX = 512
-"""Size of a datagram without EDNS."""
+"""Maximum size of a datagram without EDNS."""
 QUESTION_BYTES_MAX = 1232
 EDNS_BYTES_MAX = 1232
-"""The largest that no usual path fragments."""
+"""The largest datagram that common network paths do not fragment."""
 TCP_BYTES_MAX = 65_535
 SHUFFLES = 8
 
@@ -33,11 +33,11 @@ _OPCODE = 0x7800
 _DNSSEC_OK = 0x8000
 
 QUESTION_NAME = b"\xc0\x0c"
-"""A pointer to the name in the question."""
+"""A compression pointer to the name in the question."""
 
 
 class MalformedQuery(Exception):
-    """No question that can be answered."""
+    """The query is rejected with ``rcode`` and no question section."""
 
     def __init__(self, rcode: Rcode) -> None:
         super().__init__()
@@ -45,32 +45,31 @@ class MalformedQuery(Exception):
 
 
 class Question(NamedTuple):
-    """The one question of a message."""
+    """The parsed question of a query, with its EDNS options."""
 
     name: dns.name.Name
     rdtype: int
     rdclass: int
     flags: int
-    """Those that the answer repeats."""
+    """The header flags that the response echoes."""
     edns: int | None
-    """Version of EDNS, if the question uses it."""
+    """The EDNS version, or None without EDNS."""
     wants_dnssec: bool
     name_bytes: int
     """Size of ``name`` on the wire."""
     bytes_max: int
-    """The largest answer that may be sent."""
+    """Maximum size of the response."""
 
 
 class EncodedResponse(NamedTuple):
-    """An answer in several forms that are all right: pairs of the bytes before the question, without the id, and of
-    those after it."""
+    """Equivalent variants of one response. Each is the header without the id, and the bytes after the question."""
 
     rcode: Rcode
     variants: list[tuple[bytes, bytes]]
 
 
 def is_query(message: bytes) -> bool:
-    """False if it gets no answer at all: two servers that answer each other's answers would never stop."""
+    """Whether to respond at all. Two servers that responded to each other's responses would loop forever."""
     return len(message) >= HEADER_BYTES and message[2] < QR >> 8
 
 
@@ -79,7 +78,7 @@ def parse_query(message: bytes, *, over_tcp: bool) -> Question:
     _, flags, questions, answers, authorities, additional = struct.unpack_from("!6H", message)
     if flags & _OPCODE:
         raise MalformedQuery(Rcode.NOTIMP)
-    # Counted before they are read. Zone transfers have a record in the authority section.
+    # Checked before parsing, to bound its cost. Zone transfers have a record in the authority section.
     if questions != 1 or answers or authorities > 1 or additional > 2:
         raise MalformedQuery(Rcode.FORMERR)
     try:
@@ -89,10 +88,10 @@ def parse_query(message: bytes, *, over_tcp: bool) -> Question:
     question = parsed.question[0]
     name = question.name.to_digestable()  # on the wire, in lower case
     if message[HEADER_BYTES : HEADER_BYTES + len(name)].lower() != name:
-        raise MalformedQuery(Rcode.FORMERR)  # it points elsewhere
+        raise MalformedQuery(Rcode.FORMERR)  # the name uses compression
     bytes_max = TCP_BYTES_MAX
     if not over_tcp:
-        # Two sizes are enough, and each has answers of its own.
+        # Only two sizes, because each needs its own encoded responses.
         bytes_max = EDNS_BYTES_MAX if parsed.edns >= 0 and parsed.payload >= EDNS_BYTES_MAX else PLAIN_BYTES_MAX
     return Question(
         name=question.name,
@@ -107,7 +106,7 @@ def parse_query(message: bytes, *, over_tcp: bool) -> Question:
 
 
 def record(owner: bytes, rdtype: RdataType, ttl_s: int, data: bytes) -> bytes:
-    """A resource record. ``owner`` is a name on the wire."""
+    """Encode a resource record. ``owner`` is a name in wire format."""
     return owner + struct.pack("!HHIH", rdtype, IN, ttl_s, len(data)) + data
 
 
@@ -120,10 +119,10 @@ def encode_response(
     *,
     authoritative: bool = True,
 ) -> EncodedResponse:
-    """The answer, in several orders of its records.
+    """Encode a response in several random orders of its answer records, for load balancing.
 
-    If it is too long, it loses the additional section first, and then records from the end. These are the same in every
-    order: who uses what is left must not see servers come and go.
+    An oversized response loses the additional section first, then answer records from the end. Every variant keeps the
+    same records, so clients that use a truncated response do not see servers come and go.
     """
     opt = b""
     if question.edns is not None:
@@ -148,13 +147,13 @@ def encode_response(
 
 
 def header_only(message: bytes, rcode: Rcode) -> bytes:
-    """An answer that is a header only. ``message`` has one."""
+    """Return a response to ``message`` that consists of a header with ``rcode``."""
     flags = int.from_bytes(message[2:4], "big")
     return message[:2] + struct.pack("!5H", QR | flags & (_OPCODE | RD) | rcode, 0, 0, 0, 0)
 
 
 def truncated_response(message: bytes) -> bytes:
-    """The answer without records that makes a client ask again over TCP. It is no longer than ``message``."""
+    """Return an empty response that makes the client retry over TCP. It is no longer than ``message``."""
     end = message.find(b"\0", HEADER_BYTES) + 1 + TYPE_AND_CLASS_BYTES
     flags = int.from_bytes(message[2:4], "big")
     return message[:2] + struct.pack("!5H", QR | TC | flags & RD, 1, 0, 0, 0) + message[HEADER_BYTES:end]

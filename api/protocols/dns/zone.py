@@ -1,4 +1,4 @@
-"""The zone: which records a name has."""
+"""Builds the resource records of the zone."""
 
 from __future__ import annotations
 
@@ -26,31 +26,31 @@ SRV_PRIORITY = 1
 _POINTER = 0xC000
 _TRANSFERS = (RdataType.AXFR, RdataType.IXFR)
 _TYPE_BY_SIZE = {4: RdataType.A, 16: RdataType.AAAA}
-"""Types of address records by the size of the address."""
+"""Address record types by address length in bytes."""
 _ADDRESS_TYPES = (RdataType.A, RdataType.AAAA, RdataType.ANY, RdataType.CNAME)
-"""Questions for where a host is."""
+"""Query types that a CNAME can answer."""
 
 _hosts_decoder = msgspec.msgpack.Decoder(list[Host])
 
 NEGATIVE_TTL_S = 0
-"""Time for which resolvers may keep the answer that there is no such name or record."""
+"""How long resolvers may cache NXDOMAIN and empty responses."""
 
 
 class Zone:
-    """Turns what the node knows of a name into answers."""
+    """Turns the node's result for a name into DNS responses."""
 
     def __init__(self, domain: str, region: str, ttl_s: int) -> None:
-        """``domain``: the name of the zone. ``region``: the label for this cluster in longer names."""
+        """``domain`` is the zone's name. ``region`` is the label of this cluster in qualified names."""
         self._name = dns.name.from_text(domain.lower())
         self._addresses = dns.name.from_text(f"addr.{region.lower()}", self._name)
         self._ttl_s = ttl_s
-        # The rest is on the wire.
+        # The following are in wire format.
         self._name_bytes = len(self._name.to_digestable())
         self._address_suffix = self._addresses.to_digestable()
         self._server = dns.name.from_text("ns", self._name).to_digestable()
 
     def rejection_code(self, question: Question) -> Rcode | None:
-        """The code for a question that is not for this server, else None."""
+        """Return the response code for a question that this server does not serve, or None."""
         if question.edns:
             return Rcode.BADVERS
         if question.rdclass != IN or question.rdtype in _TRANSFERS or not question.name.is_subdomain(self._name):
@@ -58,11 +58,11 @@ class Zone:
         return None
 
     def relative_name(self, question: Question) -> str:
-        """The name that a question is about, in lower case and without the zone."""
+        """Return the queried name in lower case, without the zone."""
         return b".".join(question.name.relativize(self._name).labels).decode("utf-8", "replace").lower()
 
     def decode_address_name(self, question: Question) -> NameResult | None:
-        """What a name below ``addr`` says by itself: ``0a000007`` is 10.0.0.7. None for other names."""
+        """Resolve a name under ``addr``, which encodes an address: ``0a000007`` is 10.0.0.7. None for others."""
         name = question.name
         if len(name) != len(self._addresses) + 1 or not name.is_subdomain(self._addresses):
             return None
@@ -75,13 +75,13 @@ class Zone:
         return NameResult("present", hosts=msgspec.Raw(msgspec.msgpack.encode([Host(address)])))
 
     def answer(self, question: Question, found: NameResult) -> EncodedResponse:
-        """The answer to a question that is for this server."""
+        """Encode the response to a question in this zone."""
         if found.state == "unable":
             return encode_response(question, Rcode.SERVFAIL, authoritative=False)
         hosts = _hosts_decoder.decode(found.hosts)
         aliases = self._aliases(question, hosts)
         if aliases:
-            # A name has one alias, and nothing beside it.
+            # A name may have only one CNAME and no other records, so each variant gets one.
             return EncodedResponse(
                 Rcode.NOERROR, [encode_response(question, Rcode.NOERROR, [each]).variants[0] for each in aliases]
             )
@@ -92,7 +92,7 @@ class Zone:
         return encode_response(question, Rcode.NXDOMAIN if found.state == "missing" else Rcode.NOERROR, (), soa)
 
     def _aliases(self, question: Question, hosts: list[Host]) -> list[bytes]:
-        """Some of the host names, if there is no address."""
+        """Return CNAME records for a sample of the host names, unless any host has an IP address."""
         names = dict.fromkeys(host.name for host in hosts if host.name)
         if question.rdtype not in _ADDRESS_TYPES or any(host.address for host in hosts):
             return []
@@ -100,7 +100,7 @@ class Zone:
         return [record(QUESTION_NAME, RdataType.CNAME, self._ttl_s, _wire(name)) for name in chosen]
 
     def _records(self, question: Question, found: NameResult, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
-        """For the answer section, and for the additional section."""
+        """Return the records of the answer section and of the additional section."""
         match question.rdtype:
             case RdataType.A | RdataType.AAAA | RdataType.ANY as rdtype:
                 addresses = dict.fromkeys(host.address for host in hosts if host.address)
@@ -127,7 +127,7 @@ class Zone:
             if host.name:
                 target = _wire(host.name)
             else:
-                # Resolvers ask for each target by itself, so an address needs a name.
+                # An SRV target must be a name, which resolvers then look up, so the address is encoded in one.
                 label = host.address.hex().encode()
                 target = len(label).to_bytes() + label + self._address_suffix
                 additional[self._address(target[: -self._name_bytes] + zone, host.address)] = None
@@ -139,7 +139,7 @@ class Zone:
         return record(owner, _TYPE_BY_SIZE[len(address)], self._ttl_s, address)
 
     def _zone_pointer(self, question: Question) -> bytes:
-        """To the name of the zone, with which every question ends."""
+        """Return a compression pointer to the zone's name, which is the suffix of every question."""
         return struct.pack("!H", _POINTER | HEADER_BYTES + question.name_bytes - self._name_bytes)
 
     def _start_of_authority(self, question: Question, revision: int, ttl_s: int) -> bytes:
