@@ -332,11 +332,11 @@ def test_open_pages_hear_of_changes_once(monkeypatch: pytest.MonkeyPatch) -> Non
         assert await anext(events) == b"retry: 1000\n\n"
         heard = asyncio.ensure_future(anext(events))
         for _ in range(3):
-            following._look()
+            following._poll()
             await asyncio.sleep(0)
         assert not heard.done()
         console.node.disconnected.add("n2")
-        following._look()
+        following._poll()
         assert f"event: changed\ndata: {following.state()}\n\n".encode() in await heard
         assert following.state() != first
         following.end()
