@@ -16,7 +16,6 @@ from artemis.api.http.application import Application
 from artemis.api.http.auth import authorize
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.dispatch import Dispatcher
-from artemis.api.http.openapi.document import openapi_routes
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.metrics import HttpMetrics, Scraped, of_node
@@ -31,6 +30,7 @@ from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul import urls as consul
 from artemis.api.protocols.eureka import urls as eureka
+from artemis.api.protocols.openapi.document import openapi_routes
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import DiscoveryFilters, Filter
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -70,7 +70,7 @@ def create_app(
     metrics, requests = metrics or CollectorRegistry(), requests or HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
     deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer)
-    sockets = OpenSockets(deps.budgets, settings.sockets_max, partial(authorize, deps.layer.authorizer))
+    sockets = OpenSockets(deps.resources, settings.sockets_max, partial(authorize, deps.layer.authorizer))
     components = Components(
         deps,
         deployment,
@@ -81,17 +81,17 @@ def create_app(
     _register_collectors(metrics, components, requests)
     routes = [route for protocol in PROTOCOLS for route in protocol(components)]
     routes += openapi_routes()
-    site = Console(deps, sockets.budget) if settings.console else None
+    site = Console(deps, sockets.limit) if settings.console else None
     if site is not None:
         routes += console.routes(site)
     app = Application(
         routes,
         operation_routes(node, metrics, settings.request_timeout_ms, deployment),
         settings,
-        dispatcher=Dispatcher(node, deps.layer.authorizer, deps.budgets, now_ms, requests.observe),
+        dispatcher=Dispatcher(node, deps.layer.authorizer, deps.resources, now_ms, requests.observe),
         sockets=sockets,
         origins=OriginPolicy(settings, lambda: (member.url for member in node.registry.members.values())),
-        budgets=deps.budgets,
+        resources=deps.resources,
     )
     app.state.deps = deps
     app.on_reload.append(lambda reloaded: deps.layer.authorizer.use(reloaded.access))

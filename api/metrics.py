@@ -31,8 +31,8 @@ from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.artemis.push.sessions import KINDS, Sessions
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
-from artemis.api.server.limits import Budget
 from artemis.api.server.stalls import THRESHOLD_S
+from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.watches import WatchService
 from artemis.consensus.links.settings import LinkCounters
 from artemis.consensus.status import UNKNOWN_MS, Durations, NodeStatus
@@ -277,11 +277,11 @@ def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views:
             "Size of the caches of encoded answers.",
             deps.service_cache.size_bytes + views.size_bytes,
         ),
-        ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.budgets.memory.used),
+        ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used),
     )
-    yield from _budgets(deps.budgets.all)
+    yield from _resources(deps.resources.all)
     waits = "Steps of busy clients that waited for other clients."
-    yield from _counters(("artemis_client_waits", waits, deps.budgets.waits))
+    yield from _counters(("artemis_client_waits", waits, deps.resources.waits))
     text = "Requests and instances refused for a missing right, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
     yield _with(refused, deps.layer.authorizer.refused.items())
@@ -300,15 +300,15 @@ def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views:
     yield _with(left_out, views.left_out.counts.items())
 
 
-def _budgets(budgets: Iterable[Budget]) -> Iterator[Metric]:
+def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
     """The limits that clients share, by setting."""
     used = GaugeMetricFamily("artemis_limit_used", "Present use of a limit, by setting.", labels=("setting",))
-    yield _with(used, [(budget.setting, budget.used) for budget in budgets])
+    yield _with(used, [(budget.setting, budget.used) for budget in resources])
     most = GaugeMetricFamily("artemis_limit_max", "Maximum for all clients together, by setting.", labels=("setting",))
-    yield _with(most, [(budget.setting, budget.most) for budget in budgets])
+    yield _with(most, [(budget.setting, budget.capacity) for budget in resources])
     text = "How often a limit was reached, that of the node or of one client (client_percent_max)."
     reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))
-    yield _with(reached, [((each.setting, of), count) for each in budgets for of, count in each.reached.items()])
+    yield _with(reached, [((each.setting, of), count) for each in resources for of, count in each.reached.items()])
 
 
 def _registry(registry: Registry) -> Iterator[Metric]:
@@ -415,7 +415,7 @@ def _sockets(sockets: OpenSockets) -> Iterator[Metric]:
     yield _with(is_open, sockets.open.items())
     refused = "WebSockets refused because of sockets_max."
     yield from _counters(
-        ("artemis_sockets_refused", refused, sum(sockets.budget.reached.values())),
+        ("artemis_sockets_refused", refused, sum(sockets.limit.reached.values())),
         ("artemis_sockets_stalled", "WebSockets closed because their client did not read.", sockets.stalled),
     )
 

@@ -32,10 +32,10 @@ from uvicorn.server import ServerState
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
-from artemis.api.server.arrivals import RequestAgeTracker
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from artemis.api.server.lifecycle import uvicorn_config
+from artemis.api.server.request_age import RequestAgeTracker
 from artemis.client.testing import _Node
 from artemis.commands import Command, RequestId
 from artemis.outcomes import Outcome

@@ -14,8 +14,8 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from artemis.api.config.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
-from artemis.api.http.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
-from artemis.api.server.limits import BYTES_MAX
+from artemis.api.config.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
+from artemis.api.service.limits import BYTES_MAX
 from artemis.commands import Quota
 from artemis.consensus.settings import Timing
 from artemis.consensus.tls.certificates import ClientCertificates

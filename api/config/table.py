@@ -13,8 +13,8 @@ import msgspec
 from msgspec import inspect
 from msgspec.structs import FieldInfo
 
+from artemis.api.config.rate_limits import DEFAULT_LIMITS
 from artemis.api.config.settings import Config
-from artemis.api.http.rate_limits import DEFAULT_LIMITS
 
 S = TypeVar("S", bound=msgspec.Struct)
 

@@ -22,8 +22,8 @@ from artemis.api.console.live import ChangeNotifier
 from artemis.api.console.pages import EVENT_LABELS, HEIGHT, PAGES, WIDTH, PageContent, build_url, instance_state
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.server.arrivals import CERTIFICATE
-from artemis.api.server.limits import Budget, LimitReached
+from artemis.api.server.request_age import CERTIFICATE
+from artemis.api.service.limits import LimitReached, ResourceLimit
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -66,11 +66,11 @@ HEADERS: Final = {
 class Console:
     """Serves everything below ``/ui/``."""
 
-    def __init__(self, deps: Dependencies, streams: Budget) -> None:
+    def __init__(self, deps: Dependencies, streams: ResourceLimit) -> None:
         """``streams`` limits the number of open event streams."""
         self.live = ChangeNotifier(deps.node)
         self._now_ms = deps.layer.clock.now_ms
-        self._client_of = deps.budgets.client_of
+        self._client_of = deps.resources.client_of
         self._streams = streams
         self._compressor = Compressor()
         self._renders: dict[tuple[object, ...], asyncio.Future[bytes]] = {}
@@ -218,7 +218,7 @@ class Console:
     async def _stream(self, request: Request, send: Send) -> None:
         client = self._client_of(request.scope)
         try:
-            self._streams.take(client)
+            self._streams.acquire(client)
         except LimitReached as fault:
             await Response(fault.message, HTTPStatus.SERVICE_UNAVAILABLE, HEADERS)(request.scope, request.receive, send)
             return
@@ -228,7 +228,7 @@ class Console:
             response = StreamingResponse(self.live.events(shown), 200, headers, "text/event-stream")
             await response(request.scope, request.receive, send)
         finally:
-            self._streams.give(client)
+            self._streams.release(client)
 
     def _api(self, request: Request, seen: str = "") -> ApiClient:
         return ApiClient(request.app, request.scope, request.cookies.get(COOKIE), self._now_ms(), seen)

@@ -25,7 +25,7 @@ from artemis.api.http.middleware import NormalizePathMiddleware, OriginMiddlewar
 from artemis.api.http.origins import OriginPolicy, may_be_browser
 from artemis.api.http.routing import ApiRoute, ProtectedRoute, SocketRoute, route_tree, walk
 from artemis.api.http.sockets import OpenSockets
-from artemis.api.server.limits import Budgets, LimitReached
+from artemis.api.service.limits import LimitReached, ResourceLimits
 
 
 class Application(Starlette):
@@ -40,7 +40,7 @@ class Application(Starlette):
         dispatcher: Dispatcher,
         sockets: OpenSockets,
         origins: OriginPolicy,
-        budgets: Budgets,
+        resources: ResourceLimits,
     ) -> None:
         self._probe_port = None if settings.probe_listen is None else settings.probe_listen.port
         handlers = {HTTPException: dispatcher.handle_error, LimitReached: dispatcher.handle_error}
@@ -56,7 +56,7 @@ class Application(Starlette):
         self.router.default = self._not_found
         self.state.dispatcher, self.state.sockets = dispatcher, sockets
         self._dispatcher = dispatcher
-        self.budgets = budgets
+        self.resources = resources
         self.on_reload: list[Callable[[HttpSettings], None]] = [origins.use]
         self.on_drain: list[Callable[[], None]] = []
 

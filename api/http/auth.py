@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from starlette.exceptions import HTTPException
 
-from artemis.api.server.arrivals import CERTIFICATE
+from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.auth import Authorizer, Credentials
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.auth.tokens import Permission

@@ -8,10 +8,10 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http.cache import EncodedChanges, EncodedServices
 from artemis.api.http.options import OptionReader
 from artemis.api.http.rate_limits import RateLimits
-from artemis.api.server.limits import Budgets
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.layer import ServiceLayer
+from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 
@@ -31,8 +31,8 @@ class Dependencies:
         self.node = node
         """For reading the applied state and the status. Anything that waits or writes goes through ``layer``."""
         self.settings = settings
-        self.budgets = Budgets(settings.held_bytes_max, percent, settings.client_percent_exempt)
-        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.budgets.memory)
+        self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt)
+        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory)
         self.options = OptionReader(settings)
         self.limits = RateLimits(settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent)
         self.filters = filters

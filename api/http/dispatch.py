@@ -23,9 +23,9 @@ from artemis.api.http.errors import ValidationError, error_body
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
-from artemis.api.server.limits import Budgets, LimitReached
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import Authorizer
+from artemis.api.service.limits import LimitReached, ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError, Unavailable
 
@@ -39,14 +39,14 @@ class Dispatcher:
         self,
         node: ReplicatedRegistry,
         authorizer: Authorizer,
-        budgets: Budgets,
+        resources: ResourceLimits,
         now_ms: Callable[[], int],
         observe: Callable[[str, str, float], None],
     ) -> None:
         """``observe`` gets the operation, the outcome and the seconds of each request."""
         self.authorize = partial(authorize, authorizer)
         self._audit = authorizer.audit
-        self._budgets = budgets
+        self._resources = resources
         self._now_ms = now_ms
         self._observe = observe
         self._headers = ResponseHeaders(node)
@@ -65,7 +65,7 @@ class Dispatcher:
             if audit is not None:
                 _check_audit(audit)
             limit = route.rate_limit
-            admitted = limit is None or limit.admits(get_running_loop().time(), self._budgets.client_of(scope))
+            admitted = limit is None or limit.admits(get_running_loop().time(), self._resources.client_of(scope))
             try:
                 response = await (route.endpoint(request) if admitted else route.on_rate_limit(request))
             except (ArtemisError, Refusal) as exc:
@@ -111,7 +111,7 @@ class Dispatcher:
             raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"allow": allowed})
         if method == "HEAD":
             scope = {**scope, "method": "GET"}  # the server omits the body, because its own scope still says HEAD
-        return ApiRequest(scope, receive, route.dialects, self._budgets)
+        return ApiRequest(scope, receive, route.dialects, self._resources)
 
     async def handle_error(self, connection: HTTPConnection, exc: Exception) -> Response:
         """Starlette's exception handler for errors outside an ``ApiRoute``, including rejected WebSocket handshakes."""

@@ -28,7 +28,7 @@ from artemis.api.http.requests import (
     TIMEOUT_MS,
     ApiRequest,
 )
-from artemis.api.server.arrivals import ELAPSED
+from artemis.api.server.request_age import ELAPSED
 from artemis.api.service.consistency import ReadOptions
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.text import shown, whole_number

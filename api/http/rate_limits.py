@@ -1,67 +1,34 @@
 """Rate limits per operation (``java-http.md`` 4.3).
 
 A limit counts the requests of one client to one node in the last ten seconds, not their instances. Refused requests do
-not count, so a client that asks too often still gets the allowed number through. All clients together have a greater
-limit, so that one does not use it up. Look-ups have no limit.
+not count, so a client over its limit still gets the allowed number through. All clients together have a higher
+limit, so that no single one exhausts it. Lookups have no limit.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from types import MappingProxyType
 
-from artemis.api.server.limits import Client
-
-WINDOW_S = 10
-LIMIT_MAX = 10_000_000
-
-DEFAULT_LIMITS: Mapping[str, int] = MappingProxyType(
-    {
-        "register": 100_000,
-        "heartbeat": 100_000,
-        "unregister": 100_000,
-        "replication-register": 1_000_000,
-        "replication-heartbeat": 1_000_000,
-        "replication-unregister": 1_000_000,
-        "replication-get-services": 1_000_000,
-        "up-registry-nodes": 10_000,
-        "up-discovery-nodes": 10_000,
-        "get-cluster": 30,
-        # The setting that the earlier servers shipped. It is below their default of 30, because it reads all leases.
-        "get-leases": 10,
-        "get-legacy-leases": 30,
-        "get-config": 30,
-        "get-deployment": 30,
-        "dns": 10_000,
-        # Every node applies each change in one turn.
-        "manage": 1_000,
-        "get-groups": 30,
-        "get-route-rules": 30,
-        "get-route-rule-groups": 30,
-        "get-logs": 30,
-        "get-services": 30,
-    }
-)
-"""Requests per ``WINDOW_S`` seconds, by the operation names of the earlier servers. ``dns``: answers over UDP."""
-
+from artemis.api.config.rate_limits import DEFAULT_LIMITS, WINDOW_S
+from artemis.api.service.limits import Client
 
 CLIENTS_MAX = 10_000
-"""Clients counted for one operation. Further ones have the limit for all only."""
+"""Clients tracked for one operation. Further ones are subject only to the shared limit."""
 LIMITED = "Request is rate limited."
 
 
 class RateLimit:
-    """The limit of one operation. Counts in ten buckets of one second."""
+    """The limit of one operation. A sliding window of ten one-second buckets."""
 
-    __slots__ = ("_buckets", "_limit", "_limit_of_all", "_of", "_second", "_total")
+    __slots__ = ("_buckets", "_by_client", "_limit", "_second", "_shared_limit", "_total")
 
     def __init__(self, limit: int, client_percent: int = 100) -> None:
-        """``limit`` is for one client. It is ``client_percent`` of the limit for all."""
+        """``limit`` is for one client. It is ``client_percent`` of the shared limit."""
         self._limit = limit
-        self._limit_of_all = limit * 100 // client_percent
+        self._shared_limit = limit * 100 // client_percent
         self._buckets: list[Counter[Client]] = [Counter() for _ in range(WINDOW_S)]
-        self._of: Counter[Client] = Counter()
+        self._by_client: Counter[Client] = Counter()
         """Sums of the buckets."""
         self._total = 0
         self._second = 0
@@ -71,12 +38,12 @@ class RateLimit:
         second = int(now_s)
         if second != self._second:
             self._advance(second)
-        if self._total >= self._limit_of_all or (client is not None and self._of[client] >= self._limit):
+        if self._total >= self._shared_limit or (client is not None and self._by_client[client] >= self._limit):
             return False
-        if len(self._of) >= CLIENTS_MAX and client not in self._of:
+        if len(self._by_client) >= CLIENTS_MAX and client not in self._by_client:
             client = None
         self._total += 1
-        self._of[client] += 1
+        self._by_client[client] += 1
         self._buckets[second % WINDOW_S][client] += 1
         return True
 
@@ -85,9 +52,9 @@ class RateLimit:
             bucket = self._buckets[passed % WINDOW_S]
             for client, count in bucket.items():
                 self._total -= count
-                self._of[client] -= count
-                if not self._of[client]:
-                    del self._of[client]
+                self._by_client[client] -= count
+                if not self._by_client[client]:
+                    del self._by_client[client]
             bucket.clear()
         self._second = second
 

@@ -13,12 +13,12 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Receive, Scope
 
 from artemis.api.http.auth import PRINCIPAL
-from artemis.api.http.cache import reads_header
+from artemis.api.http.cache import cached_header_test
 from artemis.api.http.errors import bad_request, too_large
+from artemis.api.http.json_bounds import VALUES_PER_ITEM, BoundedJson, bounded
 from artemis.api.protocols.artemis.dialects import Spoken
-from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_ITEM, BoundedJson, bounded
-from artemis.api.server.limits import Budgets
 from artemis.api.service.auth import Principal
+from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.text import shown
 
 CONSISTENCY = b"x-artemis-consistency"
@@ -57,14 +57,14 @@ class ApiRequest(Request):
     audit_fields: Callable[[], Mapping[str, object]] = dict
     """Set by a handler to describe its change. Called only if there is an audit log."""
 
-    def __init__(self, scope: Scope, receive: Receive, dialects: Spoken, budgets: Budgets) -> None:
+    def __init__(self, scope: Scope, receive: Receive, dialects: Spoken, resources: ResourceLimits) -> None:
         super().__init__(scope, receive)
         self.dialects = dialects
         self.dialect = dialects.unhinted
         """The dialect of the response. It changes once the spelling of the request is known."""
         self.raw_headers: dict[bytes, bytes] = dict(scope["headers"])
         """Last value of each header. ``headers`` scans the list and raises for each miss: too slow for lookups."""
-        self._budgets = budgets
+        self._resources = resources
 
     @property
     def path_values(self) -> tuple[str, ...]:
@@ -147,13 +147,13 @@ class ApiRequest(Request):
 
     async def _joined(self, data: bytes, bytes_max: int) -> bytes:
         """``data`` and the following parts. Stops reading beyond ``bytes_max``."""
-        memory, client = self._budgets.memory, self._budgets.client_of(self.scope)
+        memory, client = self._resources.memory, self._resources.client_of(self.scope)
         parts: list[bytes] = []
         size = 0
         more = True
         try:
             while True:
-                memory.take(client, len(data))
+                memory.acquire(client, len(data))
                 size += len(data)
                 parts.append(data)
                 if size > bytes_max:
@@ -166,16 +166,16 @@ class ApiRequest(Request):
                 data = message.get("body", b"")
                 more = message.get("more_body", False)
         finally:
-            memory.give(client, size)
+            memory.release(client, size)
 
     async def _inflated(self, parts: Iterator[bytes], bytes_max: int) -> bytes:
         """``parts`` together. Other work gets its turn between them."""
-        memory, client = self._budgets.memory, self._budgets.client_of(self.scope)
+        memory, client = self._resources.memory, self._resources.client_of(self.scope)
         found: list[bytes] = []
         size = 0
         try:
             for part in parts:
-                memory.take(client, len(part))
+                memory.acquire(client, len(part))
                 size += len(part)
                 if size > bytes_max:
                     raise _too_large(bytes_max)
@@ -184,7 +184,7 @@ class ApiRequest(Request):
                     await asyncio.sleep(0)
             return found[0] if len(found) == 1 else b"".join(found)
         finally:
-            memory.give(client, size)
+            memory.release(client, size)
 
 
 def query_of(scope: Scope) -> list[tuple[str, str]]:
@@ -251,7 +251,7 @@ def _inflate(inflater: zlib._Decompress, data: bytes) -> Iterator[bytes]:
         yield part
 
 
-@reads_header
+@cached_header_test
 def _is_json(content_type: bytes) -> bool:
     media_type = content_type.partition(b";")[0].strip().lower()
     return media_type == b"application/json" or (
@@ -259,7 +259,7 @@ def _is_json(content_type: bytes) -> bool:
     )
 
 
-@reads_header
+@cached_header_test
 def _accepts_json(accept: bytes) -> bool:
     ranges = accept.decode("latin-1").lower().split(",")
     for media_range in ranges:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
+from typing import Literal
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
@@ -16,12 +17,25 @@ from starlette.types import Receive, Scope, Send
 
 from artemis.api.config.settings import Consistency
 from artemis.api.http.compression import VARY
-from artemis.api.protocols.artemis.dialects import Code
 from artemis.api.server.http_cycle import WHOLE_RESPONSE
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import NodeStatus
 
 Headers = list[tuple[bytes, bytes]]
+
+Code = Literal[
+    "success",
+    "partial_fail",
+    "bad-request",
+    "no-permission",
+    "data-not-found",
+    "internal-service-error",
+    "service-unavailable",
+    "rate-limited",
+    "condition-failed",
+    "request-id-reused",
+]
+"""Result codes (``java-http.md`` 4.1). The last two are ours; strict dialects send ``bad-request`` instead."""
 
 OUTCOME = b"x-artemis-outcome"
 NOT_APPLIED: Headers = [(OUTCOME, b"not-applied")]

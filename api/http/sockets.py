@@ -16,8 +16,8 @@ from starlette.types import Message, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 from websockets.frames import CloseCode
 
-from artemis.api.server.limits import Budgets, Client, LimitReached
 from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
+from artemis.api.service.limits import Client, LimitReached, ResourceLimits
 from artemis.auth.tokens import Permission
 
 SocketHandler = Callable[["ApiSocket"], Awaitable[None]]
@@ -87,13 +87,15 @@ class ApiSocket(WebSocket):
 class OpenSockets:
     """Runs, counts and limits the WebSockets of a node."""
 
-    def __init__(self, budgets: Budgets, sockets_max: int, authorize: Callable[[Scope, Permission], None]) -> None:
+    def __init__(
+        self, resources: ResourceLimits, sockets_max: int, authorize: Callable[[Scope, Permission], None]
+    ) -> None:
         """``authorize`` raises ``HTTPException`` if the client of a socket lacks the permission."""
         self._authorize = authorize
         self._permissions: dict[ApiSocket, Permission] = {}
         self._check_scheduled = False
-        self._budgets = budgets
-        self.budget = budgets.budget("sockets_max", sockets_max)
+        self._resources = resources
+        self.limit = resources.add("sockets_max", sockets_max)
         self.open: dict[str, int] = {}
         """Number of open sockets by operation."""
         self.stalled = 0
@@ -105,8 +107,8 @@ class OpenSockets:
         self._authorize(scope, permission)
         if SOCKET not in scope["extensions"]:
             return  # the client disconnected while it was throttled
-        socket = ApiSocket(scope, receive, send, self._budgets.client_of(scope))
-        self.budget.take(socket.client_key)
+        socket = ApiSocket(scope, receive, send, self._resources.client_of(scope))
+        self.limit.acquire(socket.client_key)
         self.open[operation] += 1
         self._permissions[socket] = permission
         if not self._check_scheduled:
@@ -127,7 +129,7 @@ class OpenSockets:
         finally:
             del self._permissions[socket]
             self.open[operation] -= 1
-            self.budget.give(socket.client_key)
+            self.limit.release(socket.client_key)
 
     def _schedule_check(self) -> None:
         self._check_scheduled = bool(self._permissions)

@@ -12,9 +12,9 @@ import orjson
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.common.reading import Selection, view_options, wait_for_read
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.common.targets import Target

@@ -27,10 +27,10 @@ from artemis.api.readers.copy import Copy, ForNode, read_snapshot
 from artemis.api.readers.heads import REQUEST_BYTES_MAX, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Batch, Loan, Report, Settings
 from artemis.api.server import logs
-from artemis.api.server.arrivals import CLOCK, RequestAgeTracker
 from artemis.api.server.header_cache import ParsedHead
 from artemis.api.server.http_cycle import WHOLE_RESPONSE, status_line
 from artemis.api.server.interpreter import tune_interpreter
+from artemis.api.server.request_age import CLOCK, RequestAgeTracker
 from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.stalls import StallMonitor
 from artemis.api.service.auth import Authorizer, DenialReason
@@ -77,7 +77,7 @@ class Borrower:
         http = _without_access_control(settings.http)
         self.app = create_app(copy, http, now_ms=_now_ms, filters=installed(), requests=self.metrics)
         self.heads = LookupHeads(self.app.api_routes)
-        self.scheduler = FairScheduler(self.app.budgets, time.perf_counter, time.thread_time)
+        self.scheduler = FairScheduler(self.app.resources, time.perf_counter, time.thread_time)
         self.age_tracker = RequestAgeTracker()
         self.connections = set[Borrowed]()
         self._tick = 0

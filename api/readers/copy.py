@@ -16,7 +16,7 @@ from artemis import snapshot
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.readers import messages
 from artemis.api.readers.messages import Applied, Batch, Loan, Question, Reply, Report, Wanted
-from artemis.api.server.arrivals import CLOCK
+from artemis.api.server.request_age import CLOCK
 from artemis.commands import Command, RequestId, UseTokens, decode_entry
 from artemis.consensus.members import Change
 from artemis.consensus.readiness import STATUS_SECONDS

@@ -10,7 +10,7 @@ from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.metrics import HttpMetrics
 from artemis.api.readers import messages
 from artemis.api.readers.messages import Applied, Batch, Loan, Question, Reply, Report, Settings
-from artemis.api.server.arrivals import CLOCK
+from artemis.api.server.request_age import CLOCK
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 

@@ -21,8 +21,8 @@ from artemis.api.metrics import HttpMetrics, of_readers
 from artemis.api.readers.feed import TICK_SECONDS, Feed
 from artemis.api.readers.heads import LookupHeads
 from artemis.api.readers.messages import Applied, Loan, Settings
-from artemis.api.server.arrivals import DelayedAgeTracker
 from artemis.api.server.http_protocol import HttpProtocol
+from artemis.api.server.request_age import DelayedAgeTracker
 from artemis.consensus.node import RegistryNode
 
 LOOKUPS_IN_A_ROW = 8

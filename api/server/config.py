@@ -6,18 +6,18 @@ from typing import Protocol, runtime_checkable
 
 import uvicorn
 
-from artemis.api.server.arrivals import RequestAgeTracker
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.header_cache import ParsedHeaderCache
-from artemis.api.server.limits import Budgets
+from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.scheduler import FairScheduler
+from artemis.api.service.limits import ResourceLimits
 
 
 @runtime_checkable
 class NodeApplication(Protocol):
     """Hooks of a node's application. The server also runs plain ASGI applications that lack them."""
 
-    budgets: Budgets
+    resources: ResourceLimits
 
     def has_socket(self, path: str) -> bool:
         """Whether a WebSocket is served at ``path``, which is given as it was sent."""

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from starlette.responses import PlainTextResponse
 
-from artemis.api.server.limits import Budget, Budgets, Client, LimitReached
+from artemis.api.service.limits import Client, LimitReached, ResourceLimit, ResourceLimits
 
 REFUSED_MAX: Final = 100
 """More would use up the file descriptors that the journal and the connections between members need."""
@@ -48,10 +48,10 @@ class Allocation(NamedTuple):
 class ConnectionLimiter:
     """Tracks the HTTP and WebSocket connections of one server."""
 
-    def __init__(self, budgets: Budgets, connections_max: int) -> None:
-        self._budgets = budgets
-        self.memory = budgets.memory
-        self._connections = budgets.budget("connections_max", connections_max)
+    def __init__(self, resources: ResourceLimits, connections_max: int) -> None:
+        self._resources = resources
+        self.memory = resources.memory
+        self._connections = resources.add("connections_max", connections_max)
         self._served: dict[Transport, Allocation] = {}
         self._buffered: dict[Transport, Allocation] = {}
         """Bytes that were received and not yet processed."""
@@ -64,7 +64,7 @@ class ConnectionLimiter:
 
     def add(self, transport: Transport, peer: Peer) -> str | None:
         """Admit a new connection. Returns the reason if it is refused."""
-        allocation = Allocation(self._budgets.client_at(peer), 1)
+        allocation = Allocation(self._resources.client_at(peer), 1)
         reason = self._acquire(self._connections, allocation, self._silent)
         if reason is None:
             self._served[transport] = self._silent[transport] = allocation
@@ -82,9 +82,9 @@ class ConnectionLimiter:
         """Record that ``size`` received bytes wait to be processed. Returns False if there is no memory for them."""
         before = self._buffered.pop(transport, None)
         if before is not None:
-            self.memory.give(*before)
+            self.memory.release(*before)
         if size:
-            allocation = Allocation(self._budgets.client_at(peer), size)
+            allocation = Allocation(self._resources.client_at(peer), size)
             if self._acquire(self.memory, allocation, {}) is not None:
                 return False
             self._buffered[transport] = allocation
@@ -94,8 +94,8 @@ class ConnectionLimiter:
         """Record that a client reads too slowly. ``response_bytes``: the size of its responses still in memory."""
         self.caught_up(transport)
         # Capped, so that a client may still receive a single response that is larger than its limit.
-        size = min(max(transport.get_write_buffer_size(), response_bytes), self.memory.client_most)
-        allocation = Allocation(self._budgets.client_at(peer), size)
+        size = min(max(transport.get_write_buffer_size(), response_bytes), self.memory.client_capacity)
+        allocation = Allocation(self._resources.client_at(peer), size)
         if self._acquire(self.memory, allocation, self._unread) is None:
             self._unread[transport] = allocation
         else:
@@ -105,7 +105,7 @@ class ConnectionLimiter:
         """Record that a client has read everything."""
         allocation = self._unread.pop(transport, None)
         if allocation is not None:
-            self.memory.give(*allocation)
+            self.memory.release(*allocation)
 
     def remove(self, transport: Transport) -> None:
         """Release everything that a closed connection holds. Idempotent."""
@@ -115,16 +115,16 @@ class ConnectionLimiter:
         self.caught_up(transport)
         allocation = self._served.pop(transport, None)
         if allocation is not None:
-            self._connections.give(*allocation)
+            self._connections.release(*allocation)
 
-    def _acquire(self, limit: Budget, wanted: Allocation, evictable: dict[Transport, Allocation]) -> str | None:
+    def _acquire(self, limit: ResourceLimit, wanted: Allocation, evictable: dict[Transport, Allocation]) -> str | None:
         """Acquire ``wanted``, evicting the oldest connections as needed. Returns the reason if that is not enough.
 
         A client that is at its own limit evicts only its own connections.
         """
         while True:
             try:
-                limit.take(*wanted)
+                limit.acquire(*wanted)
             except LimitReached as reached:
                 for transport, allocation in evictable.items():
                     if allocation.client == wanted.client or not reached.by_client:

@@ -31,11 +31,11 @@ from urllib.parse import unquote
 import httptools
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from artemis.api.server.arrivals import CERTIFICATE, ELAPSED
 from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
 from artemis.api.server.header_cache import HEAD_END
 from artemis.api.server.http_cycle import WHOLE_RESPONSE, BoundedFlowControl, RequestCycle
+from artemis.api.server.request_age import CERTIFICATE, ELAPSED
 from artemis.api.server.runner import RequestRunner
 from artemis.consensus.links.tls import names_of
 
@@ -328,8 +328,10 @@ class HttpProtocol(HttpToolsProtocol):
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
         if cycle.scope["path"] in ALWAYS_SERVED:
             self._runner.start_apart(cycle.run_asgi(app), self.config.scheduler.account(self.client, probes=True))
-        else:
-            self._runner.start(cycle.run_asgi(app if self._refusal is None else refusal_response(self._refusal)))
+            return
+        if self._refusal is not None:
+            app = refusal_response(self._refusal)
+        self._runner.start(cycle.run_asgi(app))
 
     @property
     def idle(self) -> bool:

@@ -29,17 +29,17 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
-from artemis.api.server.arrivals import RequestAgeTracker, backlog_of
 from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
-from artemis.api.server.limits import Budgets
+from artemis.api.server.request_age import RequestAgeTracker, backlog_of
 from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_SECONDS, PONG_SECONDS, SocketProtocol
 from artemis.api.server.stalls import StallMonitor
+from artemis.api.service.limits import ResourceLimits
 from artemis.consensus.status import REMOVED
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.tls.connection import TlsConnection
@@ -329,8 +329,8 @@ def uvicorn_config(
         timeout_graceful_shutdown=shutdown_timeout_s,
     )
     config.age_tracker = age_tracker or RequestAgeTracker()
-    budgets = app.budgets if isinstance(app, NodeApplication) else Budgets()
-    config.limiter = ConnectionLimiter(budgets, connections_max)
-    config.scheduler = FairScheduler(budgets, clock, worked)
+    resources = app.resources if isinstance(app, NodeApplication) else ResourceLimits()
+    config.limiter = ConnectionLimiter(resources, connections_max)
+    config.scheduler = FairScheduler(resources, clock, worked)
     config.header_cache = ParsedHeaderCache()
     return config

@@ -19,7 +19,7 @@ from functools import lru_cache, partial
 from types import coroutine
 from typing import Any, Final, TypeVar, TypeVarTuple
 
-from artemis.api.server.limits import Budgets
+from artemis.api.service.limits import ResourceLimits
 
 FAIR_SHARE: Final = 0.1
 """The fraction of the time that a light client may use: hundreds of ordinary requests a second."""
@@ -146,9 +146,9 @@ def _resume(waiting: asyncio.Future[None]) -> None:
 class FairScheduler:
     """Decides when the heavy clients of a server may run, and resumes them round-robin."""
 
-    def __init__(self, budgets: Budgets, clock: Callable[[], float], worked: Callable[[], float]) -> None:
+    def __init__(self, resources: ResourceLimits, clock: Callable[[], float], worked: Callable[[], float]) -> None:
         """``clock``: seconds; if it never advances, nobody is throttled. ``worked``: the loop's CPU seconds."""
-        self.budgets = budgets
+        self.resources = resources
         self._clock = clock
         self._worked = worked
         self._account_of = lru_cache(CLIENTS_KEPT)(lambda _client, _probes: ClientAccount(self, clock))
@@ -172,7 +172,7 @@ class FairScheduler:
         ``probes`` have a separate account. They may come from the address of a heavy client, and a platform restarts a
         node that does not respond to them.
         """
-        client = self.budgets.client_at(peer)
+        client = self.resources.client_at(peer)
         return ClientAccount(self, self._clock) if client is None else self._account_of(client, probes)
 
     def is_pausing(self, now: float) -> bool:
@@ -205,7 +205,7 @@ class FairScheduler:
 
     def enqueue(self, account: ClientAccount, step: Callable[[], None], *, first: bool = False) -> None:
         """Call ``step`` when heavy clients may run again. ``first``: ahead of the client's other steps."""
-        self.budgets.waits += 1
+        self.resources.waits += 1
         steps = self._queues.setdefault(account, deque())
         (steps.appendleft if first else steps.append)(step)
         if not self._resume_scheduled:

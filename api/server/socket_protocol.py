@@ -30,8 +30,8 @@ from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIO
 from websockets.frames import CloseCode, Frame
 from websockets.http11 import Request
 
-from artemis.api.server.arrivals import CERTIFICATE, ELAPSED
 from artemis.api.server.config import ServerConfig
+from artemis.api.server.request_age import CERTIFICATE, ELAPSED
 from artemis.consensus.links.tls import names_of
 
 SOCKET: Final = "artemis.socket"

@@ -28,9 +28,9 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.server.limits import address_of
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
+from artemis.api.service.limits import address_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
 from artemis.auth.tokens import PERMISSIONS, Permission, Token, Tokens

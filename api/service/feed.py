@@ -22,7 +22,7 @@ from operator import attrgetter
 from sys import getsizeof
 from typing import NamedTuple
 
-from artemis.api.server.limits import BYTES_MAX, Budget, Client
+from artemis.api.service.limits import BYTES_MAX, Client, ResourceLimit
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.model import Change, Compacted
@@ -104,10 +104,10 @@ class Behind(NamedTuple):
 class ChangeFeed:
     """The change feed of one application. All calls are on the thread of the event loop."""
 
-    def __init__(self, node: ReplicatedRegistry, memory: Budget | None = None) -> None:
+    def __init__(self, node: ReplicatedRegistry, memory: ResourceLimit | None = None) -> None:
         """``memory``: for the service ids of all subscriptions."""
         self._node = node
-        self._memory = memory or Budget("held_bytes_max", BYTES_MAX)
+        self._memory = memory or ResourceLimit("held_bytes_max", BYTES_MAX)
         self._revision = node.registry.revision
         self._index: ServiceChanges | None = None
         """Created for the first reader of single services."""
@@ -251,7 +251,7 @@ class Subscription:
     def __init__(
         self, feed: ChangeFeed, position: int, services: frozenset[str] | None, client: Client, *, reloads: bool
     ) -> None:
-        feed._memory.take(client, _size_of(services))
+        feed._memory.acquire(client, _size_of(services))
         self.client = client
         self._feed = feed
         self._position = position
@@ -302,7 +302,7 @@ class Subscription:
         if self.services is None:
             return
         new = frozenset(services) - self.services
-        self._feed._memory.take(self.client, _size_of(new))
+        self._feed._memory.acquire(self.client, _size_of(new))
         self.services |= new
         if self._idle:
             self._feed._advance()
@@ -314,7 +314,7 @@ class Subscription:
         if self.services is None:
             return
         gone = self.services.intersection(services)
-        self._feed._memory.give(self.client, _size_of(gone))
+        self._feed._memory.release(self.client, _size_of(gone))
         self._feed._leave(self, gone)
         self.services -= gone
 
@@ -325,7 +325,7 @@ class Subscription:
             self._wake()
             self._stop_waiting()
             self._feed._leave(self, self.services)
-            self._feed._memory.give(self.client, _size_of(self.services))
+            self._feed._memory.release(self.client, _size_of(self.services))
             del self._feed.readers[self]
 
     def __enter__(self) -> Subscription:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.server.limits import Budget
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.clock import WallClock
 from artemis.api.service.cluster import ClusterService
@@ -13,6 +12,7 @@ from artemis.api.service.consistency import ReadConsistency
 from artemis.api.service.discovery import DiscoveryService
 from artemis.api.service.feed import ChangeFeed
 from artemis.api.service.inventory import InventoryService
+from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.placement import Placement
 from artemis.api.service.registration import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -31,7 +31,7 @@ class ServiceLayer:
         settings: HttpSettings,
         now_ms: Callable[[], int],
         authorizer: Authorizer | None = None,
-        memory: Budget | None = None,
+        memory: ResourceLimit | None = None,
     ) -> None:
         """``now_ms``: the wall clock. ``memory``: the limit that subscriptions count towards."""
         placement = Placement(settings)

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal
 
-from artemis.api.server.limits import Client
 from artemis.api.service.consistency import require_ready
 from artemis.api.service.feed import Batch, ChangeFeed, Subscription
+from artemis.api.service.limits import Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
 

@@ -22,7 +22,7 @@ from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.console import live, site
 from artemis.api.console.pages import PAGES
 from artemis.api.protocols.admin import traffic as traffic_routes
-from artemis.api.server.arrivals import CERTIFICATE
+from artemis.api.server.request_age import CERTIFICATE
 from artemis.auth.tokens import Permission, Token
 from artemis.commands import DeleteToken, PutToken
 from tests.support.http import ADMIN, Api, pull_out, snake_instance

@@ -8,7 +8,7 @@ import gzip
 import httpx
 import pytest
 
-from artemis.api.http.compression import KEPT_BODY_BYTES_MAX, Compressor, accepts_gzip
+from artemis.api.http.compression import CACHED_BODY_BYTES_MAX, Compressor, accepts_gzip
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -73,5 +73,5 @@ def test_a_large_answer_is_compressed_in_turns() -> None:
 
     compressor = Compressor()
     assert gzip.decompress(asyncio.run(run())) == body
-    assert turns > len(body) // KEPT_BODY_BYTES_MAX
+    assert turns > len(body) // CACHED_BODY_BYTES_MAX
     assert compressor.size_bytes == 0

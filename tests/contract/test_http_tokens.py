@@ -14,7 +14,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from artemis.api.http import sockets
 from artemis.api.http.auth import authorize
-from artemis.api.server.arrivals import ELAPSED
+from artemis.api.server.request_age import ELAPSED
 from artemis.api.service import auth
 from artemis.api.service.auth import DAY_MS, OWN_FILE, own_token
 from artemis.commands import DeleteToken

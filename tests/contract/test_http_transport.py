@@ -13,8 +13,8 @@ import pytest
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.http.json_bounds import SERVICES_MAX
 from artemis.api.http.requests import _INFLATED_AT_ONCE
-from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster, LoopbackNode
@@ -59,7 +59,7 @@ def test_a_large_body_is_inflated_in_parts(pack: Callable[[bytes], bytes], beyon
     assert api.send("POST", REGISTER, content=content, headers=headers).status_code == 200
     assert api.send("POST", REGISTER, content=content[:-1], headers=headers).status_code == 400
     assert cluster["n1"].registry.instance_count == 1
-    assert api.app.budgets.memory.used == 0
+    assert api.app.resources.memory.used == 0
 
 
 class Exchange:

@@ -24,9 +24,9 @@ from uvicorn.server import ServerState
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.requests import TIMEOUT_MS
-from artemis.api.server.arrivals import RequestAgeTracker
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
+from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.stalls import StallMonitor
 from artemis.api.service.replicated_registry import ReplicatedRegistry

@@ -13,7 +13,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import AccessSettings, HttpSettings
-from artemis.api.server.arrivals import CERTIFICATE
+from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.server.socket_protocol import SOCKET
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import DAY_MS, Authorizer

@@ -90,21 +90,13 @@ LAYERS = {
         "reload",
         "readers",
         "app",
-        "http.openapi",
         "metrics console",
+        "protocols.openapi",
         "protocols",
-        "http.dependencies",
-        "http.options jobs",
-        "http config",
-        "protocols.artemis.dialects",
+        "http jobs",
+        "server",
         "service",
-        "http.sockets config.settings",
-        "http.compression",
-        "http.rate_limits server",
-        "server.limits",
-        "http.cache",
-        "config.addresses http.errors jobs.frames",
-        "service.bounded_cache service.filters service.replicated_registry service.slicing service.text",
+        "config",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above."""
@@ -132,15 +124,15 @@ BROAD_EXCEPTS = {
 
 CACHES = {
     "api/service/auth.py:__init__": "4,096 addresses",
-    "api/server/limits.py:__init__": "4,096 addresses",
-    "api/http/cache.py:reads_header": "does not keep long headers",
+    "api/service/limits.py:__init__": "4,096 addresses",
+    "api/http/cache.py:cached_header_test": "does not keep long headers",
     "api/config/table.py:_fields": "by class",
     "api/config/table.py:settings": "one value",
     "api/protocols/artemis/dialects/snake.py:camel": "by names in the code",
     "api/protocols/artemis/dialects/snake.py:snake": "by names in the code",
     "api/protocols/dns/access.py:__init__": "4,096 addresses",
-    "api/http/openapi/document.py:document": "one value",
-    "api/http/openapi/document.py:page": "one value",
+    "api/protocols/openapi/document.py:document": "one value",
+    "api/protocols/openapi/document.py:page": "one value",
     "api/server/scheduler.py:__init__": "4,096 addresses",
     "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
     "artemis/lower_case.py:_later": "one value",
@@ -308,7 +300,7 @@ WIRE_MODULES = (
     *("artemis.api.http", "artemis.api.protocols", "artemis.api.server"),
 )
 SERVICE_MAY_IMPORT = {
-    "artemis.api.server.limits": "the memory limit and client addresses, which have no HTTP in them",
+    "artemis.api.service.limits": "the memory limit and client addresses, which have no HTTP in them",
     "api/service/audit.py:orjson": "the format of its log file",
 }
 

@@ -9,7 +9,14 @@ from functools import partial
 
 import pytest
 
-from artemis.api.http.cache import HEADER_BYTES_MAX, EncodedChanges, EncodedServices, Form, joined_by_turn, reads_header
+from artemis.api.http.cache import (
+    HEADER_BYTES_MAX,
+    EncodedChanges,
+    EncodedServices,
+    ServiceEncoder,
+    cached_header_test,
+    join_batches,
+)
 from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
@@ -58,7 +65,7 @@ def test_what_does_not_fit_evicts_nothing_else() -> None:
 def test_a_long_header_is_read_each_time_and_not_kept() -> None:
     read: list[bytes] = []
 
-    @reads_header
+    @cached_header_test
     def is_long(value: bytes) -> bool:
         read.append(value)
         return len(value) > HEADER_BYTES_MAX
@@ -83,7 +90,7 @@ def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(diale
     async def look_up() -> None:
         for form in (dialect.service, dialect.listed_service, dialect.revised_service, dialect.revised_listed_service):
 
-            def rows(records: Iterable[Record], held: Set[int], form: Form = form) -> bytes:
+            def rows(records: Iterable[Record], held: Set[int], form: ServiceEncoder = form) -> bytes:
                 records = tuple(records)
                 parts.append(len(records))
                 return form.rows(records, held)
@@ -92,7 +99,7 @@ def test_a_large_service_is_encoded_once_in_parts_as_it_was_when_asked_for(diale
             service = replica.registry.service(NASTY_ID)
             assert service is not None
             service = service.with_held(frozenset(record.lease_id for record in service.records[::3]))
-            whole, counted = form(NASTY_ID, service.records, service.held), Form(rows, form.frame)
+            whole, counted = form(NASTY_ID, service.records, service.held), ServiceEncoder(rows, form.frame)
             asking = [asyncio.ensure_future(cache.one(counted, service)) for _ in range(3)]
             await asyncio.sleep(0)
             replica.register(instance(NASTY_ID, f"later-{len(parts)}"))
@@ -111,7 +118,7 @@ def test_a_large_service_has_its_routes_once(dialect: Dialect) -> None:
     assert service is not None
     routes = Routes(logical=(instance(NASTY_ID, "logical"),))
     whole = dialect.service(NASTY_ID, service.records, routes=routes)
-    assert asyncio.run(dialect.service.in_turns(NASTY_ID, service.records, NONE_HELD, routes)) == whole
+    assert asyncio.run(dialect.service.encode_in_slices(NASTY_ID, service.records, NONE_HELD, routes)) == whole
 
 
 def test_a_long_list_takes_several_turns_also_when_everything_is_known_already() -> None:
@@ -133,7 +140,7 @@ def test_a_long_list_takes_several_turns_also_when_everything_is_known_already()
         for _ in range(2):
             taken, most = 0, 0
             batches = cache.many(JAVA.service, counted(replica.registry.services()))
-            listing = asyncio.ensure_future(joined_by_turn(batches))
+            listing = asyncio.ensure_future(join_batches(batches))
             while not listing.done():
                 before = taken
                 await asyncio.sleep(0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from artemis.api.server.connection_limiter import REFUSED_MAX, ConnectionLimiter
-from artemis.api.server.limits import Budgets
+from artemis.api.service.limits import ResourceLimits
 from tests.support.transports import ToldTransport
 
 A, B, C = ("10.0.0.1", 1), ("10.0.0.2", 1), ("10.0.0.3", 1)
@@ -12,8 +12,8 @@ MOST = 10
 
 class Scene:
     def __init__(self, bytes_max: int = 1_000) -> None:
-        self.budgets = Budgets(bytes_max, client_percent=50)
-        self.limiter = ConnectionLimiter(self.budgets, MOST)
+        self.resources = ResourceLimits(bytes_max, client_percent=50)
+        self.limiter = ConnectionLimiter(self.resources, MOST)
         self.refusals = {}
 
     def connect(self, peer: tuple[str, int], *, speaks: bool = True) -> ToldTransport:
@@ -78,7 +78,7 @@ def test_the_oldest_unread_answer_is_given_up_when_memory_is_short() -> None:
     assert (a.aborted, b.aborted, c.aborted) == (True, False, False)
     scene.limiter.caught_up(c)
     scene.limiter.remove(b)
-    assert scene.budgets.memory.used == 0
+    assert scene.resources.memory.used == 0
 
 
 def test_an_unread_answer_counts_also_for_what_the_kernel_has_taken() -> None:
@@ -86,7 +86,7 @@ def test_an_unread_answer_counts_also_for_what_the_kernel_has_taken() -> None:
     a = scene.connect(A)
     a.unread = 10
     scene.limiter.stalled(a, A, 400)
-    assert scene.budgets.memory.used == 400
+    assert scene.resources.memory.used == 400
 
 
 def test_what_waits_for_its_turn_takes_memory() -> None:
@@ -94,7 +94,7 @@ def test_what_waits_for_its_turn_takes_memory() -> None:
     a = scene.connect(A)
     assert scene.limiter.set_buffered(a, A, 500)
     assert scene.limiter.set_buffered(a, A, 400)
-    assert scene.budgets.memory.used == 400
+    assert scene.resources.memory.used == 400
     assert not scene.limiter.set_buffered(a, A, 501)
     scene.limiter.remove(a)
-    assert scene.budgets.memory.used == 0
+    assert scene.resources.memory.used == 0

@@ -12,9 +12,9 @@ import pytest
 
 from artemis.api.cli import tools
 from artemis.api.config.addresses import Address
+from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import load
-from artemis.api.http.rate_limits import LIMIT_MAX
 
 SHIPPED_JAVA = """\
 # as shipped

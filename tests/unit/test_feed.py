@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from artemis.api.http.cache import EncodedChanges
-from artemis.api.server.limits import Budget, LimitReached
 from artemis.api.service import feed as feed_module
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
+from artemis.api.service.limits import LimitReached, ResourceLimit
 from artemis.model import Change, canonical
 from artemis.state import StateLimits
 from tests.support import sockets
@@ -48,7 +48,7 @@ async def turns(number: int = 10) -> None:
 
 def test_the_services_of_all_readers_take_a_bounded_part_of_memory() -> None:
     async def story(scene: Scene) -> None:
-        memory = Budget("held_bytes_max", 100_000)
+        memory = ResourceLimit("held_bytes_max", 100_000)
         feed = ChangeFeed(scene.node, memory)
         long = ["x" * 10_000, "y" * 10_000, "z" * 10_000]
         with feed.subscribe(services=long) as reader:

@@ -10,7 +10,6 @@ from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
 from artemis.api.server import slow_clients
-from artemis.api.server.arrivals import ELAPSED
 from artemis.api.server.connection_limiter import ALWAYS_SERVED
 from artemis.api.server.http_cycle import COPIED_BYTES_MAX, WHOLE_RESPONSE, RequestCycle
 from artemis.api.server.http_protocol import (
@@ -21,6 +20,7 @@ from artemis.api.server.http_protocol import (
     HttpProtocol,
 )
 from artemis.api.server.lifecycle import uvicorn_config
+from artemis.api.server.request_age import ELAPSED
 from artemis.api.server.slow_clients import SlowClientMonitor
 from tests.support import sockets
 from tests.support.cycles import freed_at_once
@@ -47,7 +47,7 @@ class Scene:
         config.load()
         self._config = config
         self.scheduler = config.scheduler
-        self.budgets = config.scheduler.budgets
+        self.resources = config.scheduler.resources
         self.limiter = config.limiter
         self.connect()
 
@@ -309,7 +309,7 @@ def test_requests_of_a_greedy_client_wait_for_its_turn(size: int) -> None:
         scene.sent(b"GET /livez HTTP/1.1\r\n\r\n", PIECE)
         await until(lambda: scene.answered == 1)
         assert scene.requests == ["/livez"]
-        assert scene.budgets.waits > 0
+        assert scene.resources.waits > 0
         scene.clock.work(1.0)
         await until(lambda: scene.answered == 2)
         greedy.connection_lost(None)

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from artemis.api.server.handshakes import ACCEPT_SECONDS, Handshakes
-from artemis.api.server.limits import Budgets
 from artemis.api.server.scheduler import (
     BURST_SECONDS,
     MINIMUM_SHARE,
@@ -23,6 +22,7 @@ from artemis.api.server.scheduler import (
     ClientAccount,
     FairScheduler,
 )
+from artemis.api.service.limits import ResourceLimits
 from tests.support.cycles import freed_at_once
 
 GREEDY, HONEST, BALANCER = "192.0.2.1", "192.0.2.2", "10.0.0.1"
@@ -56,7 +56,7 @@ class Loop(asyncio.SelectorEventLoop):
 class Scene:
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
-        self.scheduler = FairScheduler(Budgets(exempt=("10.0.0.0/8",)), loop.time, lambda: loop.worked)
+        self.scheduler = FairScheduler(ResourceLimits(exempt=("10.0.0.0/8",)), loop.time, lambda: loop.worked)
 
     def share(self, host: str) -> ClientAccount:
         return self.scheduler.account((host, 1))
@@ -156,7 +156,7 @@ def test_a_client_that_is_alone_is_interrupted_only_in_long_turns(connections: i
         await asyncio.sleep(1.0)
         await asyncio.gather(*(scene.task(GREEDY, SHORT_S, 50) for _ in range(connections)))
         assert scene.loop.now == pytest.approx(1.0 + scene.loop.worked)
-        assert bool(scene.scheduler.budgets.waits) == (connections * SHORT_S > UNCONTENDED_SLICE_SECONDS)
+        assert bool(scene.scheduler.resources.waits) == (connections * SHORT_S > UNCONTENDED_SLICE_SECONDS)
 
     play(story)
 

@@ -94,7 +94,7 @@ def test_an_unfinished_message_takes_memory_until_the_handler_is_done_with_it() 
 
 def test_a_message_for_which_there_is_no_memory_closes_its_socket() -> None:
     async def story(scene: Scene) -> None:
-        scene.memory.most = 20_000
+        scene.memory.capacity = 20_000
         scene.protocol.data_received(b"\x81\xfe" + (60_000).to_bytes(2) + b"\0\0\0\0" + b"a" * 40_000)
         await until(lambda: scene.ended)
         assert scene.transport.closing

@@ -9,8 +9,8 @@ import javaproperties
 
 from artemis.api.cli.convert.draft import RAFT_PORT_OFFSET, ConvertError, Draft
 from artemis.api.config.addresses import Url
+from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.table import quote
-from artemis.api.http.rate_limits import LIMIT_MAX
 
 SERVICE = "artemis.service."
 LEASES = SERVICE + "registry.{}.lease-manager."

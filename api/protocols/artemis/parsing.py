@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
 from artemis.api.http.requests import ApiRequest
 from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody, WriteBody, read_place, read_query, read_write
-from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
 from artemis.api.protocols.artemis.dialects.reading import Naming
 from artemis.api.protocols.artemis.dialects.snake import SNAKE
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from artemis.api.http.compression import GZIP_HEADERS, Packer, accepts_gzip, unpacked
+from artemis.api.http.compression import GZIP_HEADERS, GzipStream, accepts_gzip, decompress_in_slices
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import Headers
 from artemis.api.protocols.common.targets import SEPARATOR
@@ -128,7 +128,7 @@ class Lists:
         kept = await self._of_name(self._key(name), make, of_any_age=of_any_age, seconds=seconds)
         if accepts_gzip(request.raw_headers.get(b"accept-encoding", b"")):
             return Found(kept.packed, (), GZIP_HEADERS, kept.revision)
-        return Found(b"", [piece async for piece in unpacked(kept.packed)], [], kept.revision)
+        return Found(b"", [piece async for piece in decompress_in_slices(kept.packed)], [], kept.revision)
 
     async def rest(self, name: Hashable) -> None:
         """Wait while readers that accept any age still get the present list. For those who wait for changes: in a large
@@ -165,7 +165,7 @@ class Lists:
     async def _make(self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], seconds: float | None) -> _Kept:
         clock = asyncio.get_running_loop().time
         began, revision = clock(), self._node.registry.revision
-        packer = Packer()
+        packer = GzipStream()
         async for piece in make():
             await packer.add(piece)
         ended = clock()

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.cache import EncodedServices, Form, Wanted
+from artemis.api.http.cache import EncodedServices, ServiceEncoder, Wanted
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import option_named
@@ -98,7 +98,7 @@ def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
 
 
 async def encoded(
-    kept: EncodedServices, form: Form, services: Sequence[ServiceView], wanted: Wanted | None = None
+    kept: EncodedServices, form: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
 ) -> AsyncIterator[Batch]:
     """The lines of all ``services``, those of one turn of the event loop at a time, and a large service in parts.
 

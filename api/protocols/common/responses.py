@@ -12,8 +12,8 @@ from artemis.api.config.settings import Consistency
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import error_body
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Refusal, write_failed
-from artemis.api.protocols.artemis.dialects import WRITES, Code, Kind
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Refusal, write_failed
+from artemis.api.protocols.artemis.dialects import WRITES, Kind
 from artemis.api.protocols.artemis.dialects.java import Java
 from artemis.api.service.cluster import health_of
 from artemis.api.service.consistency import ReadResult

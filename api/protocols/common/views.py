@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.cache import EncodedServices, Form
+from artemis.api.http.cache import EncodedServices, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
@@ -54,7 +54,7 @@ class Views:
         self.lists = Lists(deps.node, deps.filters)
         self.kept = EncodedServices(LINES_BYTES_MAX, deps.filters)
         self._discovery = deps.layer.discovery
-        self._forms: dict[tuple[View, bool | None], Form] = {}
+        self._forms: dict[tuple[View, bool | None], ServiceEncoder] = {}
 
     @property
     def size_bytes(self) -> int:
@@ -90,7 +90,7 @@ class Views:
         name = (view, selection.healthy) if selection.services is None and selection.wanted is None else None
         return await self.lists.find(request, name, make, of_any_age=of_any_age)
 
-    def _form(self, view: View, healthy: bool | None) -> Form:
+    def _form(self, view: View, healthy: bool | None) -> ServiceEncoder:
         """The same one each time, for the cache."""
         key = view, healthy
         if key not in self._forms:
@@ -99,7 +99,7 @@ class Views:
                 targets = self.left_out.targets(view.name, records, out, unfit=view.unfit)
                 return b"".join([view.line(target) for target in targets if healthy in (None, target.is_healthy)])
 
-            self._forms[key] = Form(lines)
+            self._forms[key] = ServiceEncoder(lines)
         return self._forms[key]
 
 

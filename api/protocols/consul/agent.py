@@ -16,9 +16,9 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.dialects.reading import parse
 from artemis.api.protocols.common.targets import CONSUL_FIELDS, UP
 from artemis.api.protocols.common.writing import LENIENT_POLICY, set_pulled_out, single_write, written

@@ -302,7 +302,7 @@ class ConsulRoutes:
         return ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back="consistent" not in query)
 
     async def _changed(self, request: ApiRequest, services: list[str] | None, wait_ms: int) -> None:
-        client = self._deps.budgets.client_of(request.scope)
+        client = self._deps.resources.client_of(request.scope)
         with self._deps.layer.feed.subscribe(None, services, client) as subscription:
             await next_changes(subscription, request, wait_ms)
 

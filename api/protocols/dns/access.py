@@ -7,7 +7,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 
 from artemis.api.http.rate_limits import RateLimit
-from artemis.api.server.limits import CLIENTS_KEPT, Budgets, Client
+from artemis.api.service.limits import CLIENTS_KEPT, Client, ResourceLimits
 
 LOOPBACK = ("127.0.0.0/8", "::1/128")
 """These source addresses cannot be spoofed from another machine, so they are always allowed and never limited."""
@@ -18,12 +18,12 @@ CLIENT_PERCENT = 1
 class ClientPolicy:
     """Decides which addresses may query, and how often. An IPv6 /64 counts as one client."""
 
-    def __init__(self, allowed: Iterable[str], limit: int | None, budgets: Budgets) -> None:
+    def __init__(self, allowed: Iterable[str], limit: int | None, resources: ResourceLimits) -> None:
         """``allowed`` lists networks. ``limit`` is the UDP responses per client in ten seconds, or None for no
         limit."""
         self._allowed = tuple(map(ip_network, (*LOOPBACK, *allowed)))
         self._limit = None if limit is None else RateLimit(limit, CLIENT_PERCENT)
-        self._budgets = budgets
+        self._resources = resources
         self.is_allowed = lru_cache(maxsize=CLIENTS_KEPT)(self._is_allowed)
 
     def _is_allowed(self, host: str) -> bool:
@@ -33,7 +33,7 @@ class ClientPolicy:
 
     def client_at(self, peer: tuple[str, int]) -> Client:
         """Return the client to charge for ``peer``, or None if it is exempt from limits."""
-        return self._budgets.client_at(peer)
+        return self._resources.client_at(peer)
 
     def admits(self, now_s: float, peer: tuple[str, int]) -> bool:
         """Count one UDP response and return whether it is within the rate limit.
@@ -41,5 +41,5 @@ class ClientPolicy:
         A datagram's source can be spoofed and a response is larger than its query, so this limits amplification
         attacks.
         """
-        client = self._budgets.client_at(peer)
+        client = self._resources.client_at(peer)
         return client is None or self._limit is None or self._limit.admits(now_s, client)

@@ -8,8 +8,8 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
+from artemis.api.config.rate_limits import DEFAULT_LIMITS
 from artemis.api.config.settings import DnsSettings, HttpSettings
-from artemis.api.http.rate_limits import DEFAULT_LIMITS
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.common.targets import REGION, LeftOut

@@ -18,14 +18,14 @@ from artemis.api.protocols.dns.tcp import CONNECTIONS_MAX, TcpServer
 from artemis.api.protocols.dns.udp import UdpServer
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX
 from artemis.api.protocols.dns.zone import Zone
-from artemis.api.server.limits import Budgets
+from artemis.api.service.limits import ResourceLimits
 
 
 async def serve(setup: DnsServerSettings) -> None:
     """Serve DNS queries until the node closes its connection."""
-    budgets = Budgets(client_percent=setup.client_percent, exempt=(*LOOPBACK, *setup.exempt))
-    connections = budgets.budget("connections", CONNECTIONS_MAX)
-    policy = ClientPolicy(setup.allowed, setup.udp_limit, budgets)
+    resources = ResourceLimits(client_percent=setup.client_percent, exempt=(*LOOPBACK, *setup.exempt))
+    connections = resources.add("connections", CONNECTIONS_MAX)
+    policy = ClientPolicy(setup.allowed, setup.udp_limit, resources)
     ignored: Counter[str] = Counter()
 
     def report(lookups: list[NameQuery]) -> QueryBatch:

@@ -9,7 +9,7 @@ from time import monotonic
 from artemis.api.protocols.dns.access import ClientPolicy
 from artemis.api.protocols.dns.responder import Responder
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX, is_query
-from artemis.api.server.limits import Budget, LimitReached
+from artemis.api.service.limits import LimitReached, ResourceLimit
 
 CONNECTIONS_MAX = 200
 IDLE_SECONDS = 10.0
@@ -21,7 +21,9 @@ PENDING_MAX = 8
 class TcpServer:
     """Serves all TCP connections."""
 
-    def __init__(self, responder: Responder, policy: ClientPolicy, budget: Budget, ignored: Counter[str]) -> None:
+    def __init__(
+        self, responder: Responder, policy: ClientPolicy, budget: ResourceLimit, ignored: Counter[str]
+    ) -> None:
         """``budget`` limits the number of connections. ``ignored`` counts the rejected ones by reason."""
         self._responder = responder
         self._policy = policy
@@ -36,7 +38,7 @@ class TcpServer:
             return
         client = self._policy.client_at(peer)
         try:
-            self._budget.take(client)
+            self._budget.acquire(client)
         except LimitReached:
             self._ignored["overloaded"] += 1
             writer.transport.abort()
@@ -51,7 +53,7 @@ class TcpServer:
         except (ConnectionError, TimeoutError):
             writer.transport.abort()
         finally:
-            self._budget.give(client)
+            self._budget.release(client)
             for task in pending:
                 task.cancel()
 

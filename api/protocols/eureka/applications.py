@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import orjson
 
-from artemis.api.http.cache import Form
+from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.protocols.common.lists import Batch, Frame, Piece, joined
 from artemis.api.protocols.common.reading import encoded
@@ -89,9 +89,9 @@ class Applications:
         self._views = views
         self.form = form
         self._offset_ms: int | None = None
-        self.lines = Form(self._lines)
+        self.lines = ServiceEncoder(self._lines)
         """The instances of a service, one line each."""
-        self._codes = Form(self._status_codes)
+        self._codes = ServiceEncoder(self._status_codes)
         """A byte for each instance: the index of its status."""
 
     def _lines(self, records: Iterable[Record], out: Set[int]) -> bytes:

@@ -12,7 +12,8 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
-from artemis.api.http.cache import Form
+from artemis.api.http.cache import ServiceEncoder
+from artemis.api.http.responses import Code
 from artemis.api.service.validation import Failure, FailureReason
 from artemis.model import Change
 
@@ -43,19 +44,6 @@ Kind = Literal[
 
 WRITES = frozenset[Kind](("register", "heartbeat", "unregister", "operate"))
 
-Code = Literal[
-    "success",
-    "partial_fail",
-    "bad-request",
-    "no-permission",
-    "data-not-found",
-    "internal-service-error",
-    "service-unavailable",
-    "rate-limited",
-    "condition-failed",
-    "request-id-reused",
-]
-"""The last two occur only with options of this server. Strict dialects send ``bad-request`` instead."""
 
 FAILURE_CODES: Mapping[FailureReason, Code] = {
     "forbidden": "no-permission",
@@ -83,13 +71,13 @@ class Dialect(Protocol):
 
     success: bytes
     """The status that every answer has, here of a success."""
-    service: Form
+    service: ServiceEncoder
     """A service as look-ups show it. Instances with a held lease are marked."""
-    listed_service: Form
+    listed_service: ServiceEncoder
     """A service as the list of all services shows it."""
-    revised_service: Form
+    revised_service: ServiceEncoder
     """``service`` with the revision and the lease epoch of each instance."""
-    revised_listed_service: Form
+    revised_listed_service: ServiceEncoder
     """``listed_service`` with the same."""
 
     def failed(self, kind: Kind, code: Code, message: str) -> bytes:

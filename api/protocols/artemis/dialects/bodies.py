@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from artemis.api.http.errors import ValidationError, too_many
+from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects import shapes
-from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects.reading import Document, Fields, Naming, parse
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX, InstanceRef, InstanceSpec, WriteItem

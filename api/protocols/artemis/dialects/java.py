@@ -8,8 +8,9 @@ from operator import itemgetter
 import msgspec
 import orjson
 
-from artemis.api.http.cache import Form
-from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Code, Data, Dialect, Kind
+from artemis.api.http.cache import ServiceEncoder
+from artemis.api.http.responses import Code
+from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
 from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record
@@ -66,8 +67,8 @@ class Java(Dialect):
     success = _SUCCESS
 
     def __init__(self) -> None:
-        self.service = self.listed_service = Form(_rows, _service)
-        self.revised_service = self.revised_listed_service = Form(_revised_rows, _service)
+        self.service = self.listed_service = ServiceEncoder(_rows, _service)
+        self.revised_service = self.revised_listed_service = ServiceEncoder(_revised_rows, _service)
 
     def failed(self, kind: Kind, code: Code, message: str) -> bytes:
         return _dump({**_EMPTY_PAYLOAD.get(kind, {}), "responseStatus": response_status(code, message)})

@@ -19,8 +19,8 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.errors import ValidationError, bad_request, too_large
+from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects import shapes
-from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
 from artemis.api.service.text import QUOTED_CHARACTERS_MAX, shown, whole_number
 
 Naming = Literal["camel", "snake"]

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from artemis.api.http.cache import Form
-from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Code, Data, Dialect, Kind
+from artemis.api.http.cache import ServiceEncoder
+from artemis.api.http.responses import Code
+from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
 from artemis.api.service.validation import PORT_MAX, Failure, InstanceRef, InstanceSpec
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record, is_available
@@ -93,10 +94,10 @@ class Snake(Dialect):
         success = {names.response_status: {names.error_code: "success", "status": "success"}}
         self._written = orjson.dumps(success)
         self.success = self._written[1:-1]
-        self.service = Form(partial(self._rows, only_up=True), self._service)
-        self.listed_service = Form(self._rows, self._service)
-        self.revised_service = Form(partial(self._rows, only_up=True, revised=True), self._service)
-        self.revised_listed_service = Form(partial(self._rows, revised=True), self._service)
+        self.service = ServiceEncoder(partial(self._rows, only_up=True), self._service)
+        self.listed_service = ServiceEncoder(self._rows, self._service)
+        self.revised_service = ServiceEncoder(partial(self._rows, only_up=True, revised=True), self._service)
+        self.revised_listed_service = ServiceEncoder(partial(self._rows, revised=True), self._service)
 
     def failed(self, kind: Kind, code: Code, message: str) -> bytes:
         answer: dict[str, object] = {self._names.response_status: self._status(code, message)}

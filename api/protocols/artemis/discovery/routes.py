@@ -10,14 +10,14 @@ from collections.abc import Sequence
 
 import orjson
 
-from artemis.api.http.cache import joined_by_turn
+from artemis.api.http.cache import join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import read_lookup, read_pick, read_query, read_service
-from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.protocols.artemis.discovery.place_filter import read_filter
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
 from artemis.api.protocols.artemis.parsing import parse_scope, select_dialect
@@ -98,8 +98,8 @@ class DiscoveryRoutes:
             if wanted is None:
                 fragment = await self._services.one(form, service)
             else:
-                records = await self._services.chosen(service, wanted)
-                fragment = await form.in_turns(service.service_id, records, service.held)
+                records = await self._services.visible_records(service, wanted)
+                fragment = await form.encode_in_slices(service.service_id, records, service.held)
         elif dialect.strict:
             raise Refusal("bad-request", f"Service not found: {canonical(service_id)}", consistency=read.level)
         else:
@@ -113,7 +113,7 @@ class DiscoveryRoutes:
         dialect = request.dialect
         read, services = await self._discovery.list_services(options)
         form = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
-        fragments = await joined_by_turn(self._services.many(form, services, read_filter(request)))
+        fragments = await join_batches(self._services.many(form, services, read_filter(request)))
         return read_response(read, *dialect.listed(fragments, read.revision))
 
     async def delta(self, request: ApiRequest) -> ApiResponse:

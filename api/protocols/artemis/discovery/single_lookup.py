@@ -16,8 +16,8 @@ import orjson
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse, Refusal
-from artemis.api.protocols.artemis.dialects import Code, Kind
+from artemis.api.http.responses import ApiResponse, Code, Refusal
+from artemis.api.protocols.artemis.dialects import Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
 from artemis.api.protocols.common.responses import read_response
@@ -81,6 +81,6 @@ class SingleLookup:
         version, kept = self._deps.service_cache.version(service), self._up.get(service.service_id)
         if kept is not None and kept[0] == version:
             return kept[1]
-        up = await self._deps.service_cache.chosen(service, is_available)
+        up = await self._deps.service_cache.visible_records(service, is_available)
         self._up.put(service.service_id, (version, up))
         return up

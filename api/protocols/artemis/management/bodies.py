@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from artemis.api.protocols.artemis.dialects.bounds import BoundedJson
+from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects.reading import NAME_CHARACTERS_MAX, Document, Fields, Known, parse
 from artemis.api.service.errors import Rejected
 from artemis.api.service.text import is_blank

@@ -14,14 +14,14 @@ from typing import NamedTuple
 import msgspec
 import orjson
 
-from artemis.api.http.cache import joined_by_turn
+from artemis.api.http.cache import join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse, Headers
+from artemis.api.http.responses import ApiResponse, Code, Headers
 from artemis.api.http.routing import Handler
-from artemis.api.protocols.artemis.dialects import Code, Kind, in_pieces
+from artemis.api.protocols.artemis.dialects import Kind, in_pieces
 from artemis.api.protocols.artemis.dialects.java import JAVA, Java, response_status
 from artemis.api.protocols.artemis.dialects.reading import Fields
 from artemis.api.protocols.artemis.management.bodies import author, integer, read, read_query, text
@@ -128,7 +128,7 @@ class ManagementRoutes:
     async def _services(self, body: Fields, registry: Registry) -> Row:
         first, last = _range(body)
         views = [view async for some in slices(registry.frozen_services()) for view in some if len(view)][first:last]
-        found = await joined_by_turn(encoded_services(registry, views, self._deps.layer.clock.offset_ms()))
+        found = await join_batches(encoded_services(registry, views, self._deps.layer.clock.offset_ms()))
         return {"services": Pieces(found), "version": self._deps.layer.clock.now_ms()}
 
     async def _service(self, body: Fields, registry: Registry) -> Row:
@@ -157,7 +157,7 @@ async def _value(query: Query, body: Fields, registry: Registry) -> Row:
 
 
 async def _rows(query: ListQuery, body: Fields, registry: Registry) -> Row:
-    return {query.field: Pieces(await joined_by_turn(_encoded_rows(query, body, registry)))}
+    return {query.field: Pieces(await join_batches(_encoded_rows(query, body, registry)))}
 
 
 async def _encoded_rows(query: ListQuery, body: Fields, registry: Registry) -> AsyncIterator[list[bytes]]:

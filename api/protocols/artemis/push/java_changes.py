@@ -20,8 +20,8 @@ from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
 from artemis.api.protocols.artemis.push.reloads import Cause, Reloads
 from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, End, Session, Sessions
-from artemis.api.server.limits import LimitReached
 from artemis.api.service.feed import Behind, Subscription
+from artemis.api.service.limits import LimitReached
 from artemis.model import Change
 
 

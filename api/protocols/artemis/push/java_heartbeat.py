@@ -16,20 +16,20 @@ from starlette.types import Message
 
 from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.json_bounds import VALUES_PER_INSTANCE, bounded
 from artemis.api.http.rate_limits import LIMITED
+from artemis.api.http.responses import Code
 from artemis.api.http.sockets import ApiSocket
-from artemis.api.protocols.artemis.dialects import Code
 from artemis.api.protocols.artemis.dialects.bodies import read_write
-from artemis.api.protocols.artemis.dialects.bounds import VALUES_PER_INSTANCE, bounded
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.push.java_messages import heartbeat_answers
 from artemis.api.protocols.artemis.push.sessions import Session, Sessions
 from artemis.api.protocols.artemis.registry.routes import JAVA_POLICY, NO_INSTANCES
 from artemis.api.protocols.common.responses import refusal_for
-from artemis.api.server.arrivals import ELAPSED
-from artemis.api.server.limits import Client, LimitReached
+from artemis.api.server.request_age import ELAPSED
 from artemis.api.service.auth import Principal
 from artemis.api.service.context import CallContext, Deadline
+from artemis.api.service.limits import Client, LimitReached
 from artemis.errors import ArtemisError
 
 WAITING_MAX = 4
@@ -46,7 +46,7 @@ class HeartbeatSocket:
         self._sessions = sessions
         self._registration = deps.layer.registration
         self._limit = deps.limits.of("heartbeat")
-        self._budgets = deps.budgets
+        self._resources = deps.resources
 
     async def __call__(self, socket: ApiSocket) -> None:
         """Serve one socket until its session ends."""
@@ -56,7 +56,7 @@ class HeartbeatSocket:
                 await session.run(session.read(partial(self._take, session, waiting)), self._work(session, waiting))
         finally:
             while not waiting.empty():
-                self._budgets.memory.give(socket.client_key, len(waiting.get_nowait()["text"]))
+                self._resources.memory.release(socket.client_key, len(waiting.get_nowait()["text"]))
 
     async def _take(self, session: Session, waiting: asyncio.Queue[Message], message: Message) -> None:
         """Messages are taken while answers wait for the log, so that pings are answered in time."""
@@ -72,12 +72,12 @@ class HeartbeatSocket:
         None if it is admitted, else the reason.
         """
         try:
-            self._budgets.memory.take(client, characters)
+            self._resources.memory.acquire(client, characters)
         except LimitReached as reached:
             return reached.message
         if self._limit is None or self._limit.admits(asyncio.get_running_loop().time(), client):
             return None
-        self._budgets.memory.give(client, characters)
+        self._resources.memory.release(client, characters)
         return LIMITED
 
     async def _work(self, session: Session, waiting: asyncio.Queue[Message]) -> NoReturn:
@@ -93,7 +93,7 @@ class HeartbeatSocket:
                     await session.caught_up()
                 await session.send(answer)
         finally:
-            self._budgets.memory.give(session.socket.client_key, len(message["text"]))
+            self._resources.memory.release(session.socket.client_key, len(message["text"]))
 
     async def _answers(self, message: Message, principal: Principal | None) -> list[bytes]:
         text: str = message["text"]

@@ -13,7 +13,7 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
-from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.artemis.dialects.java import JAVA, instance_fields
 from artemis.api.protocols.artemis.dialects.reading import Document, parse
 from artemis.api.service.text import is_blank

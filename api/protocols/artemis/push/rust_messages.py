@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 import orjson
 from starlette.exceptions import HTTPException
 
-from artemis.api.protocols.artemis.dialects.bounds import bounded
+from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.artemis.dialects.reading import Document, parse
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
 from artemis.api.service.text import shown

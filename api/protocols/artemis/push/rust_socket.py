@@ -22,8 +22,8 @@ from artemis.api.protocols.artemis.push.rust_messages import (
     service_change,
 )
 from artemis.api.protocols.artemis.push.sessions import Session, Sessions
-from artemis.api.server.limits import LimitReached
 from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import is_blank
 from artemis.model import Change, canonical
 

@@ -12,7 +12,7 @@ from http import HTTPStatus
 
 from starlette.exceptions import HTTPException
 
-from artemis.api.http.cache import joined_by_turn
+from artemis.api.http.cache import join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
@@ -58,7 +58,7 @@ class ReplicationRoutes:
         # On the Rust server, a request without a region meant all regions.
         if body.region_id is not None or not self._marked:
             deps.layer.discovery.check_region(body.region_id)
-        fragments = await joined_by_turn(deps.service_cache.many(request.dialect.listed_service, services))
+        fragments = await join_batches(deps.service_cache.many(request.dialect.listed_service, services))
         return read_response(read, *request.dialect.listed(fragments))
 
     async def _require_mark(self, request: ApiRequest) -> None:

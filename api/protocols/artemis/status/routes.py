@@ -22,13 +22,13 @@ from starlette.exceptions import HTTPException
 from artemis.api.config.table import ConfigError
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.protocols.admin.members import members_of
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
-from artemis.api.protocols.artemis.dialects.bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.protocols.artemis.parsing import parse_scope, select_dialect
 from artemis.api.protocols.artemis.status.deployment import SOURCES, Deployment
 from artemis.api.protocols.artemis.status.lease_report import report

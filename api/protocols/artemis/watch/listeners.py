@@ -10,7 +10,7 @@ from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import respond
-from artemis.api.server.limits import Client
+from artemis.api.service.limits import Client
 from artemis.model import canonical
 
 ROWS_MAX = 1_000

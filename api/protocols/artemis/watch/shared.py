@@ -86,7 +86,7 @@ def subscribe(
     deps: Dependencies, scope: Scope, since: int, services: frozenset[str] | None
 ) -> AbstractContextManager[Subscription]:
     """Open the watch of a request or WebSocket. Entering it raises ``LimitReached`` if there is no memory for it."""
-    client = deps.budgets.client_of(scope)
+    client = deps.resources.client_of(scope)
     return deps.layer.watches.subscribe(since, services, client, reloads=RELOADS in scope["headers"])
 
 

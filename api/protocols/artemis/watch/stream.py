@@ -30,11 +30,11 @@ from websockets.frames import CloseCode
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
+from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import query_of
 from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, Spoken
-from artemis.api.protocols.artemis.dialects.bounds import bounded
 from artemis.api.protocols.artemis.watch.shared import (
     SERVICES_MAX,
     Asked,
@@ -43,8 +43,8 @@ from artemis.api.protocols.artemis.watch.shared import (
     read_naming,
     subscribe,
 )
-from artemis.api.server.limits import LimitReached
 from artemis.api.service.feed import Behind, Subscription
+from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import shown
 from artemis.errors import Unavailable
 

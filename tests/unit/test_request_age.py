@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.server.arrivals import GAP_SECONDS, RequestAgeTracker, backlog_of
+from artemis.api.server.request_age import GAP_SECONDS, RequestAgeTracker, backlog_of
 from artemis.api.server.stalls import INTERVAL_S
 from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable

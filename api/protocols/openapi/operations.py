@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from artemis.api.http.openapi import types
-from artemis.api.http.openapi.types import answer
 from artemis.api.protocols.admin.members import ChangeMember
 from artemis.api.protocols.admin.tokens import NewToken, TokenName
 from artemis.api.protocols.admin.traffic import BringBack, PullOut, Release
+from artemis.api.protocols.openapi import types
+from artemis.api.protocols.openapi.types import answer
 
 Example = Mapping[str, object]
 

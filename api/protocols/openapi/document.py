@@ -22,10 +22,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from artemis.api.config.settings import CONSISTENCIES
-from artemis.api.http.openapi import types
-from artemis.api.http.openapi.operations import OPERATIONS, Example, Operation
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
+from artemis.api.protocols.openapi import types
+from artemis.api.protocols.openapi.operations import OPERATIONS, Example, Operation
 from artemis.api.service.inventory import ROWS_MAX
 from artemis.api.service.validation import INT64_MAX
 

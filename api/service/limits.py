@@ -1,0 +1,111 @@
+"""Resource limits that the clients of a node share, and the share of each that one client may use.
+
+A client is an IPv4 address, or an IPv6 /64 network, because one machine can use every address of its network. Many
+clients behind one balancer, proxy or NAT look like one. Such addresses can be exempt, and then have the shared limits
+only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Any
+
+Client = bytes | None
+"""The part of the address that identifies a client; None for one that is exempt or has no address."""
+
+BYTES_MAX = 256 * 1024 * 1024
+CLIENTS_KEPT = 4096
+"""Size of the cache from address to client: half a megabyte."""
+
+
+class LimitReached(Exception):
+    """A resource limit is exhausted; HTTP clients get 503. ``by_client``: the node still has room for others."""
+
+    def __init__(self, message: str, *, by_client: bool) -> None:
+        super().__init__(message)
+        self.message = message
+        self.by_client = by_client
+
+
+class ResourceLimit:
+    """A counted resource that clients acquire and release: connections, or bytes of memory."""
+
+    def __init__(self, setting: str, capacity: int, client_percent: int = 100) -> None:
+        """``setting`` is the name of the setting that gives ``capacity``. One client may use ``client_percent``."""
+        self.setting = setting
+        self.capacity = capacity
+        self.client_capacity = percent_of(capacity, client_percent)
+        self.used = 0
+        self.reached = {"node": 0, "client": 0}
+        """How often the limit of the node, or that of one client, was exceeded."""
+        self._used_by: dict[Client, int] = {}
+
+    def acquire(self, client: Client, amount: int = 1) -> None:
+        """Acquire ``amount``, or raise ``LimitReached`` and acquire nothing."""
+        of_client = self._used_by.get(client, 0) + amount
+        if client is not None and of_client > self.client_capacity < self.capacity:
+            self.reached["client"] += 1
+            part = f"{self.client_capacity} of {self.setting} = {self.capacity}"
+            raise LimitReached(f"this client has reached its limit: {part}; see client_percent_max", by_client=True)
+        if self.used + amount > self.capacity:
+            self.reached["node"] += 1
+            raise LimitReached(f"this node has reached its limit: {self.setting} = {self.capacity}", by_client=False)
+        self.used += amount
+        self._used_by[client] = of_client
+
+    def release(self, client: Client, amount: int = 1) -> None:
+        """Release what ``client`` has acquired."""
+        self.used -= amount
+        left = self._used_by.get(client, 0) - amount
+        if left:
+            self._used_by[client] = left
+        else:
+            self._used_by.pop(client, None)
+
+
+def percent_of(capacity: int, percent: int) -> int:
+    """``percent`` of ``capacity``, rounded up so that it is 0 only if ``capacity`` is."""
+    return -(-capacity * percent // 100)
+
+
+class ResourceLimits:
+    """All resource limits of a node, and the mapping from addresses to clients."""
+
+    def __init__(self, bytes_max: int = BYTES_MAX, client_percent: int = 100, exempt: Iterable[str] = ()) -> None:
+        """``exempt``: addresses and networks that many clients share."""
+        self.client_percent = client_percent
+        self.all: list[ResourceLimit] = []
+        self.memory = self.add("held_bytes_max", bytes_max)
+        self.waits = 0
+        """How often a step of a heavy client was throttled (``server/scheduler.py``)."""
+        self._exempt = tuple(map(ip_network, exempt))
+        self._client_at = lru_cache(maxsize=CLIENTS_KEPT)(self._find)
+
+    def add(self, setting: str, capacity: int) -> ResourceLimit:
+        """Create a limit and include it in the metrics."""
+        limit = ResourceLimit(setting, capacity, self.client_percent)
+        self.all.append(limit)
+        return limit
+
+    def client_of(self, scope: Mapping[str, Any]) -> Client:
+        """The client that sent a request or opened a WebSocket."""
+        return self.client_at(scope.get("client"))
+
+    def client_at(self, peer: tuple[str, int] | None) -> Client:
+        """The client at ``peer``, the address and port of the other end of a connection."""
+        return None if peer is None else self._client_at(peer[0])
+
+    def _find(self, host: str) -> Client:
+        address = address_of(host)
+        return None if address is None or any(address in each for each in self._exempt) else address.packed[:8]
+
+
+def address_of(host: str) -> IPv4Address | IPv6Address | None:
+    """Parse an IP address, unwrapping one that is IPv4-mapped. None if ``host`` is a name."""
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return None
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
