@@ -1,0 +1,191 @@
+"""The service layer, called directly: no HTTP, no JSON."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.service import slicing
+from artemis.api.service.auth import Credentials
+from artemis.api.service.consistency import ReadOptions
+from artemis.api.service.context import CallContext, Deadline
+from artemis.api.service.diagnosis import Diagnosis
+from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict, Unauthenticated
+from artemis.api.service.history import HistoryQuery, read_history
+from artemis.api.service.inventory import InventoryQuery
+from artemis.api.service.layer import ServiceLayer
+from artemis.api.service.validation import EUREKA_FIELDS, InstanceSpec, WritePolicy
+from artemis.commands import Renew
+from artemis.errors import RequestIdReused, Unavailable
+from artemis.management.model import Target
+from artemis.model import Instance, identity, is_available
+from tests.support.loopback import LoopbackCluster
+
+pytestmark = pytest.mark.anyio
+
+POLICY = WritePolicy()
+LINEARIZABLE = ReadOptions("linearizable", 0, None, 1_000)
+KEY = identity("lab", "orders", "i1")
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+def layer_of(node, **settings):
+    return ServiceLayer(node, HttpSettings(**settings), lambda: 1_700_000_000_000)
+
+
+def call(**fields):
+    return CallContext(Deadline(1_000), **fields)
+
+
+def spec(instance_id="i1", **fields):
+    return InstanceSpec(**{"region_id": "lab", "service_id": "orders", "instance_id": instance_id, **fields})
+
+
+async def listed(layer):
+    _, services = await layer.discovery.lookup(LINEARIZABLE, ["orders"], None, None)
+    return [record.instance_id for service in services.values() for record in service.records]
+
+
+async def test_a_write_on_one_node_is_visible_on_another_until_it_is_unregistered():
+    cluster = LoopbackCluster("n1", "n2")
+    writer, reader = layer_of(cluster["n1"]), layer_of(cluster["n2"])
+    cluster["n2"].follows = False
+    result = await writer.registration.register(call(), [spec(), spec(" "), spec("i2")], POLICY)
+    assert (result.applied, [failure.reason for failure in result.failures]) == (2, ["invalid"])
+    assert await listed(reader) == ["i1", "i2"]
+    await writer.registration.unregister_one(call(), KEY, POLICY)
+    assert await listed(reader) == ["i2"]
+    with pytest.raises(NotFound):
+        await reader.registration.renew_one(call(), KEY, POLICY)
+
+
+@pytest.mark.parametrize(
+    ("fields", "policy", "outcome"),
+    [
+        ({"lease_ttl_ms": 1}, POLICY, "invalid-ttl"),
+        ({"lease_ttl_ms": 1}, WritePolicy(clamp_ttl=True), 1_000),
+        ({"metadata": {"lease_ttl_ms": "7000"}}, POLICY, 7_000),
+        ({}, WritePolicy(default_ttl="snake_ttl_ms"), 12_000),
+        ({}, WritePolicy(require_url=True), "invalid"),
+        ({"port": 70_000}, POLICY, "invalid"),
+        ({"port": 70_000}, WritePolicy(check_port=False), 11_000),
+        ({"zone_id": "z2"}, POLICY, "forbidden"),
+        ({"zone_id": "z2"}, WritePolicy(placement="region"), 11_000),
+        ({"zone_id": "z2"}, WritePolicy(placement="zone-if-given"), "forbidden"),
+        ({"zone_id": None}, WritePolicy(placement="zone-if-given"), 11_000),
+    ],
+)
+async def test_the_policy_decides_where_protocols_differ(fields, policy, outcome):
+    node = LoopbackCluster()["n1"]
+    layer = layer_of(node, zone_id="z1", any_zone=False, default_ttl_ms=11_000, snake_ttl_ms=12_000)
+    result = await layer.registration.register(call(), [spec(**{"zone_id": "z1", **fields})], policy)
+    assert (result.failures[0].reason if result.failures else node.registry.find(KEY).ttl_ms) == outcome
+
+
+async def test_heartbeats_of_different_protocols_share_one_command():
+    node = LoopbackCluster()["n1"]
+    registration = layer_of(node).registration
+    await registration.register(call(), [spec(), spec("i2")], POLICY)
+    node.proposed.clear()
+    await asyncio.gather(
+        registration.renew(call(), [spec("i2")], POLICY),
+        registration.renew_one(call(), KEY, WritePolicy(clamp_ttl=True)),
+    )
+    assert [len(command.lease_ids) for command in node.proposed if isinstance(command, Renew)] == [2]
+
+
+async def test_a_token_writes_only_its_services_and_their_aliases():
+    layer = layer_of(LoopbackCluster()["n1"], access=AccessSettings(mode="enforce"))
+    secret = await layer.tokens.create(call(), "shop", "register", services=["Orders"])
+    credentials = Credentials("192.0.2.1", secret.encode())
+    shop = call(principal=layer.authorizer.authorize(credentials, "register"))
+    alias = spec("i3", metadata={EUREKA_FIELDS: '{"vipAddress": "payments"}'})
+    result = await layer.registration.register(shop, [spec(), spec("i2", service_id="payments"), alias], POLICY)
+    assert [(each.item.instance_id, each.reason) for each in result.failures] == [
+        ("i2", "forbidden"),
+        ("i3", "forbidden"),
+    ]
+    with pytest.raises(PermissionDenied):
+        await layer.registration.unregister_one(shop, identity("lab", "payments", "i1"), POLICY)
+    with pytest.raises(PermissionDenied):
+        layer.authorizer.authorize(credentials, "operate")
+    await layer.tokens.delete(call(), "shop")
+    with pytest.raises(Unauthenticated):
+        layer.authorizer.authorize(credentials, "read")
+
+
+async def test_a_write_past_its_deadline_is_not_proposed():
+    node = LoopbackCluster()["n1"]
+    late = CallContext(Deadline(1_000, elapsed=lambda: 1.5))
+    with pytest.raises(Unavailable) as error:
+        await layer_of(node).registration.register(late, [spec()], POLICY)
+    assert (error.value.definite, node.proposed) == (True, [])
+
+
+async def test_a_request_id_makes_a_retry_idempotent():
+    registration = layer_of(LoopbackCluster()["n1"]).registration
+    first = await registration.register(call(request_id="r"), [spec()], POLICY)
+    assert await registration.register(call(request_id="r"), [spec()], replace(POLICY, clamp_ttl=True)) == first
+    with pytest.raises(RequestIdReused):
+        await registration.register(call(request_id="r"), [spec("i2")], POLICY)
+
+
+async def test_an_update_of_an_outdated_record_is_a_conflict():
+    node = LoopbackCluster()["n1"]
+    registration = layer_of(node).registration
+    await registration.register(call(), [spec()], POLICY)
+    record = node.registry.find(KEY)
+    await registration.update(call(), record, record.instance.replace(status="down"))
+    with pytest.raises(StateConflict):
+        await registration.update(call(), record, record.instance.replace(status="starting"))
+    assert node.registry.find(KEY).instance.status == "down"
+
+
+async def test_a_pull_out_shows_in_lookups_watches_and_reports():
+    node = LoopbackCluster()["n1"]
+    layer, target = layer_of(node), Target("instance", "lab", "orders", name="i1")
+    await layer.registration.register(call(), [spec(), spec("i2"), spec("i3", status="DOWN")], POLICY)
+    since = await layer.watches.wait_for_revision("now", 1_000)
+    by = layer.traffic.author(call(), "ann", "a test")
+    with layer.watches.subscribe(since, frozenset(["orders"]), None, reloads=False) as watch:
+        await layer.traffic.pull_out(call(), target, by)
+        assert [(change.type, change.key) for change in (await watch.next(0)).changes] == [("delete", KEY)]
+    assert await listed(layer) == ["i2", "i3"]
+    [summary], _ = await layer.inventory.services(InventoryQuery(10))
+    assert (summary.registered, summary.in_traffic, summary.up) == (3, 2, 1)
+    history = await read_history(node.registry, layer.clock, HistoryQuery("orders", "i1", 0, 10))
+    assert {event.event for event in history.events} == {"registered", "pull-out", "pulled-out"}
+    findings = await Diagnosis(node.registry, layer.clock, None, None).of_instance("Orders", "I1")
+    assert [finding.code for finding in findings] == ["pulled-out"]
+    await layer.traffic.bring_back(call(), target, by)
+    assert await listed(layer) == ["i1", "i2", "i3"]
+
+
+@pytest.mark.parametrize(
+    ("status", "flags", "available"),
+    [
+        (None, {}, True),
+        ("UP", {}, True),
+        ("starting", {}, False),
+        ("up", {"pulled_out": True}, False),
+        ("up", {"silent": True}, False),
+    ],
+)
+def test_availability(status, flags, available):
+    assert is_available(Instance(service_id="s", instance_id="i", status=status), **flags) is available
+
+
+async def test_other_tasks_run_between_slices():
+    slicer, ran = slicing.Slicer(3), []
+    for step in range(7):
+        asyncio.get_running_loop().call_soon(ran.append, step)
+        assert await slicer.spend() == (step in (2, 5))
+        assert len(ran) == (step + 1) // 3 * 3
+    assert [chunk async for chunk in slicing.slices("abcde", 2)] == ["ab", "cd", "e"]
