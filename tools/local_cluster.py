@@ -16,7 +16,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -80,8 +80,10 @@ class LocalCluster:
                             f"port {port}, meant for {node.node_id}, cannot be used: {exc.strerror}"
                         ) from exc
 
-    def start(self, node_id: str, program: Path = ARTEMIS_NODE, *flags: str) -> None:
-        """Start a node. ``program``: the ``artemis-node`` to run. ``flags``: more of them."""
+    def start(
+        self, node_id: str, program: Path = ARTEMIS_NODE, *flags: str, environment: Mapping[str, str] | None = None
+    ) -> None:
+        """Start a node with the given ``artemis-node`` program, extra flags and extra environment variables."""
         node = self.nodes[node_id]
         self.directory.mkdir(parents=True, exist_ok=True)
         peers = ",".join(f"{peer.node_id}={HOST}:{peer.raft_port}" for peer in self.nodes.values())
@@ -106,7 +108,7 @@ class LocalCluster:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=clean,
+                env={**clean, **(environment or {})},
                 # Its own session: Ctrl-C reaches this process only, which then stops the nodes in order.
                 start_new_session=True,
                 preexec_fn=_die_with_parent if _LIBC is not None else None,

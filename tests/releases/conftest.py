@@ -1,0 +1,73 @@
+"""Each test runs once per release. Starting nodes is slow, so observations are shared between tests."""
+
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import pytest
+
+from tests.releases import surface
+from tests.releases.installation import Installation
+from tests.releases.writes import Writer
+from tools.local_cluster import free_ports
+from tools.releases import Release, ReleaseUnavailable, releases
+
+
+@dataclass
+class Comparison:
+    """A release, the data that it wrote, and what it and the current version make of that data."""
+
+    release: Release
+    old: Installation
+    new: Installation
+    directory: Path
+    ports: list
+    """The same for all nodes, because the data contains the member's addresses."""
+
+    @property
+    def backup(self):
+        return self.directory / "artemis.backup"
+
+    @cached_property
+    def data(self):
+        with self.old.node(self.directory / "written", self.ports) as node:
+            Writer(node).everything()
+            if self.old.has_command("snapshot save"):
+                saved = self.old.run("artemis", "snapshot", "save", self.backup, **node.cli_environment)
+                assert saved.returncode == 0, saved.stderr
+        return node.data_dir
+
+    @cached_property
+    def before(self):
+        return surface.observe_reads(self.old, self.data, self.directory / "before", self.ports)
+
+    @cached_property
+    def after(self):
+        return surface.observe_reads(self.new, self.data, self.directory / "after", self.ports)
+
+    @cached_property
+    def old_surface(self):
+        writes = surface.observe_writes(self.old, self.directory / "writes", free_ports(2))
+        return self.old.declared | self.before.facts | writes
+
+
+@pytest.fixture(scope="session")
+def current():
+    return Installation()
+
+
+@pytest.fixture(scope="session")
+def comparisons(current, tmp_path_factory):
+    try:
+        installed = {release: Installation(release.install()) for release in releases()}
+    except ReleaseUnavailable as exc:
+        pytest.skip(str(exc))
+    return {
+        release: Comparison(release, old, current, tmp_path_factory.mktemp(release.version), free_ports(2))
+        for release, old in installed.items()
+    }
+
+
+@pytest.fixture(params=releases(), ids=lambda release: release.version)
+def comparison(request, comparisons):
+    return comparisons[request.param]

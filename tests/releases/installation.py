@@ -1,0 +1,95 @@
+"""An installed version of Artemis, used only from outside: through its programs and over HTTP."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+import httpx
+
+from tools.local_cluster import LocalCluster
+
+TIMEOUT_S = 120
+CONTEXT = "/servlet"
+FLAGS = (
+    "--region=local",
+    "--zone=z1",
+    f"--contexts={CONTEXT}",
+    "--no-rate-limiting",
+    "--watch-wait-ms-max=500",
+    "--protection-hold-ms=86400000",
+    "--consul",
+    "--access=warn",
+)
+"""Flags of the nodes under test. A version is given those that it has."""
+
+
+@dataclass
+class Installation:
+    """The programs in ``bin``, run with the extra variables in ``environment``."""
+
+    bin: Path = Path(sys.executable).parent
+    environment: dict = field(default_factory=dict)
+
+    def run(self, program, *arguments, cwd=None, **environment):
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
+        path = {"PATH": f"{self.bin}{os.pathsep}{os.environ['PATH']}"}
+        return subprocess.run(
+            [program, *arguments],
+            # Not the repository, from which Python would import the current ``artemis``.
+            cwd=cwd or self.bin,
+            env=inherited | path | self.environment | environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+
+    @cached_property
+    def declared(self):
+        """The client's names and signatures, and the commands, flags and settings (``introspect.py``)."""
+        done = self.run("python", Path(__file__).with_name("introspect.py"))
+        assert done.returncode == 0, done.stderr
+        return set(json.loads(done.stdout))
+
+    def has_command(self, name):
+        return f"command artemis {name}" in self.declared
+
+    @contextlib.contextmanager
+    def node(self, directory, ports, *flags):
+        """Run a single-node cluster on the data in ``directory / "n1"``, and kill it at the end."""
+        known = [flag for flag in FLAGS if f"flag artemis-node {flag.partition('=')[0]}" in self.declared]
+        cluster = LocalCluster(directory, ports[:1], ports[1:2])
+        cluster.start("n1", self.bin / "artemis-node", *known, *flags, environment=self.environment)
+        try:
+            cluster.wait_ready(["n1"])
+            process = cluster.nodes["n1"]
+            token_file = process.data_dir / "admin-token"
+            token = token_file.read_text().strip() if token_file.exists() else ""
+            headers = {"x-artemis-timeout-ms": "30000"} | ({"authorization": f"Bearer {token}"} if token else {})
+            with httpx.Client(base_url=process.url, headers=headers, timeout=TIMEOUT_S, trust_env=False) as http:
+                yield Node(self, process.url, process.data_dir, process.log_path, token, http)
+            assert process.running, process.log_tail()
+        finally:
+            cluster.kill("n1")
+
+
+@dataclass
+class Node:
+    """A running node, with an HTTP client that has its admin token."""
+
+    installation: Installation
+    url: str
+    data_dir: Path
+    log_path: Path
+    token: str
+    http: httpx.Client
+
+    @property
+    def cli_environment(self):
+        return {"ARTEMIS_SERVERS": self.url} | ({"ARTEMIS_TOKEN": self.token} if self.token else {})

@@ -1,0 +1,205 @@
+"""Programs, scripts and configuration files written for a release work with this version."""
+
+import http.server
+import json
+import re
+import shutil
+import subprocess
+import threading
+import tomllib
+
+import httpx
+import pytest
+
+from tests.releases import reads, surface
+from tests.releases.installation import TIMEOUT_S
+from tests.releases.writes import Writer, instance, wait_for
+from tools.local_cluster import free_ports
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+PYTHON_PAGES = ("README.md", "docs/client.md")
+SHELL_PAGES = ("README.md", "docs/watch.md", "docs/command-line.md")
+RUN_SNIPPETS = """
+import json, sys
+for snippet in json.loads(sys.argv[1]):
+    exec(snippet, {"__name__": "__main__"})
+    print("---")
+"""
+
+
+@pytest.fixture(scope="module")
+def backend():
+    """The address of an HTTP server that stands in for the application instances of the manual."""
+
+    class Echo(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(self.path.encode())
+
+        def log_message(self, *arguments):
+            pass
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Echo) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"127.0.0.1:{server.server_port}"
+        server.shutdown()
+        thread.join()
+
+
+def manual(release, pages, node):
+    """Return the text of a release's pages, with the node's URL in place of the example cluster's."""
+    paths = [release.source / page for page in pages]
+    text = "\n".join(path.read_text("utf-8") for path in paths if path.exists())
+    return re.sub(r"http://127\.0\.0\.1:808\d", node.url, text)
+
+
+def python_output(release, client, node, backend, cwd):
+    text = re.sub(r"10\.0\.0\.\d+:8080", backend, manual(release, PYTHON_PAGES, node))
+    snippets = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    assert len(snippets) >= 8
+    cwd.mkdir()
+    done = client.run("python", "-c", RUN_SNIPPETS, json.dumps(snippets), cwd=cwd)
+    assert (done.returncode, done.stderr) == (0, "")
+    # Revisions and ports differ between runs. The manual prints error texts after "|", and their wording may change.
+    return re.sub(r"\d+(\.\d+)?|(?<= \| ).*", "N", done.stdout).split("---\n")
+
+
+def test_the_python_snippets_of_the_manual_print_the_same(comparison, backend, tmp_path):
+    release, old, new = comparison.release, comparison.old, comparison.new
+    with old.node(tmp_path / "old", free_ports(2)) as node:
+        expected = python_output(release, old, node, backend, tmp_path / "expected")
+    with new.node(tmp_path / "new", free_ports(2)) as node:
+        assert python_output(release, old, node, backend, tmp_path / "old-client") == expected
+        assert python_output(release, new, node, backend, tmp_path / "new-client") == expected
+
+
+def shell_facts(release, installation, directory):
+    facts = set()
+    with installation.node(directory, free_ports(2)) as node:
+        text = manual(release, SHELL_PAGES, node).replace("wait=20000", "wait=0")
+        lines = re.findall(r"^    \$ ((?:curl|artemis) .*)$", text, re.MULTILINE)
+        assert len(lines) >= 4
+        for number, line in enumerate(lines):
+            assert node.url in line if line.startswith("curl") else "--server" not in line
+            done = installation.run("bash", "-o", "pipefail", "-c", line, **node.cli_environment)
+            label = f"{number} {line.replace(node.url, '')[:60]}"
+            facts |= {f"exit {label}: {done.returncode}", *surface.json_facts(label, done.stdout)}
+    return facts
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+def test_the_shell_sessions_of_the_manual_end_the_same(comparison, tmp_path):
+    before = shell_facts(comparison.release, comparison.old, tmp_path / "old")
+    assert surface.breaks(before, shell_facts(comparison.release, comparison.new, tmp_path / "new")) == []
+
+
+def test_the_commands_of_the_release_read_from_this_version(comparison, tmp_path):
+    shutil.copytree(comparison.data, tmp_path / "n1")
+    expected = {command: done.returncode for command, done in comparison.before.commands.items()}
+    with comparison.new.node(tmp_path, comparison.ports) as node:
+        results = reads.run_commands(node, comparison.old)
+    assert {command: done.returncode for command, done in results.items()} == expected
+    assert not [done.stderr for done in results.values() if "Traceback" in done.stderr]
+
+
+@pytest.fixture(scope="module")
+def node(current, tmp_path_factory):
+    with current.node(tmp_path_factory.mktemp("node"), free_ports(2)) as node:
+        yield node
+
+
+TWO_WORKERS = """
+import sys, time
+from artemis.client import ArtemisClient, Instance
+
+worker = Instance(service_id="workers", instance_id="web", url="http://127.0.0.1:9000/")
+with ArtemisClient([sys.argv[1]]) as first:
+    first.register(worker, ttl_ms=3000)
+    with ArtemisClient([sys.argv[1]]) as second:
+        second.register(worker, ttl_ms=3000)
+    deadline = time.monotonic() + 30
+    while not first.lookup("workers").instances:
+        assert time.monotonic() < deadline, "the instance is gone while its first worker runs"
+        time.sleep(0.05)
+"""
+
+
+def test_an_instance_of_two_workers_outlives_the_second(current, node):
+    """0.1.0 had no ``shared=True``."""
+    done = current.run("python", "-c", TWO_WORKERS, node.url)
+    assert done.returncode == 0, done.stderr
+
+
+def test_one_request_may_name_5000_instances(node):
+    writer, fleet = Writer(node), [instance("large", str(n)) for n in range(5000)]
+    writer.register(*fleet)
+    writer.by_key("heartbeat", fleet)
+    assert len(writer.listed("large")) == 5000
+
+
+def member_config(release, directory):
+    """Return the release's example for a member, as a cluster of one on this machine, and its HTTP port."""
+    http_port, raft_port = free_ports(2)
+    # 0.1.0 took a comma as part of the path.
+    secret = directory / ("secret,1" if release.version == "0.1.0" else "secret")
+    secret.touch(0o600)
+    secret.write_text("0123456789abcdef0123456789abcdef")
+    text = (release.source / "configs" / "member.toml").read_text("utf-8")
+    text = re.sub(r"^n[23] = .*\n", "", text, flags=re.MULTILINE)
+    text = text.replace('\nlisten = "10.0.0.1:8080"', f'\nlisten = "0.0.0.0:{http_port}"')
+    text = text.replace("10.0.0.1:8080", f"127.0.0.1:{http_port}").replace("10.0.0.1:9080", f"127.0.0.1:{raft_port}")
+    text = text.replace("/var/lib/artemis", str(directory / "data")).replace("/etc/artemis/secret", str(secret))
+    assert "10.0.0." not in str(tomllib.loads(text))
+    (directory / "member.toml").write_text(text)
+    return directory / "member.toml", http_port
+
+
+def is_ready(port):
+    try:
+        return httpx.get(f"http://127.0.0.1:{port}/readyz", trust_env=False).is_success
+    except httpx.TransportError:
+        return False
+
+
+def start_and_stop(installation, log, port, *flags):
+    with log.open("w") as output:
+        process = subprocess.Popen([installation.bin / "artemis-node", *flags], stdout=output, stderr=output)
+    try:
+        wait_for(lambda: process.poll() is not None or is_ready(port), "the node is ready")
+        assert process.poll() is None, log.read_text()
+    finally:
+        process.terminate()
+        process.wait(TIMEOUT_S)
+
+
+def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_path):
+    config, port = member_config(comparison.release, tmp_path)
+    # Behind NAT, 0.1.0 could listen on another port than the one in its peers.
+    flags = [f"--raft-listen=127.0.0.1:{free_ports(1)[0]}"] if comparison.release.version == "0.1.0" else []
+    for installation in (comparison.old, comparison.new):
+        start_and_stop(installation, tmp_path / "log", port, f"--config={config}", *flags)
+
+
+JAVA_PROPERTIES = """\
+region.id=local
+zone.id=z1
+artemis.service.registry.allow-from-other-zone=TRUE
+artemis.service.discovery.allow-from-other-zone=TRUE
+artemis.service.registry.instance.lease-manager.lease.ttl=30000
+some.unknown.key=1
+"""
+
+
+def test_convert_config_keeps_its_results(comparison, tmp_path):
+    (tmp_path / "java.properties").write_text(JAVA_PROPERTIES)
+    facts = []
+    for installation in (comparison.old, comparison.new):
+        arguments = ("convert-config", "java.properties", "node.toml", "--force", "--json")
+        done = installation.run("artemis", *arguments, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        facts.append(surface.json_facts("convert-config", done.stdout))
+    assert surface.breaks(*facts) == []
+    assert tomllib.loads((tmp_path / "node.toml").read_text()).get("any_zone", True)

@@ -1,0 +1,96 @@
+"""Data that a release wrote opens in this version, and every read of it works."""
+
+import shutil
+
+import pytest
+
+from tests.releases import reads
+from tests.releases.writes import Writer, instance
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+VOLATILE = {"version", "revision", "current_timestamp", "creationTime", "renewalTime", "until", "last_used", "last_used_at"}
+"""Fields that depend on the time of the request or of the node's start."""
+
+
+def lost_values(old, new, path=""):
+    """Yield the places where ``new`` lacks a value of ``old`` or has another one. It may have more fields."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name in old.keys() - VOLATILE:
+            yield from lost_values(old[name], new.get(name), f"{path}.{name}")
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for position, (was, now) in enumerate(zip(old, new, strict=True)):
+            yield from lost_values(was, now, f"{path}[{position}]")
+    elif old is not None and old != new:
+        yield f"{path}: {old!r:.100} became {new!r:.100}"
+
+
+def assert_same_registry(before, after):
+    served = {label: response for label, response in before.items() if response.is_success}
+    assert any(b'"changed"' in response.content for response in served.values())
+    lost = [f"{label}: {it}" for label, old in served.items() for it in lost_values(old.json(), after[label].json())]
+    assert not lost, "\n".join(lost[:30])
+
+
+def test_the_registry_has_the_same_content(comparison):
+    assert_same_registry(comparison.before.registry, comparison.after.registry)
+
+
+def test_no_read_route_or_console_page_fails(comparison):
+    responses = comparison.after.responses
+    assert {label: it.text[:200] for label, it in responses.items() if it.is_server_error} == {}
+    pages = {label: it.status_code for label, it in responses.items() if label.startswith("GET /ui/")}
+    assert len(pages) > 30, "the links of the console were not followed"
+    assert {label for label, status in pages.items() if status != 200} == set()
+    assert "Traceback" not in comparison.after.log
+
+
+def test_every_listed_read_reaches_a_route(comparison):
+    """A typo in ``reads.py`` would be a 404 on both sides, and compare as equal."""
+
+    def route(label):
+        method, path = label.split()[:2]
+        return method, path.partition("#")[0].partition("?")[0].rpartition("/api/")[2].removesuffix(".json")
+
+    responses = {label: it for label, it in comparison.after.responses.items() if "/api/" in label}
+    served = {route(label) for label, response in responses.items() if response.status_code not in (404, 405)}
+    assert set(map(route, responses)) == served
+
+
+def test_the_read_commands_work(comparison):
+    with comparison.new.node(comparison.directory / "after", comparison.ports) as node:
+        as_text = reads.run_commands(node, comparison.new)
+    for results in (comparison.after.commands, as_text):
+        assert list(results) == list(reads.COMMANDS)
+        assert {command: done.stderr or done.stdout for command, done in results.items() if done.returncode} == {}
+
+
+def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
+    shutil.copytree(comparison.data, tmp_path / "n1")
+    with comparison.new.node(tmp_path, comparison.ports) as node:
+        writer = Writer(node)
+        writer.by_key("heartbeat", [instance("billing", "plain"), instance("orders", "plain")])
+        writer.register(instance("stock", "in-snapshot"))
+        writer.force_snapshot()
+        writer.register(instance("stock", "in-log"))
+    with comparison.new.node(tmp_path, comparison.ports) as node:
+        writer = Writer(node)
+        assert writer.listed("stock") == {"in-snapshot", "in-log"}
+        writer.by_key("unregister", [instance("stock", "in-snapshot"), instance("stock", "in-log")])
+        assert_same_registry(comparison.before.registry, reads.read_registry(node))
+        assert not [label for label, response in reads.read_status(node).items() if response.is_server_error]
+
+
+def test_backups_can_be_inspected_and_restored(comparisons, tmp_path):
+    with_backups = [each for each in comparisons.values() if each.old.has_command("snapshot save")]
+    assert with_backups
+    for comparison in with_backups:
+        before, directory = comparison.before, tmp_path / comparison.release.version
+        settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{comparison.ports[1]}", f"--data-dir={directory / 'n1'}")
+        for command in (("inspect", comparison.backup), ("restore", comparison.backup, *settings)):
+            done = comparison.new.run("artemis", "snapshot", *command)
+            assert done.returncode == 0, done.stderr
+        with comparison.new.node(directory, comparison.ports) as node:
+            assert_same_registry(before.registry, reads.read_registry(node))
+            responses = reads.read_status(node) | reads.read_console(node)[0]
+        assert not [label for label, response in responses.items() if response.is_server_error]
