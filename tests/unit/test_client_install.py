@@ -12,8 +12,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 UV = str(Path(sys.executable).with_name("uv"))
 TIMEOUT_S = 120
-LOWEST_MSGSPEC = "0.18.0" if sys.version_info < (3, 13) else "0.19.0"
-"""The first release that has wheels for this version of Python."""
 SERVER_ONLY = ("pysyncobj", "orjson", "prometheus_client")
 
 PROBE = f"""
@@ -43,7 +41,7 @@ def run(*command: str, cwd: Path, **environment: str) -> subprocess.CompletedPro
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "beside",
-    [("fastapi==0.110.0", "uvicorn==0.30.0"), ("fastapi", "uvicorn"), ("httpx==0.25.0", f"msgspec=={LOWEST_MSGSPEC}")],
+    [("fastapi==0.110.0", "uvicorn==0.30.0"), ("fastapi", "uvicorn"), ("httpx==0.25.0", "msgspec==0.19.0")],
     ids=["old", "newest", "lowest"],
 )
 def test_the_client_installs_and_works_beside(
