@@ -58,13 +58,13 @@ screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the 
 test: $(INSTALLED)  ## tests of the product, on all cores; choose with ARGS="-k name"
 	$(PYTEST) $(WORKERS) -m "not slow and not tools" $(ARGS)
 
-test-slow: $(INSTALLED)  ## the product's other tests: runs under load, the Java SDK, the browser, installations
+test-slow: $(INSTALLED)  ## the product's other tests: runs under load, third-party programs, installations, earlier releases
 	$(PYTEST) $(WORKERS) -m "slow and not tools" $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of what tests the product: planted bugs, checkers, harness, benchmarks
 	$(PYTEST) $(WORKERS) -m tools $(ARGS)
 
-upgrade-test: $(INSTALLED)  ## a rolling upgrade from the last release (tools/last_release) under load
+upgrade-test: $(INSTALLED)  ## a rolling upgrade from each release (tools/releases.txt) under load
 	@$(BIN)/python -m tools.upgrade
 
 secure-test: $(INSTALLED)  ## an open cluster gets TLS and tokens, and then new certificates, under load

@@ -5,9 +5,6 @@ from __future__ import annotations
 
 import gc
 import os
-import re
-import subprocess
-import sys
 from collections import Counter
 from functools import cache
 
@@ -17,6 +14,7 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
 from artemis.api.server.interpreter import GC_THRESHOLDS
+from tools import releases
 
 pytest_plugins = ["tests.support.skips"]
 
@@ -41,14 +39,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(scope="session")
 def package_index() -> dict[str, str]:
-    """The environment that gives uv the package index of pip. uv does not read pip's settings."""
-    command = [sys.executable, "-m", "pip", "config", "list"]
-    listed = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    found = re.search(r"^[a-z:]*\.index-url='(.*)'$", listed, re.MULTILINE)
-    return {"UV_DEFAULT_INDEX": found[1]} if found else {}
+    """Environment variables that point uv at pip's package index."""
+    return releases.package_index()
 
 
 CLUSTERS = "tests/cluster/"
+RELEASES = "tests/releases/"
 UNHURRIED = (
     "backups",
     "command_line",
@@ -73,6 +69,8 @@ class Scheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         path = nodeid.partition("::")[0]
+        if path.startswith(RELEASES):
+            return RELEASES  # they share session fixtures
         if path.startswith(CLUSTERS):
             name = path.removeprefix(f"{CLUSTERS}test_").removesuffix(".py")
             return "unhurried" if name in UNHURRIED else CLUSTERS

@@ -1,8 +1,8 @@
-"""``make upgrade-test``: a rolling upgrade from the last release to this version, under load.
+"""``make upgrade-test``: a rolling upgrade from each release to this version, under load.
 
 ``python -m tools.upgrade COMMIT`` starts from another commit.
 
-Three members of the last release are replaced one by one. The first one goes back and forth, since an upgrade can be
+Three members of the release are replaced one by one. The first one goes back and forth, since an upgrade can be
 rolled back until the last member runs the new version. Applications keep their leases and look each other up meanwhile.
 """
 
@@ -21,33 +21,13 @@ from pathlib import Path
 from artemis.client import ArtemisClient, Instance
 from artemis.commands import LOG_FORMAT
 from artemis.errors import ArtemisError
-from tools.local_cluster import ARTEMIS_NODE, ClusterError, LocalCluster, free_ports
-
-ROOT = Path(__file__).parents[1]
-RELEASE = (ROOT / "tools" / "last_release").read_text("utf-8").split()[0]
-"""The commit of the last release. A tag would be missing in some clones."""
+from tools.local_cluster import ARTEMIS_NODE, READY_S, ClusterError, LocalCluster, free_ports
+from tools.releases import Release, ReleaseUnavailable, git, releases
 
 INSTANCES = 20
 TTL_MS = 5_000
 FORMAT_S = 20.0
 """The leader should use the new log format within about two seconds."""
-
-
-def install(commit: str) -> Path:
-    """Install this commit into an environment of its own, and return its ``artemis-node``."""
-    # A name such as HEAD~1 means another commit tomorrow.
-    commit = subprocess.check_output(["git", "rev-parse", "--verify", commit], cwd=ROOT, text=True).strip()
-    directory = ROOT / ".venv" / "releases" / commit
-    program = directory / "bin" / "artemis-node"
-    if not program.exists():
-        with tempfile.TemporaryDirectory() as source:
-            archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
-            subprocess.run(["tar", "--extract", "--directory", source], input=archive, check=True)
-            subprocess.run([sys.executable, "-m", "venv", directory], check=True)
-            uv = [str(Path(sys.executable).parent / "uv"), "pip", "install", "--quiet", "--python", str(directory)]
-            subprocess.run([*uv, "--requirement", str(ROOT / "requirements" / "run.txt")], check=True)
-            subprocess.run([*uv, "--no-deps", source], check=True)
-    return program
 
 
 class Applications:
@@ -71,11 +51,11 @@ class Applications:
             try:
                 found = len(self._client.lookup("orders").instances)
             except ArtemisError as error:
-                self.failures.append(f"look-up: {error}")
+                self.failures.append(f"lookup: {error}")
                 continue
             self.lookups += 1
             if found != INSTANCES:
-                self.failures.append(f"look-up: {found} of {INSTANCES} instances")
+                self.failures.append(f"lookup: {found} of {INSTANCES} instances")
 
     def stop(self) -> None:
         self._stopping.set()
@@ -86,14 +66,14 @@ class Applications:
 
 def replace(cluster: LocalCluster, node_id: str, program: Path) -> None:
     """Restart one member with another version."""
-    print(f"{node_id} restarts with {program}", flush=True)
+    print(f"{node_id} restarts with the {'new' if program == ARTEMIS_NODE else 'old'} version", flush=True)
     cluster.stop(node_id)
     cluster.start(node_id, program)
     cluster.wait_ready([node_id])
 
 
 def state_of(url: str) -> str:
-    """The verbose answer of the readiness probe."""
+    """Return the verbose response of the readiness probe."""
     with urllib.request.urlopen(f"{url}/readyz?verbose", timeout=5) as answer:
         return str(answer.read().decode())
 
@@ -104,25 +84,40 @@ def reads_new_log(program: Path) -> bool:
     return subprocess.run([program.with_name("python"), "-c", code], cwd=program.parent, check=False).returncode == 0
 
 
-def check_way_back(cluster: LocalCluster, old: Path) -> str | None:
-    """After the upgrade the log may have a new format. A version that does not read it must end, and name the format.
-    Returns what is wrong."""
+def check_late_rollback(cluster: LocalCluster, old: Path) -> str | None:
+    """Roll n1 back after the upgrade is complete, and return what is wrong, if anything.
+
+    A version that cannot read the new log format must exit at start with one line that names the format, and leave the
+    data usable for the new version.
+    """
     deadline = time.monotonic() + FORMAT_S
     while f"log format {LOG_FORMAT}" not in state_of(cluster.nodes["n1"].url):
         if time.monotonic() > deadline:
             return f"log format {LOG_FORMAT} is not used {FORMAT_S:.0f} s after the upgrade"
         time.sleep(0.05)
-    readable = reads_new_log(old)
-    try:
+    if reads_new_log(old):
         replace(cluster, "n1", old)
-    except ClusterError as error:
-        named = re.search(rf"format (is )?0?{LOG_FORMAT}, this (node|version) reads", str(error))
-        return None if named and not readable else str(error)
-    return None if readable else "the old version runs with a log that it cannot read"
+        return None
+    node = cluster.nodes["n1"]
+    cluster.stop("n1")
+    logged = node.log_path.stat().st_size
+    cluster.start("n1", old, "--log-level=warning")
+    assert node.process is not None
+    try:
+        code = node.process.wait(READY_S)
+    except subprocess.TimeoutExpired:
+        return "the old version runs with a log that it cannot read"
+    output = node.log_path.read_bytes()[logged:].decode()
+    if code != 1 or not re.fullmatch(rf".*format (is|version) {LOG_FORMAT}\b.*\n", output):
+        return f"the old version does not refuse the new log format in one line; exit code {code}:\n{output}"
+    replace(cluster, "n1", ARTEMIS_NODE)
+    return None
 
 
-def main() -> int:
-    old, new = install(sys.argv[1] if len(sys.argv) > 1 else RELEASE), ARTEMIS_NODE
+def upgrade_from(release: Release) -> bool:
+    """Run the upgrade, print its result, and return whether it passed."""
+    print(f"rolling upgrade from {release.version}", flush=True)
+    old, new = release.install() / "artemis-node", ARTEMIS_NODE
     with tempfile.TemporaryDirectory(prefix="artemis-upgrade-") as directory:
         ports = free_ports(6)
         cluster = LocalCluster(Path(directory), ports[:3], ports[3:])
@@ -135,10 +130,10 @@ def main() -> int:
             for node_id, program in (("n1", new), ("n1", old), ("n1", new), ("n2", new), ("n3", new)):
                 replace(cluster, node_id, program)
             reports = [state_of(node.url) for node in cluster.nodes.values()]
-            wrong = check_way_back(cluster, old)
+            wrong = check_late_rollback(cluster, old)
         except (ClusterError, ArtemisError) as error:
             print(f"make upgrade-test: {error}", file=sys.stderr)
-            return 1
+            return False
         finally:
             applications.stop()
             cluster.stop()
@@ -146,10 +141,21 @@ def main() -> int:
     failures = [*applications.failures, *[line for line in logs.splitlines() if "quarantine" in line]]
     failures += [report for report in reports if "readyz check passed" not in report]
     failures += [wrong] if wrong else []
-    print("\n".join(failures[:20]) or f"no failure in {applications.lookups} look-ups, and every lease was kept")
-    return 1 if failures else 0
+    print("\n".join(failures[:20]) or f"no failure in {applications.lookups} lookups, and every lease was kept")
+    return not failures
+
+
+def main(names: list[str]) -> int:
+    try:
+        # Resolved, because the commit names the cached environment, and HEAD~1 is another commit tomorrow.
+        chosen = [Release(git("rev-parse", "--verify", name).decode().strip(), name) for name in names]
+        passed = [upgrade_from(release) for release in chosen or releases()]
+    except ReleaseUnavailable as error:
+        print(f"make upgrade-test: {error}", file=sys.stderr)
+        return 1
+    return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

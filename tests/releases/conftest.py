@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases import surface
+from tests.releases import reads, surface
 from tests.releases.installation import Installation
 from tests.releases.writes import Writer
 from tools.local_cluster import free_ports
@@ -23,6 +23,8 @@ class Comparison:
     directory: Path
     ports: list
     """The same for all nodes, because the data contains the member's addresses."""
+    backed_up: dict | None = None
+    """The registry at the time of the backup, once ``data`` is written."""
 
     @property
     def backup(self):
@@ -31,10 +33,13 @@ class Comparison:
     @cached_property
     def data(self):
         with self.old.node(self.directory / "written", self.ports) as node:
-            Writer(node).everything()
+            writer = Writer(node)
+            writer.both_rounds()
             if self.old.has_command("snapshot save"):
                 saved = self.old.run("artemis", "snapshot", "save", self.backup, **node.cli_environment)
                 assert saved.returncode == 0, saved.stderr
+                self.backed_up = reads.read_registry(node)
+            writer.mass_expiry()  # after the backup, because a restore restarts all leases
         return node.data_dir
 
     @cached_property

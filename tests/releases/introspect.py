@@ -19,6 +19,8 @@ DOCUMENTED_MODULES = {
     "artemis.client.exits": ["exit_on_sigterm"],
     "artemis.client.testing": ["registry"],
 }
+CREATED_BY_THE_CLIENT = {"Registration", "AsyncRegistration", "ServiceView"}
+"""Classes whose constructors are internal."""
 
 
 def signature_facts(name, function):
@@ -53,7 +55,8 @@ def attributes(cls):
 
 
 def class_facts(name, cls, exported):
-    yield from signature_facts(name, cls)
+    if name not in CREATED_BY_THE_CLIENT:
+        yield from signature_facts(name, cls)
     for base in cls.__mro__[1:]:
         if base.__name__ in exported or base.__module__ == "builtins":
             yield f"client {name} is a {base.__name__}"
@@ -90,22 +93,25 @@ def run(program, *arguments):
     return code or 0, output.getvalue()
 
 
-def command_facts(*command):
+def command_facts(*command, inherited=()):
+    """Yield the facts of a command and its subcommands, which accept the ``inherited`` flags of their parents."""
     code, text = run(*command, "--help")
     name = " ".join(command)
     if code != 0:
         return
     yield f"command {name}"
+    all_flags = list(inherited)
     for option in re.findall(r"^  (-\S.*?)(?:  |$)", text, re.MULTILINE):
         flags = re.findall(r"(?<![\w-])--?[a-z][\w-]*", option)
-        yield from (f"flag {name} {flag}" for flag in flags)
+        all_flags += flags
         for choices in re.findall(r"\[([\w|-]+)\]", option):
             yield from (f"flag {name} {flags[-1]} {choice}" for choice in choices.split("|"))
+    yield from (f"flag {name} {flag}" for flag in all_flags)
     yield from (f"variable {name} {variable}" for variable in re.findall(r"\bARTEMIS_[A-Z_0-9]+", text))
     if "COMMAND [ARGS]" in text.partition("\n\n")[0]:
         for section in re.findall(r"^\w[\w ]*:\n((?:  .*\n)+)", text, re.MULTILINE):
             for subcommand in re.findall(r"^  ([a-z][\w-]*)(?:  |$)", section, re.MULTILINE):
-                yield from command_facts(*command, subcommand)
+                yield from command_facts(*command, subcommand, inherited=all_flags)
 
 
 def setting_facts():

@@ -9,7 +9,7 @@ from tests.releases.writes import Writer, instance
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-VOLATILE = {"version", "revision", "current_timestamp", "creationTime", "renewalTime", "until", "last_used", "last_used_at"}
+VOLATILE = {"version", "current_timestamp", "creationTime", "renewalTime", "until", "usedAt", "used_at"}
 """Fields that depend on the time of the request or of the node's start."""
 
 
@@ -85,12 +85,13 @@ def test_backups_can_be_inspected_and_restored(comparisons, tmp_path):
     with_backups = [each for each in comparisons.values() if each.old.has_command("snapshot save")]
     assert with_backups
     for comparison in with_backups:
-        before, directory = comparison.before, tmp_path / comparison.release.version
+        assert comparison.data.exists()
+        directory = tmp_path / comparison.release.version
         settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{comparison.ports[1]}", f"--data-dir={directory / 'n1'}")
         for command in (("inspect", comparison.backup), ("restore", comparison.backup, *settings)):
             done = comparison.new.run("artemis", "snapshot", *command)
             assert done.returncode == 0, done.stderr
         with comparison.new.node(directory, comparison.ports) as node:
-            assert_same_registry(before.registry, reads.read_registry(node))
+            assert_same_registry(comparison.backed_up, reads.read_registry(node))
             responses = reads.read_status(node) | reads.read_console(node)[0]
         assert not [label for label, response in responses.items() if response.is_server_error]

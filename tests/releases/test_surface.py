@@ -13,12 +13,19 @@ from tools.releases import ROOT, releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-ACCEPTED = {}
-"""Differences that break no promise: a pattern for the facts of a release, and the reason."""
+ACCEPTED = {
+    "0.1.0": [
+        # Since 0.2.0 the OpenAPI document lists each operation once. The aliases are still compared as routes.
+        r"operation .*",
+        # Removed in 0.2.0, as its changelog says: these buckets were most of a node's series.
+        r"metric artemis_http_request_duration_seconds has the label outcome",
+    ],
+}
+"""By release, patterns of facts that a later release has already dropped. New removals do not belong here."""
 
 
 def unaccepted(release, facts):
-    patterns = ACCEPTED.get(release.version, {})
+    patterns = ACCEPTED.get(release.version, [])
     return [fact for fact in facts if not any(re.fullmatch(pattern, fact) for pattern in patterns)]
 
 
@@ -31,6 +38,14 @@ def test_nothing_public_was_removed(comparison, current_writes):
     now = comparison.new.declared | comparison.after.facts | current_writes
     broken = unaccepted(comparison.release, surface.breaks(comparison.old_surface, now))
     assert not broken, f"{len(broken)} facts of {comparison.release.version} no longer hold:\n" + "\n".join(broken)
+
+
+def test_every_operation_in_the_openapi_document_of_the_release_is_compared(comparison):
+    facts = comparison.old_surface
+    documented = {fact.removeprefix("operation ") for fact in facts if fact.startswith("operation ")}
+    compared = {re.match(r"route (\w+ [^?#: ]*)", fact)[1] for fact in facts if fact.startswith("route ")}
+    assert len(documented) > 20
+    assert documented - compared - {"GET /metrics", "GET /openapi.json"} == set()
 
 
 RENAMES = {

@@ -6,6 +6,7 @@ A release that lacks a route responds with 404, and that change is left out. Add
 import re
 import time
 
+from tests.releases.installation import CONTEXT
 from tools.local_cluster import free_ports
 
 DAY_MS = 86_400_000
@@ -56,9 +57,9 @@ class Writer:
         self.node = node
         self.responses = {}
 
-    def send(self, method, path, body=None, *, label=None, expect_success=True, **options):
+    def send(self, method, path, body=None, *, variant="", expect_success=True, **options):
         response = self.node.http.request(method, path, json=body, **options)
-        self.responses[f"{method} {label or path}"] = response
+        self.responses[f"{method} {path} {variant}".strip()] = response
         if response.status_code == 404:
             return None
         assert succeeded(response) == expect_success, f"{method} {path}: {response.status_code} {response.text[:500]}"
@@ -78,14 +79,13 @@ class Writer:
         found = self.node.http.get("/api/discovery/service.json", params={"service_id": service}).json()
         return {each["instance_id"] for each in (found.get("service") or {}).get("instances") or ()}
 
-    def everything(self):
+    def both_rounds(self):
         self.sweep("fleet-1")
         self.changes("billing", 1)
         self.force_snapshot()
         snapshots = self.snapshots()
         self.sweep("fleet-2")
         self.changes("orders", 2)
-        self.mass_expiry()
         assert self.snapshots() == snapshots, "the second round must stay in the log"
 
     def changes(self, service, number):
@@ -107,7 +107,7 @@ class Writer:
         before = set(self.snapshots())
 
         def filled():
-            self.register(*padding, label="failed condition", expect_success=False)
+            self.register(*padding, variant="failed condition", expect_success=False)
             return set(self.snapshots()) - before
 
         wait_for(filled, "a snapshot")
@@ -117,18 +117,29 @@ class Writer:
         self.register(instance(service, "plain"), instance(service, "down", status="down"))
         self.register(instance(service, "changed"), instance(service, "gone"))
         self.register(instance(service, "changed", group_id="blue", health_check_url="http://127.0.0.1/h", **details))
-        self.register(instance(service, "conditional", expected_revision=0), label="met condition")
-        self.register(instance(service, "retried"), headers={"x-artemis-request-id": service}, label="request id")
+        self.register(instance(service, "conditional", expected_revision=0), variant="met condition")
+        self.register(instance(service, "retried"), headers={"x-artemis-request-id": service}, variant="request id")
         self.by_key("heartbeat", [instance(service, "plain")])
         self.by_key("unregister", [instance(service, "gone")])
+        for operation, body in (
+            ("register", {"instances": [instance(service, "bare")]}),
+            ("heartbeat", {"instance_keys": [key(service, "bare")]}),
+            ("unregister", {"instance_keys": [key(service, "bare")]}),
+        ):
+            self.send("POST", f"/api/registry/{operation}", body)
         self.register(instance(service, "expired", lease_ttl_ms=1000))
         wait_for(lambda: "expired" not in self.listed(service), "the lease expires")
 
     def java(self, service):
-        for path in ("/artemis/api/registry", "/artemis/api/replication/registry"):
-            body = {"instances": [camel(instance(service, "java"))]}
-            for operation in ("register", "heartbeat", "unregister", "register"):
-                self.send("POST", f"{path}/{operation}.json", body)
+        body = {"instances": [camel(instance(service, "java"))]}
+        peer = {"x-artemis-replication": "true"}
+        for prefix in ("/artemis", CONTEXT, ""):
+            for path in ("registry/{}.json", "replication/registry/{}.json", "registry/{}"):
+                for operation in ("register", "heartbeat", "unregister", "register"):
+                    # Without prefix and suffix, the paths are the Rust server's, which takes keys.
+                    is_by_key = not prefix and not path.endswith(".json") and operation != "register"
+                    sent = {"instanceKeys": [camel(key(service, "java"))]} if is_by_key else body
+                    self.send("POST", f"{prefix}/api/{path.format(operation)}", sent, variant="camelCase", headers=peer)
 
     def eureka(self, service):
         app = f"/eureka/apps/{service}-eureka"
