@@ -53,7 +53,7 @@ from artemis.api.service.auth import Authorizer, own_token
 from artemis.api.service.filters import DiscoveryFilters, Filter, installed
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node, NodeConfig
-from artemis.consensus.settings import Timing
+from artemis.consensus.settings import StartPolicy, Timing
 from artemis.consensus.tls.certificates import Certificates
 from artemis.errors import InvalidInput
 
@@ -151,7 +151,7 @@ def _node_config(
         cluster=config.cluster_name,
         secrets=secrets,
         tls=tls,
-        rejoin=rejoin,
+        policy=StartPolicy(bootstrap=config.bootstrap, auto_rejoin=config.auto_rejoin, rejoin=rejoin),
         member=announced(config),
         timing=Timing(
             heartbeat_ms=config.heartbeat_ms,

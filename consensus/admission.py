@@ -1,35 +1,23 @@
-"""Whether this member may take part. It must not if it has lost votes or acknowledgements (hazard J4).
+"""How a node without data becomes a member: it bootstraps a cluster, joins one, or rejoins after a loss (hazard J4).
 
-A member with an empty data directory has forgotten its promises. If it took part as a new one, committed entries could
-be lost: n1 and n2 acknowledged them, n1's disk is replaced, and n1 and n3 (which lacks them) elect n3. So a member
-takes part only after its journal was *admitted*, and the admission is durable:
+A member with an empty data directory has forgotten its votes and acknowledgements. If it simply took part, committed
+entries could be lost: n1 and n2 acknowledged them, n1's disk is replaced, and n1 and n3 (which lacks them) elect n3. So
+a node takes part only after its journal was *admitted*, and the admission is durable.
 
-- **Founding.** Members without data introduce themselves to all others. Once all members have said that they have no
-  data, the cluster is founded. Each member stores the journal ids of all (``founders``).
-- **Restored members** found a cluster in the same way, if their logs begin in the same term. It depends on the backup
-  (``artemis/backup.py``). The founding adds a generation to it, drawn from the journal ids. So all later terms tell one
-  cluster from others that began with the same backup, and may have other entries in the same places.
-- **Slow founders** are recognised by their journal id. Any admitted member admits them.
-- **Added members** introduce themselves too. The leader notes the journal id in the log (``membership``). Once that is
-  committed, any member admits them. Until then nobody counts on their promises, and later ones name this journal.
-- **Lost data.** Any other member without data has lost it. It stops with a message, unless the operator has started it
-  with ``--rejoin``. Then it takes the state from a leader that a majority without it has confirmed after it asked. It
-  takes part once it holds everything that was committed by then.
+- **Bootstrap.** Empty nodes introduce themselves to all their peers. Once all have answered that they are empty too,
+  each stores the journal ids of all (``founders``). A founder that missed this is recognised by its journal id.
+- **Restored nodes** bootstrap in the same way if their logs begin in the same term, which depends on the backup. The
+  bootstrap adds a generation to the term, which tells two such clusters apart until they have their ids.
+- **Join.** A node that an operator has added installs a snapshot from the leader (``joins``).
+- **Rejoin.** Any other empty node that the cluster knows has lost its data. With ``--rejoin`` or ``auto_rejoin`` it
+  joins as the next incarnation of its name. Otherwise it stops, because its disk may only be unmounted.
 
-The confirming majority shares a member with every majority that counted on the lost data. So that leader's term is the
-newest one that a lost promise can have helped to decide. One promise remains: a lost vote for a candidate without other
-votes so far. Example: n1 is cut off in term 3 and holds n3's lost vote. n3 rejoins in term 2 with n2, n4 and n5, and
-votes for n5 in term 3. If n2 later votes for n1, both n1 and n5 lead term 3. Therefore a rejoining member first learns
-the term of every other member, and does not vote in any term up to the highest.
+A cluster without an id cannot record incarnations, so there a rejoining member keeps its vote. It may have voted for a
+candidate that is cut off: n1 holds n3's lost vote of term 3, n3 rejoins in term 2 and votes for n5 in term 3, and both
+n1 and n5 lead term 3. Therefore it first learns the term of every other member, and gives up its vote in the highest.
 
-The members that it has to hear are those in the state that it took. A member that was added later has no vote yet, or
-was added when that state was confirmed. One that was removed holds no vote that still elects it: a majority has the
-entry that removed it, and refuses (``MEMBERS.md``).
-
-The price: a cluster forms only when all its members run, and a member rejoins only while all others run.
-
-A member may also have lost only the end of its log: it was started from an older copy of its data directory. The others
-notice that (``acknowledged``), and it stops before it promises them anything.
+An empty node cannot know which cluster is its own. It follows the one that has added it, takes the state from one
+cluster only, and stops only on the word of a peer in its settings that no other cluster contradicts.
 """
 
 from __future__ import annotations
@@ -37,87 +25,143 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from artemis.backup import JUMP
 from artemis.consensus.acknowledged import GENERATION
 from artemis.consensus.durability import Outbox
-from artemis.consensus.messages import Admitted, Introduction, IntroductionReply, RejoinIndex
+from artemis.consensus.identities import Identities
+from artemis.consensus.messages import Admitted, Introduction, IntroductionReply, JoinReply, JoinStatus, RejoinIndex
 from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.settings import StartPolicy
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.world import Clock
 
 log = logging.getLogger("artemis.consensus")
 
-ASK_AGAIN_SECONDS = 0.1
+ASK_AGAIN_SECONDS: Final = 0.1
 
-GENERATIONS = 1 << 20
-"""Terms stay below 2**53: JavaScript reads larger numbers wrongly."""
+DISCOVERY_SECONDS: Final = 2.5
+"""How long an empty node waits for members that have not answered. They redial at least once per second."""
+
+GENERATIONS: Final = 1 << 20
+"""Keeps terms below 2**53, the largest integer that JavaScript reads exactly."""
+
+REJOIN_ADVICE: Final = "empty data_dir, and start this member once with --rejoin to copy the others' state"
 
 
 def warn_of_settings(journal: Journal, node_id: str, members: tuple[str, ...]) -> None:
-    """Log a warning if the settings name other members than the data does: they cannot change them.
+    """Log a warning if ``peers`` was edited in an attempt to change the members.
 
-    Once the log names the members, the settings only tell how to find them, and may be older or newer.
+    After the first membership change, ``peers`` only says how to find the cluster, and may be older or newer.
     """
-    founders = journal.founders
-    if node_id in founders and set(founders) != set(members) and journal.configurations.newest is None:
+    founders, newest = set(journal.founders), journal.configurations.newest
+    is_unchanged = newest is None or (not newest.removed and {seat.node_id for seat in newest.seats} == founders)
+    if node_id in founders and founders != set(members) and is_unchanged:
         ours, theirs = ", ".join(sorted(founders)), ", ".join(members)
         log.warning("peers names %s, but the members are %s: only artemis member can change them", theirs, ours)
 
 
+@dataclass(frozen=True, slots=True)
+class _Reply:
+    """What a member of a running cluster says about this node."""
+
+    status: JoinStatus
+    founders: dict[str, bytes]
+    cluster_id: bytes
+
+
 @dataclass(eq=False, repr=False)
 class Admission:
-    """The admission of this member. Until it is ``done``, the core sees no messages."""
+    """The admission of this node. Until it is ``done``, the Raft core receives no messages."""
 
     core: RaftCore
     outbox: Outbox
     clock: Clock
-    rejoin: bool
-    """The operator confirms that this member's data is lost."""
+    identities: Identities
+    configured: tuple[str, ...]
+    """The other members in this node's settings."""
+    policy: StartPolicy
     stop: Callable[[str], None]
-    """Ends the node with a reason."""
-    note: Callable[[str, bytes], None]
-    """As leader: note in the log with which journal an added member takes part."""
-    _fresh: dict[str, bytes] = field(default_factory=dict)
-    _founders: dict[str, bytes] = field(default_factory=dict)
-    """As a rejoining member: the founders, as an admitted member reported them."""
-    _terms: dict[str, int] = field(default_factory=dict)
-    """The term of each member that has answered since this start."""
-    _has_state: bool = False
-    _joins: bool = False
-    """The others have data, and none of this member yet."""
-    _asked_at: float = float("-inf")
-    foreign: set[str] = field(default_factory=set)
-    """Members that belong to another restored cluster. Only what may end this is heard of them."""
-    _had: tuple[int, str] = (0, "")
-    """The highest entry that another member knows to have been stored here, and that member."""
+    """Stops the node with a reason."""
+    rejoined: bool = False
+    """This process replaced a member that had lost its data."""
     rejoin_from: int | None = None
-    """As a rejoining member: the lowest index at which a snapshot may end."""
+    """The lowest index at which a snapshot may end to admit this node."""
+    _source: bytes | None = None
+    """The id of the cluster whose state this node takes."""
+    _has_state: bool = False
+    _empty: dict[str, bytes] = field(default_factory=dict)
+    """The journal id of each peer that is not admitted either."""
+    _replies: dict[str, _Reply] = field(default_factory=dict)
+    _terms: dict[str, int] = field(default_factory=dict)
+    _asked_at: float = float("-inf")
+    _stop_at: float = float("inf")
+    foreign: set[str] = field(default_factory=set)
+    """Peers of another restored cluster, while neither has an id."""
+    _stored_index: dict[str, int] = field(default_factory=dict)
+    """The last entry that each peer knows to have been stored on this member."""
+
+    def __post_init__(self) -> None:
+        # A running cluster that ``peers`` does not name can reach a lone node only by dialing it.
+        waits = self.policy.auto_rejoin and self.identities.bootstraps_alone and not self._is_restored
+        self._bootstrap_at = self.clock() + DISCOVERY_SECONDS if waits else float("-inf")
 
     @property
     def done(self) -> bool:
-        """True if this member takes part."""
+        """True if this node takes part."""
         return bool(self.core.journal.founders)
 
+    @property
+    def _is_restored(self) -> bool:
+        """True if the data is a restored backup that has not bootstrapped a cluster yet."""
+        return JUMP <= self.core.term < GENERATION
+
+    @property
+    def _may_rejoin(self) -> bool:
+        return (self.policy.rejoin or self.policy.auto_rejoin) and not self._is_restored
+
+    @property
+    def _may_bootstrap(self) -> bool:
+        return self._is_restored or (self.policy.bootstrap and not self.policy.rejoin)
+
+    def _peers_saying(self, status: JoinStatus) -> list[str]:
+        return sorted(peer for peer, reply in self._replies.items() if reply.status == status)
+
     def reason(self) -> str | None:
-        """Why this member does not take part yet, or None."""
+        """Return why this node does not take part yet, or None."""
         if self.done:
             return None
-        unheard = [peer for peer in self.core.peers() if peer not in self._terms]
-        if self._has_state and unheard:
-            return f"rejoining: has the cluster's state and waits until it has heard of {', '.join(unheard)}"
+        lost = self._peers_saying("lost")
+        verb = "rejoining" if self.rejoined or (lost and self._may_rejoin) else "joining"
+        if self._has_state and (unheard := [peer for peer in self.core.peers() if peer not in self._terms]):
+            return f"{verb}: has the cluster's state and waits until it has heard of {', '.join(unheard)}"
         if self.rejoin_from is not None:
-            return "rejoining: receives the cluster's state"
-        if self._founders:
-            return "rejoining: waits for a leader that a majority confirms without it"
-        if self._joins:
-            return "joining: waits until the cluster has noted this member (artemis member add)"
-        missing = [peer for peer in self.core.peers() if peer not in self._fresh]
-        if others := [peer for peer in self._fresh if not self._began_with(peer)]:
+            return f"{verb}: receiving the cluster's state"
+        if verb == "rejoining" or self._peers_saying("added"):
+            return f"{verb}: waiting for a leader that a quorum confirms without this node"
+        if len(self._cluster_ids()) > 1:
+            return "no data yet: the peers belong to different clusters; check peers, and stop the former members"
+        if lost and not self._is_restored:
+            return self._data_loss(lost[0])
+        if self._cluster_ids() or self._replies:
+            return "joining: waiting until this node is added to the cluster (artemis member add)"
+        return self._bootstrap_reason()
+
+    def _bootstrap_reason(self) -> str:
+        if not self._may_bootstrap:
+            setting = "--rejoin is given" if self.policy.rejoin else "bootstrap is false"
+            return f"no data yet: waiting for a member of its cluster, because {setting}"
+        if others := [peer for peer in sorted(self._empty) if not self._has_same_backup(peer)]:
             return f"this member and {', '.join(others)} were not restored from the same backup"
-        if not missing:
-            return "founding the cluster: not on disk yet"
-        return f"no data yet: waits for {', '.join(missing)}, because a new cluster starts when all members run"
+        if missing := [peer for peer in self.core.peers() if peer not in self._empty]:
+            return f"no data yet: waits for {', '.join(missing)}, because a new cluster starts when all members run"
+        return "bootstrapping the cluster"
+
+    def _cluster_ids(self) -> set[bytes]:
+        """The ids of the clusters to which this node is connected."""
+        listeners = (self.identities.links.listener(peer) for peer in self.outbox.links_up)
+        return {each.cluster_id for each in (*listeners, *self._replies.values())} - {b""}
 
     @property
     def due_at(self) -> float:
@@ -125,111 +169,186 @@ class Admission:
         return self._asked_at + ASK_AGAIN_SECONDS
 
     def tick(self) -> None:
-        """Introduce this member to the others again. A lone member founds its cluster at once."""
+        """Introduce this node to its peers again. A lone node bootstraps its cluster at once."""
         if self.done or self.clock() - self._asked_at < ASK_AGAIN_SECONDS:
             return
         self._asked_at = self.clock()
-        self._found_if_complete()
-        # Those in the settings may have been removed meanwhile. The present members know this one, and connect to it.
+        self._bootstrap_if_complete()
+        self._stop_if_unwanted()
+        # The configured peers may have been removed since. The current members know this node and connect to it.
         for peer in dict.fromkeys((*self.core.peers(), *sorted(self.outbox.links_up))):
-            self.outbox.send(peer, Introduction(self.core.journal.journal_id, self.rejoin and not self._has_state))
+            self.outbox.send(peer, Introduction(self.core.journal.journal_id, self._wants_state(peer)))
 
-    # -- without data ------------------------------------------------------------------------------------------------
+    def _wants_state(self, peer: str) -> bool:
+        reply = self._replies.get(peer)
+        if self._has_state or self._is_restored or not self._is_source(peer):
+            return False
+        if reply is None:
+            return self.policy.rejoin
+        if reply.status == "lost":
+            return self._may_rejoin and not self._peers_saying("added")
+        return reply.status == "added"
 
-    def on_reply(self, peer: str, reply: IntroductionReply) -> None:
-        """Learn from ``peer`` whether this member is new, a founder, or has lost its data."""
+    def _is_source(self, peer: str) -> bool:
+        # An empty id belongs to a cluster that is being upgraded, which may get its id at any moment.
+        return not self._source or self._source == self.identities.of(peer).cluster_id
+
+    # -- replies -----------------------------------------------------------------------------------------------------
+
+    def on_introduction_reply(self, peer: str, reply: IntroductionReply) -> None:
+        """Handle the reply of a peer that is empty too, or whose cluster has no id yet."""
+        if self.done:
+            return
+        if not reply.founders:
+            self._terms[peer], self._empty[peer] = reply.term, reply.journal_id
+            self._replies.pop(peer, None)
+            self._bootstrap_if_complete()
+            self._join_if_complete()
+        elif reply.founders.get(self.core.node_id) != self.core.journal.journal_id:
+            status: JoinStatus = "lost" if self.core.node_id in reply.founders else "unknown"
+            self.on_join_reply(peer, JoinReply(reply.term, reply.founders, status))
+        elif not self._stop_if_older_copy(peer):
+            self._admit(reply.founders, reply.term)
+
+    def on_join_reply(self, peer: str, reply: JoinReply) -> None:
+        """Handle the reply of a member of a running cluster."""
         if self.done:
             return
         self._terms[peer] = reply.term
-        if not reply.founders:
-            self._fresh[peer] = reply.journal_id
-            self._found_if_complete()
-        elif reply.founders.get(self.core.node_id) == self.core.journal.journal_id:
-            if not self._is_older_copy():  # from before the founding
-                self._admit(reply.founders, reply.term)
-        elif self.core.node_id not in reply.founders:
-            self._joins = not self._is_restored(peer)
-        elif not self.rejoin:
-            self.stop(
-                f"{peer} knows this member with other data, so this member's data is gone. Check data_dir, and that its"
-                " disk is mounted. If the data is lost, start this member once with --rejoin to copy the others' state."
-                f" If it was just restored from a backup, restore {peer} too, which still has the former data"
-            )
-        else:
-            self._founders = reply.founders
-            self._rejoin_if_complete()
+        self._empty.pop(peer, None)
+        self._replies[peer] = _Reply(reply.status, reply.founders, self.identities.of(peer).cluster_id)
+        self.rejoined |= reply.status == "lost" and self._wants_state(peer)
+        self._join_if_complete()
 
     def on_admitted(self, peer: str, message: Admitted) -> None:
-        """This member was added, and the others count on this journal from now on."""
+        """Join a cluster without an id, which has bound this member's name to its journal."""
         if self.done or message.journal_id != self.core.journal.journal_id:
             return
-        if not self._is_restored(peer):
+        if self._is_restored:
+            self._replies[peer] = _Reply("added", message.founders, b"")
+        else:
             log.info("joined the cluster")
             self._admit(message.founders)
 
-    def _is_restored(self, peer: str) -> bool:
-        """Stop this node if its data is that of a backup, which has founded no cluster. ``peer`` belongs to one."""
-        is_restored = JUMP <= self.core.term < GENERATION
-        if is_restored:
-            self.stop(
-                f"data_dir was restored from a backup, and {peer} has the data of a cluster that runs. Empty data_dir,"
-                " and start this member once with --rejoin to copy the others' state"
+    def on_disconnected(self, peer: str) -> None:
+        """Forget the reply of ``peer``, unless the state that it has sent still needs it."""
+        if self.rejoin_from is None:
+            self._replies.pop(peer, None)
+
+    # -- stopping ----------------------------------------------------------------------------------------------------
+
+    def _stop_if_unwanted(self) -> None:
+        """Stop if a running cluster knows this node with other data, and nothing but an operator can change that."""
+        if self._is_restored:
+            witnesses = sorted(self._replies)
+        elif self._may_rejoin or self._peers_saying("added"):
+            witnesses = []
+        else:
+            witnesses = self._peers_saying("lost")
+        witnesses = [peer for peer in witnesses if peer in self.configured or not self.configured]
+        if self.done or not witnesses or len(self._cluster_ids()) > 1:
+            self._stop_at = float("inf")
+            return
+        self._stop_at = min(self._stop_at, self.clock() + DISCOVERY_SECONDS)
+        if self.clock() >= self._stop_at or all(peer in self._terms for peer in self.configured):
+            self.stop(self._data_loss(witnesses[0]))
+
+    def _data_loss(self, peer: str) -> str:
+        reply = self._replies[peer]
+        if self._is_restored:
+            return (
+                f"data_dir was restored from a backup, and {peer} has the data of a cluster that runs. To restore the"
+                f" cluster, restore {peer} too, which still has the former data. To join it instead, {REJOIN_ADVICE}"
             )
-        return is_restored
+        if reply.founders.get(self.core.node_id) == self.core.journal.journal_id:
+            return f"data_dir is an older copy, made before the cluster was bootstrapped: {REJOIN_ADVICE}"
+        return (
+            f"{peer} knows this member with other data, so this member's data is gone. Check data_dir, and that its"
+            " disk is mounted. If the data is lost, start this member once with --rejoin to copy the others' state"
+        )
 
     def on_rejoin_index(self, peer: str, message: RejoinIndex) -> None:
-        """Learn which state is recent enough: from a confirmed leader, or from a member that remembers this one."""
+        """Learn how far this node's log must reach: from a confirmed leader, or from a member that remembers it."""
         if not message.journal_id:
-            if self._is_foreign(peer, message.term):
-                return
-            self._had = max(self._had, (message.index, peer))
-            if self.done:
-                self._is_older_copy()
+            if not self._is_of_another_generation(peer, message.term):
+                self._stored_index[peer] = message.index
+                if self.done:
+                    self._stop_if_older_copy(peer)
             return
-        mine = message.journal_id == self.core.journal.journal_id
-        if mine and not self.done and self.rejoin and self.rejoin_from is None:
-            log.info("rejoining: needs the state up to entry %d", message.index)
-            self.rejoin_from = message.index
+        is_for_this_node = message.journal_id == self.core.journal.journal_id
+        if is_for_this_node and not self.done and self.rejoin_from is None and self._wants_state(peer):
+            log.info("joining: needs the state up to entry %d", message.index)
+            self.rejoin_from, self._source = message.index, self.identities.of(peer).cluster_id
 
-    def _is_older_copy(self) -> bool:
-        """Stop this node if its log ends before an entry that it had. Returns True then."""
-        (index, peer), last = self._had, self.core.journal.last_index
+    def _stop_if_older_copy(self, peer: str) -> bool:
+        """Stop if the log ends before an entry that ``peer`` knows to have been stored here. Returns True then."""
+        index, last = self._stored_index.pop(peer, 0), self.core.journal.last_index
         if last < index:
             self.stop(
                 f"data_dir is an older copy: {peer} knows that this member had stored entry {index}, and its log ends"
-                f" at {last}. Acknowledged writes are missing from it. Empty data_dir, and start this member once with"
-                " --rejoin to copy the others' state"
+                f" at {last}. Acknowledged writes are missing from it: {REJOIN_ADVICE}"
             )
         return last < index
 
+    def _is_of_another_generation(self, peer: str, term: int) -> bool:
+        if 0 in (generations := {term // GENERATION, self.core.term // GENERATION}) or len(generations) == 1:
+            self.foreign.discard(peer)
+            return False
+        log.warning("%s belongs to another cluster that was restored from a backup, and is ignored", peer)
+        self.foreign.add(peer)
+        return True
+
+    # -- joining -----------------------------------------------------------------------------------------------------
+
+    def accepts_snapshot(self, peer: str, index: int) -> bool:
+        """Whether a snapshot of ``peer`` that ends at ``index`` would admit this node."""
+        return self.rejoin_from is not None and index >= self.rejoin_from and self._is_source(peer)
+
     def on_installed(self, index: int) -> None:
-        """A snapshot that ends at ``index`` is stored here."""
+        """Continue the join after a snapshot that ends at ``index`` was stored."""
         if not self.done and self.rejoin_from is not None and index >= self.rejoin_from:
             self._has_state = True
-            self._rejoin_if_complete()
+            self._join_if_complete()
 
-    def _rejoin_if_complete(self) -> None:
-        """The state may arrive before the answers, which wait for other disks. Without the founders' names this member
-        would refuse its next start."""
-        if self._has_state and self._founders and all(peer in self._terms for peer in self.core.peers()):
-            self.core.elections.adopt_term(max(self._terms.values()), self.core.node_id)
-            founders, seat = dict(self._founders), self.core.members.find(self.core.node_id)
+    def _join_if_complete(self) -> None:
+        core, cluster_id = self.core, self.identities.cluster_id
+        # The state may arrive before the replies, which wait for their senders' disks.
+        replies = [reply for reply in self._replies.values() if reply.cluster_id == cluster_id]
+        if not self._has_state or not replies:
+            return
+        founders, seat = dict(replies[0].founders), core.members.find(core.node_id)
+        if not cluster_id:
+            if not all(peer in self._terms for peer in core.peers()):
+                return
+            core.elections.adopt_term(max(self._terms.values()), core.node_id)
             if seat is not None and seat.journal_id:
-                del founders[seat.node_id]  # it was added later
+                founders.pop(seat.node_id, None)  # it was added after the bootstrap
             else:
-                founders[self.core.node_id] = self.core.journal.journal_id
-            self._admit(founders)
+                founders[core.node_id] = core.journal.journal_id
+        elif seat is None or seat.journal_id != core.journal.journal_id:
+            # The member was removed or replaced while its snapshot was on the way.
+            self._has_state, self.rejoin_from = False, None
+            return
+        log.info("joined the cluster")
+        self._admit(founders)
 
-    def _found_if_complete(self) -> None:
-        if all(peer in self._fresh and self._began_with(peer) for peer in self.core.peers()):
-            log.info("cluster founded")
-            founders = {**self._fresh, self.core.node_id: self.core.journal.journal_id}
-            began = self.core.term % GENERATION
+    # -- bootstrapping -----------------------------------------------------------------------------------------------
+
+    def _bootstrap_if_complete(self) -> None:
+        core = self.core
+        if not self._may_bootstrap or self.clock() < self._bootstrap_at:
+            return
+        if core.journal.configurations.newest is not None or (self._may_rejoin and self._peers_saying("lost")):
+            return  # it belongs to a running cluster
+        if all(peer in self._empty and self._has_same_backup(peer) for peer in core.peers()):
+            log.info("cluster bootstrapped")
+            founders = {peer: self._empty[peer] for peer in core.peers()} | {core.node_id: core.journal.journal_id}
+            began = core.term % GENERATION
             generation = 1 + sum(map(int.from_bytes, founders.values())) % GENERATIONS if began else 0
             self._admit(founders, generation * GENERATION + began)
 
-    def _began_with(self, peer: str) -> bool:
-        """Whether ``peer``, which was not admitted yet, has the same backup, or none like this member."""
+    def _has_same_backup(self, peer: str) -> bool:
+        """Whether ``peer`` was restored from the same backup as this node, or neither was restored."""
         return self._terms[peer] % GENERATION == self.core.term % GENERATION
 
     def _admit(self, founders: dict[str, bytes], term: int = 0) -> None:
@@ -237,39 +356,3 @@ class Admission:
             self.core.elections.adopt_term(term, self.core.node_id)
         self.core.journal.admit(founders)
         self.core.journal.configurations.on_changed()  # links compare the founders from now on, not the settings
-
-    def _is_foreign(self, peer: str, term: int) -> bool:
-        """Whether ``peer`` belongs to another restored cluster. This node stops if most members do."""
-        if 0 in (generations := {term // GENERATION, self.core.term // GENERATION}) or len(generations) == 1:
-            self.foreign.discard(peer)
-            return False
-        log.warning("%s belongs to another cluster that was restored from a backup, and is ignored", peer)
-        self.foreign.add(peer)
-        members = len(self.core.peers()) + 1
-        if len(self.foreign) >= members - members // 2:
-            others = ", ".join(sorted(self.foreign))
-            self.stop(
-                f"data_dir belongs to another cluster than {others}, which began with another restore. Empty data_dir,"
-                " and start this member once with --rejoin to copy the others' state"
-            )
-        return True
-
-    # -- for others without data -------------------------------------------------------------------------------------
-
-    def on_introduction(self, peer: str, message: Introduction, confirm: Callable[[], None]) -> None:
-        """Tell ``peer`` which founders this member knows. ``confirm`` starts a rejoin if this node leads."""
-        self.foreign.discard(peer)
-        journal, founders = self.core.journal, self.core.journal.founders
-        seat = self.core.configurations_in_doubt()[0].find(peer)
-        if founders and peer not in founders and seat is not None:
-            if not seat.journal_id:
-                self.note(peer, message.journal_id)
-            elif seat.journal_id == message.journal_id:
-                self.outbox.send_when_durable(peer, Admitted(message.journal_id, founders))
-                return
-            else:
-                founders = {**founders, peer: seat.journal_id}
-        # Wait for the disk: after a power cut this member might have forgotten its own founding.
-        self.outbox.send_when_durable(peer, IntroductionReply(self.core.term, journal.journal_id, founders))
-        if founders and message.rejoin and founders.get(peer) != message.journal_id:
-            confirm()

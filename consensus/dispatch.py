@@ -10,8 +10,11 @@ from dataclasses import dataclass
 
 from artemis.consensus.acknowledged import Acknowledged
 from artemis.consensus.admission import Admission
+from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
+from artemis.consensus.identities import Identities
+from artemis.consensus.joins import Joins
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.membership import Membership
@@ -25,6 +28,7 @@ from artemis.consensus.messages import (
     Heartbeat,
     Introduction,
     IntroductionReply,
+    JoinReply,
     MembersReply,
     Message,
     PreVoteGranted,
@@ -46,9 +50,21 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Reads
 from artemis.consensus.snapshotting import Snapshotting
 
-BEFORE_ADMISSION = (Introduction, IntroductionReply, Admitted, Contact, RejoinIndex, SnapshotChunk, StateDigest)
+BEFORE_ADMISSION = (
+    Introduction,
+    IntroductionReply,
+    JoinReply,
+    Admitted,
+    Contact,
+    RejoinIndex,
+    SnapshotChunk,
+    StateDigest,
+)
 """Messages that a member accepts before it is admitted. The first digest on a link tells the log format of the other
 side, and the next one may be seconds away."""
+
+FROM_UNADMITTED = (Introduction, IntroductionReply, Contact, SnapshotReply, StateDigest)
+"""Messages that count from a node that is not admitted. Its data may be that of any backup."""
 
 
 @dataclass(eq=False, repr=False)
@@ -65,13 +81,16 @@ class Dispatch:
     snapshots: Snapshotting
     membership: Membership
     changes: MemberChanges
+    identities: Identities
+    joins: Joins
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle one message. The link has proven who ``peer`` is. It may be no member, or none that this node's log
         names: then it may lead, but is no follower."""
-        if not self.admission.done and not isinstance(message, BEFORE_ADMISSION):
+        if isinstance(message, Credentials):
+            self.identities.on_credentials(peer, message)
             return
-        if peer in self.admission.foreign and not isinstance(message, Introduction | RejoinIndex):
+        if not self._accepts(peer, message):
             return
         core = self.core
         match message:
@@ -111,9 +130,12 @@ class Dispatch:
             case SnapshotChunk():
                 self._snapshot_chunk(peer, message)
             case Introduction():
-                self.admission.on_introduction(peer, message, lambda: self._confirm_rejoin(peer, message.journal_id))
+                self.admission.foreign.discard(peer)
+                self.joins.on_introduction(peer, message)
+            case JoinReply():
+                self.admission.on_join_reply(peer, message)
             case IntroductionReply():
-                self.admission.on_reply(peer, message)
+                self.admission.on_introduction_reply(peer, message)
             case Admitted():
                 self.admission.on_admitted(peer, message)
             case ChangeMembers() if self._leads(message.term):
@@ -126,7 +148,16 @@ class Dispatch:
                 self.admission.on_rejoin_index(peer, message)
             case StateDigest():
                 self.digests.on_report(peer, message)
-                self.acknowledged.on_report(peer, message)
+                if self.identities.of(peer).admitted:
+                    self.acknowledged.on_report(peer, message)
+
+    def _accepts(self, peer: str, message: Message) -> bool:
+        return (
+            peer not in self.identities.rejected
+            and (self.admission.done or isinstance(message, BEFORE_ADMISSION))
+            and (self.identities.of(peer).admitted or isinstance(message, FROM_UNADMITTED))
+            and (peer not in self.admission.foreign or isinstance(message, Introduction | RejoinIndex))
+        )
 
     def _leads(self, term: int) -> bool:
         return self.core.role == "leader" and self.core.term == term
@@ -142,22 +173,6 @@ class Dispatch:
             if chunk.term == self.core.term:
                 self.snapshots.on_chunk(peer, chunk)
             return
-        needed = self.admission.rejoin_from
-        if needed is not None and chunk.index >= needed and chunk.term >= self.core.term:
+        if self.admission.accepts_snapshot(peer, chunk.index) and chunk.term >= self.core.term:
             self.core.elections.adopt_term(chunk.term, peer)
             self.snapshots.on_chunk(peer, chunk)
-
-    def _confirm_rejoin(self, peer: str, journal_id: bytes) -> None:
-        """As leader: send ``peer``, which lost its data, a state that a majority without it has confirmed.
-
-        It does not answer probes yet, so only other members confirm this leader.
-        """
-        if self.core.leader_ready and not self.snapshots.serving_rejoin(peer, journal_id):
-            term = self.core.term
-            self.core.replication.forget_match(peer)
-            self.reads.confirmations.ask(lambda index: self._send_state(peer, term, index, journal_id))
-
-    def _send_state(self, peer: str, term: int, index: int, journal_id: bytes) -> None:
-        # A snapshot that the core started to send does not help: the peer accepts none before it knows the index.
-        if term == self.core.term and not self.snapshots.serving_rejoin(peer, journal_id):
-            self.snapshots.send_from(peer, index, journal_id)

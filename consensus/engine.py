@@ -17,9 +17,12 @@ from artemis.consensus.acknowledged import Acknowledged
 from artemis.consensus.admission import Admission, warn_of_settings
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.applying import Applying
+from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.dispatch import Dispatch
 from artemis.consensus.durability import Durability, Outbox
+from artemis.consensus.identities import Identities
+from artemis.consensus.joins import Joins
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.membership import Membership
@@ -30,7 +33,7 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.freshness import Freshness
 from artemis.consensus.readiness import Readiness
 from artemis.consensus.reads import Reads
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Bounds, StartPolicy, Timing
 from artemis.consensus.snapshotting import Snapshotting
 from artemis.consensus.status import REMOVED, Role
 from artemis.consensus.storage.journal import Journal
@@ -58,7 +61,7 @@ class Engine:
         timing: Timing,
         bounds: Bounds,
         on_fatal: Callable[[str], None],
-        rejoin: bool = False,
+        policy: StartPolicy = StartPolicy(),  # noqa: B008 (immutable)
     ) -> None:
         """Recover from ``world.disk``. ``on_fatal`` gets the reason when the node stops itself; the process should end.
 
@@ -96,7 +99,7 @@ class Engine:
             on_members_committed=lambda: self.membership.connect(),
             work=lambda: self.state.registry.work,
         )
-        self._make_parts(timing, bounds, store, read_base, rejoin=rejoin)
+        self._make_parts(timing, bounds, store, read_base, members, policy)
         self.snapshots.recover()
         warn_of_settings(self.journal, node_id, members)
         self.acknowledged.recover()
@@ -104,7 +107,13 @@ class Engine:
         self.journal.configurations.on_changed = self.membership.follow
 
     def _make_parts(
-        self, timing: Timing, bounds: Bounds, store: SnapshotStore, read_base: int, *, rejoin: bool
+        self,
+        timing: Timing,
+        bounds: Bounds,
+        store: SnapshotStore,
+        read_base: int,
+        members: tuple[str, ...],
+        policy: StartPolicy,
     ) -> None:
         """Build the parts, bottom up. Each one gets the parts that it uses."""
         core, state, outbox, clock, timer = self.core, self.state, self.outbox, self._clock, self.timer
@@ -117,12 +126,20 @@ class Engine:
         self.digests = digests = StateDigests(
             core.node_id, core.peers(), state, clock, outbox.send_when_durable, bounds, self._on_quarantined
         )
+        links, configured = self._world.links, tuple(name for name in members if name != self.node_id)
+        alone = policy.bootstrap and not configured
+        self.identities = identities = Identities(
+            core, outbox, links, clock, alone, lambda peer: self.membership.forget(peer)
+        )
+        self.admission = admission = Admission(core, outbox, clock, identities, configured, policy, self.fail)
         self.membership = membership = Membership(
             core,
             state,
             outbox,
             timer,
-            self._world.links,
+            links,
+            identities,
+            self._world.rng,
             digests,
             confirmations,
             self._world.addresses,
@@ -132,18 +149,31 @@ class Engine:
             core, state, outbox, clock, self._world.wall_ms, timer, orderer, confirmations, digests, timing, bounds
         )
         self.changes = changes = MemberChanges(
-            core, membership, self.leadership, clock, timer, timing, read_base, self._refuse_if_stopped
+            core, membership, self.leadership, admission, clock, timer, timing, read_base, self._refuse_if_stopped
         )
         self.applying = applying = Applying(state, clock, proposals, reads, digests)
-        self.admission = admission = Admission(core, outbox, clock, rejoin=rejoin, stop=self.fail, note=membership.note)
         queue = self._world.snapshot_queue
         self.acknowledged = Acknowledged(core, outbox, clock, self._world.disk, queue)
         self.snapshots = snapshots = Snapshotting(
             core, state, outbox, clock, timer, digests, store, queue, bounds, applying.replace, admission.on_installed
         )
-        self.readiness = Readiness(core, state, outbox, clock, timer, durability, digests, admission, snapshots)
+        self.readiness = Readiness(
+            core, state, outbox, clock, timer, durability, digests, admission, snapshots, changes
+        )
+        joins = Joins(core, outbox, membership, confirmations, snapshots)
         self._dispatch = Dispatch(
-            core, outbox, self.leadership, reads, digests, self.acknowledged, admission, snapshots, membership, changes
+            core,
+            outbox,
+            self.leadership,
+            reads,
+            digests,
+            self.acknowledged,
+            admission,
+            snapshots,
+            membership,
+            changes,
+            identities,
+            joins,
         )
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -212,6 +242,8 @@ class Engine:
         if self.core.elections.hears_leader:
             self.digests.tick()
         self.admission.tick()
+        if (refusal := self.readiness.start_refusal()) is not None:
+            self.fail(refusal)
         self.timer.wake()
 
     def _step(self) -> None:
@@ -268,6 +300,8 @@ class Engine:
             self.proposals.hand_over()
         if core.role == "leader":
             self.leadership.advance()
+            if not self.leadership.resigning:
+                self.membership.assign_cluster_id()
         self.reads.advance()
         self.changes.advance()
 
@@ -298,6 +332,7 @@ class Engine:
     def on_connected(self, peer: str) -> None:
         """See ``world.LinkEvents``."""
         self.outbox.on_connected(peer)
+        self.identities.on_connected(peer)
         self.acknowledged.on_connected(peer)
         self.membership.on_connected(peer)
         self._guarded(self.core.on_connected, peer)
@@ -312,12 +347,25 @@ class Engine:
         self._guarded(self.core.on_disconnected, peer)
         self.digests.on_disconnected(peer)
         self.snapshots.on_disconnected(peer)
+        self.admission.on_disconnected(peer)
 
     def on_removed(self, peer: str) -> None:
         """See ``world.LinkEvents``."""
         self.changes.on_removed()
-        log.warning("%s says that this node was removed", peer)
+        log.warning(
+            "%s says that this node was removed, or replaced by one that rejoined. To make it a member again, empty"
+            " data_dir, run artemis member add unless artemis member list shows it, and start it with --rejoin",
+            peer,
+        )
         self.fail(REMOVED)
+
+    def on_credentials(self, peer: str, credentials: Credentials) -> None:
+        """See ``world.LinkEvents``."""
+        self._guarded(self.identities.on_credentials, peer, credentials)
+
+    def on_foreign(self, peer: str) -> None:
+        """See ``world.LinkEvents``."""
+        self.identities.on_foreign(peer)
 
     def on_message(self, peer: str, message: Message) -> None:
         """See ``world.LinkEvents``."""

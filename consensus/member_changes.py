@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from artemis.consensus.admission import Admission
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.members import Address, Change, Members, changed, text_of
 from artemis.consensus.membership import Membership
@@ -35,6 +36,7 @@ KEPT_UP_US: Final = 1_000_000
 """Greatest age of its state while it keeps up."""
 
 ASK_AGAIN_SECONDS: Final = 0.2
+PROMOTION_TIMEOUT_MS: Final = 500
 OPEN_MAX: Final = 100
 RESIGN_MS: Final = 500
 
@@ -61,6 +63,7 @@ class MemberChanges:
     core: RaftCore
     membership: Membership
     leadership: Leadership
+    admission: Admission
     clock: Clock
     timer: Timer
     timing: Timing
@@ -96,13 +99,21 @@ class MemberChanges:
         """True if no change is waiting."""
         return not self._open
 
+    @property
+    def awaits_vote(self) -> bool:
+        """True while a rejoined member is still a learner. A rolling restart must not stop the next voter yet."""
+        if not self.admission.rejoined or self.timing.promotion_ms is None:
+            return False
+        return self.core.node_id not in self.core.configurations_in_doubt()[0].voters
+
     def advance(self) -> None:
         """Ask the leader about all open questions, and give up late ones."""
         core = self.core
         if core.node_id in core.voters or self.timing.promotion_ms is None:
             self._vote_at = float("inf")
         else:
-            self._seek_vote(self.timing.promotion_ms)
+            # A rejoined member has proven its address, and the cluster tolerates one failure less until it votes again.
+            self._seek_vote(self.timing.heartbeat_ms if self.admission.rejoined else self.timing.promotion_ms)
         if not self._open or (now := self.clock()) < self.due_at:
             return
         self._asked_at = now
@@ -132,7 +143,7 @@ class MemberChanges:
             self._vote_at = now + wait_ms / 1000
         if is_due and self.core.age_us() <= KEPT_UP_US and not self._open:
             with suppress(Unavailable):  # in quarantine it must not vote, and asks again later
-                self.ask(Change("promote", self.core.node_id), wait_ms, lambda _error: None)
+                self.ask(Change("promote", self.core.node_id), max(wait_ms, PROMOTION_TIMEOUT_MS), lambda _error: None)
 
     def on_reply(self, reply: MembersReply) -> None:
         """The leader has answered question ``reply.number``."""
@@ -167,7 +178,11 @@ class MemberChanges:
             stored = core.journal.last_index if own else core.match_index(node_id)
             behind = core.journal.last_index - stored if leads and stored else None
             text = None if address is None else text_of(address)
-            found.append(MemberStatus(node_id, seat.voter, text, own or node_id in links_up, behind))
+            found.append(
+                MemberStatus(
+                    node_id, seat.voter, text, own or node_id in links_up, behind, core.members.incarnation(node_id)
+                )
+            )
         return MemberList(tuple(found), core.members.removed)
 
     # -- as leader ---------------------------------------------------------------------------------------------------

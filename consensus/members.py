@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from artemis.consensus.credentials import Credentials
 from artemis.errors import DataDamaged, InvalidInput
 
 MEMBERS: Final = b"\x10"
@@ -34,12 +35,33 @@ class Seat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """The data with which a member takes part that was added later. Empty for a founder, or until it has started."""
 
 
+class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """What distinguishes a cluster and its members from others with the same names (``credentials``)."""
+
+    cluster_id: bytes
+    journals: tuple[tuple[str, bytes], ...]
+    """The journal id of each member when the cluster got its id."""
+    incarnations: tuple[tuple[str, int], ...] = ()
+    """For each name, how often its member was removed or has rejoined. Names with 0 are omitted."""
+
+
 class Members(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A configuration of the cluster."""
 
     seats: tuple[Seat, ...]
     removed: tuple[str, ...] = ()
-    """Ids that belonged to earlier members. They are never used again."""
+    """Names of former members that were not added again."""
+    identity: ClusterIdentity | None = None
+    """None until all members read log format 6."""
+
+    def incarnation(self, node_id: str) -> int:
+        """The incarnation of the member with this name, or of the next one if the name is free."""
+        counted = {} if self.identity is None else dict(self.identity.incarnations)
+        return counted.get(node_id, int(node_id in self.removed))
+
+    def stored_form(self) -> object:
+        """The value to encode. Without an identity it has the two fields that versions up to 0.2.0 expect."""
+        return self if self.identity is not None else (self.seats, self.removed)
 
     @property
     def voters(self) -> frozenset[str]:
@@ -78,14 +100,18 @@ def changed(members: Members, change: Change, address_of: Callable[[str], Addres
     if node_id in members.removed:
         if change.verb == "remove":
             return members
-        raise InvalidInput("id", f"{node_id} belonged to a member that was removed; take another id")
+        if change.verb == "add" and members.identity is None:
+            rule = "was removed, and can be added again once all members run version 0.3.0 or later"
+            raise InvalidInput("id", f"{node_id} {rule}; until then take another id")
     if change.address is not None:
         for other in seats:
             if other.node_id != node_id and change.address == (other.address or address_of(other.node_id)):
                 raise InvalidInput("address", f"{text_of(change.address)} is the address of {other.node_id}")
     if change.verb == "add":
         if seat is None:
-            return replace(members, seats=(*seats, Seat(node_id, voter=False, address=change.address)))
+            removed = tuple(name for name in members.removed if name != node_id)
+            identity = _with_incarnation(members, node_id, members.incarnation(node_id))
+            return Members((*seats, Seat(node_id, voter=False, address=change.address)), removed, identity)
         if change.address != (seat.address or address_of(node_id)):
             raise InvalidInput("id", f"{node_id} is a member already, at another address")
         return members
@@ -93,9 +119,28 @@ def changed(members: Members, change: Change, address_of: Callable[[str], Addres
         raise InvalidInput("id", f"{node_id} is not one of {', '.join(sorted(each.node_id for each in seats))}")
     if change.verb == "remove":
         others = tuple(each for each in seats if each is not seat)
-        return Members(others, (*members.removed, node_id))
+        identity = _with_incarnation(members, node_id, members.incarnation(node_id) + 1)
+        return Members(others, (*members.removed, node_id), identity)
     new = replace(seat, voter=True) if change.verb == "promote" else replace(seat, address=change.address)
     return replace(members, seats=tuple(new if each is seat else each for each in seats))
+
+
+def with_journal(members: Members, node_id: str, journal_id: bytes, *, replaces: bool = False) -> Members:
+    """Return the configuration in which ``node_id`` is a learner with this journal.
+
+    ``replaces``: the member has lost its data, so the journal belongs to its next incarnation.
+    """
+    seats = tuple(
+        replace(seat, voter=False, journal_id=journal_id) if seat.node_id == node_id else seat for seat in members.seats
+    )
+    return Members(seats, members.removed, _with_incarnation(members, node_id, members.incarnation(node_id) + replaces))
+
+
+def _with_incarnation(members: Members, node_id: str, incarnation: int) -> ClusterIdentity | None:
+    if members.identity is None or not incarnation:
+        return members.identity
+    incarnations = dict(members.identity.incarnations) | {node_id: incarnation}
+    return replace(members.identity, incarnations=tuple(sorted(incarnations.items())))
 
 
 def text_of(address: Address) -> str:
@@ -118,9 +163,11 @@ class Roster(NamedTuple):
     """``empty``: no data yet. ``grown``: the members are named by the log, and no longer by the settings.
     ``rejoining``: it has taken such a state, and is not admitted yet."""
     removed: frozenset[str] = frozenset()
-    """They are told so, and get no link."""
+    """Former members. Their certificates still open a handshake, so that they learn of their removal."""
     named: frozenset[str] = frozenset()
     """Members by the settings, or by the word of another member. Their certificates open a link too."""
+    credentials: Callable[[str], Credentials] | None = None
+    """Returns the credentials that this node presents to a peer."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -129,7 +176,7 @@ _decoder = msgspec.msgpack.Decoder(Members)
 
 def encode(members: Members) -> bytes:
     """The command of a log entry, after its first byte."""
-    return _encoder.encode(members)
+    return _encoder.encode(members.stored_form())
 
 
 def decode(command: bytes) -> Members:

@@ -19,15 +19,19 @@ from msgspec.structs import replace
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
-from artemis.consensus.members import MEMBERS, Address, Members, Roster, Stage, encode
+from artemis.consensus.identities import Identities
+from artemis.consensus.members import MEMBERS, Address, ClusterIdentity, Members, Roster, Stage, encode
 from artemis.consensus.messages import Contact
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Confirmations
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Links
+from artemis.consensus.world import Links, Random
 
 MEMBERS_FORMAT: Final = 4
 """Log format since which the log may name the members. Older versions close a link on which they are asked for it."""
+
+IDENTITY_FORMAT: Final = 6
+"""Log format since which a configuration may have a ``ClusterIdentity``."""
 
 CONTACTS_MAX: Final = 32
 """Most members whose address was heard and not read in the log or in the settings."""
@@ -42,6 +46,8 @@ class Membership:
     outbox: Outbox
     timer: Timer
     links: Links
+    identities: Identities
+    rng: Random
     digests: StateDigests
     confirmations: Confirmations
     addresses: Mapping[str, Address]
@@ -71,6 +77,8 @@ class Membership:
             address = seat.address or self.address_of(seat.node_id)
             if address is not None:
                 wanted[seat.node_id] = address
+        # This node's log may still have the address, or the removal, of an earlier member with the same name.
+        wanted |= {peer: address for peer, address in self._heard.items() if self.identities.is_successor(peer)}
         if self.core.members.find(self.core.node_id) is None:
             # It was removed, or it was added and its log does not say so yet. Maybe all whom that names are gone.
             wanted = {node_id: at for node_id, at in self.addresses.items() if node_id not in removed} | wanted
@@ -81,10 +89,11 @@ class Membership:
             state = "grown" if self.core.joined or known != [founding] else "founded"
         self._named_by = {peer: names for peer, names in self._named_by.items() if peer in wanted}
         named = frozenset(self.addresses).union(*self._named_by.values())
-        self.links.follow(Roster(wanted, founding.voters, state, removed, named))
+        self.links.follow(Roster(wanted, founding.voters, state, removed, named, self.identities.own))
         before, self._connected_to = self._connected_to, wanted
         for peer in [peer for peer in self.outbox.links_up if wanted.get(peer) != before.get(peer)]:
             self.on_dropped(peer)
+        self.identities.refresh()
 
     def address_of(self, node_id: str) -> Address | None:
         """Where a member listens, if the log does not say it: by the settings of this node, or by its own word."""
@@ -119,14 +128,17 @@ class Membership:
         self.core.replication.broadcast()
         self.timer.wake()
 
-    def note(self, node_id: str, journal_id: bytes) -> None:
-        """The added member ``node_id`` has started with this journal. It takes part once that is committed."""
-        if self.refusal() is None:
-            members = self.core.members
-            seats = [
-                replace(seat, journal_id=journal_id) if seat.node_id == node_id else seat for seat in members.seats
-            ]
-            self.append(replace(members, seats=tuple(seats)))
+    def assign_cluster_id(self) -> None:
+        """Give the cluster a random id, as soon as all members can read it and have shown their journals."""
+        core = self.core
+        if self.identities.cluster_id or self.state.registry.log_format < IDENTITY_FORMAT or self.refusal() is not None:
+            return
+        peers = {peer: self.identities.of(peer) for peer in core.peers()}
+        if all(theirs.journal_id and theirs.admitted and core.match_index(peer) for peer, theirs in peers.items()):
+            journals = {peer: theirs.journal_id for peer, theirs in peers.items()}
+            journals[core.node_id] = core.journal.journal_id
+            identity = ClusterIdentity(self.rng.getrandbits(128).to_bytes(16), tuple(sorted(journals.items())))
+            self.append(replace(core.members, identity=identity))
 
     # -- where members listen ----------------------------------------------------------------------------------------
 
@@ -136,9 +148,15 @@ class Membership:
         if address is not None and self.core.journal.configurations.newest is not None:
             self.outbox.send(peer, Contact(*address, tuple(self.core.peers())))
 
+    def forget(self, peer: str) -> None:
+        """Discard what ``peer`` has said about addresses and members: it was rejected."""
+        self._named_by.pop(peer, None)
+        if self._heard.pop(peer, None) is not None:
+            self.connect()
+
     def on_contact(self, peer: str, message: Contact) -> None:
         """``peer`` says where it listens, and who the members are."""
-        if len(self._heard) < CONTACTS_MAX:
+        if peer in self._heard or len(self._heard) < CONTACTS_MAX:
             self._heard[peer] = (message.host, message.port)
         self._named_by[peer] = message.members
         self.connect()

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from artemis.consensus.credentials import Credentials
 from artemis.consensus.members import Change
 from artemis.errors import DataDamaged
 
@@ -169,7 +170,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
     journal_id: bytes
     rejoin: bool
-    """The operator confirms that the sender's data is lost."""
+    """The sender asks for the state, and agrees to replace a member that is known with other data."""
 
 
 class IntroductionReply(msgspec.Struct, frozen=True, array_like=True, tag=18):
@@ -238,6 +239,18 @@ class MembersReply(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """The invalid part of a refused change."""
 
 
+JoinStatus = Literal["unknown", "added", "lost"]
+"""``unknown``: not a member. ``added``: a learner that may take the state. ``lost``: a member known with other data."""
+
+
+class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag=26):
+    """Answers an ``Introduction`` in a cluster that has an id (``joins``). Since log format 6."""
+
+    term: int
+    founders: dict[str, bytes]
+    status: JoinStatus
+
+
 Message = (
     AppendEntries
     | AppendReply
@@ -263,6 +276,8 @@ Message = (
     | Contact
     | ChangeMembers
     | MembersReply
+    | Credentials
+    | JoinReply
 )
 
 

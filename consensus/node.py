@@ -17,7 +17,7 @@ from artemis.consensus.links.settings import LinkCounters
 from artemis.consensus.links.tcp import TcpLinks
 from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.members import Change
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Bounds, StartPolicy, Timing
 from artemis.consensus.status import Durations, MemberList, NodeStatus
 from artemis.consensus.storage.disk import FileDisk, ThreadDiskQueue
 from artemis.consensus.world import World
@@ -167,8 +167,7 @@ class NodeConfig:
     secrets: Sequence[bytes] = ()
     """This node dials the others with the first, and accepts all."""
     tls: LinkTls | None = None
-    rejoin: bool = False
-    """The operator confirms that this member's data is lost: copy the state from the others (``admission``)."""
+    policy: StartPolicy = field(default_factory=StartPolicy)
     timing: Timing = field(default_factory=Timing)
     bounds: Bounds = field(default_factory=Bounds)
     cluster_settings: tuple[ClusterSetting, ...] = ()
@@ -220,8 +219,8 @@ class Node(RegistryNode):
             addresses={} if config.raft_socket is None else config.peers,
             wall_ms=lambda: int(time.time() * 1000),
         )
+        engine = None
         try:
-            await links.refuse_second_process()
             engine = Engine(
                 node_id=config.node_id,
                 members=tuple(sorted(config.peers)),
@@ -230,11 +229,15 @@ class Node(RegistryNode):
                 timing=config.timing,
                 bounds=config.bounds,
                 on_fatal=on_fatal,
-                rejoin=config.rejoin,
+                policy=config.policy,
             )
+            # After the recovery, which yields the credentials: a foreign node must not keep this one from starting.
+            await links.refuse_second_process()
         except BaseException:
             for queue in queues:
                 queue.close()
+            if engine is not None:
+                engine.close()
             links.close()
             disk.unlock()
             raise
@@ -312,5 +315,5 @@ def _log_recovery(engine: Engine, config: NodeConfig) -> None:
         log.warning(
             "cut %d bytes off the end of the journal: an unfinished write that was never acknowledged", found.cut_bytes
         )
-    if config.rejoin and engine.admission.done:
+    if config.policy.rejoin and engine.admission.done:
         log.warning("--rejoin has no effect: this member has its data. To discard it, empty %s first", config.data_dir)

@@ -28,7 +28,7 @@ from artemis.consensus.lease_clock import REST_STEP_MS
 from artemis.consensus.messages import Forward
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import Bounds
-from artemis.consensus.status import Durations
+from artemis.consensus.status import BEHIND_SECONDS, Durations
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import Clock
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
@@ -259,6 +259,7 @@ class Proposals:
     def __post_init__(self) -> None:
         self.orderer = Orderer(self.bounds)
         """Holds the proposals of all nodes while this one leads."""
+        self._started_at = self.clock()
         self._start_session()
 
     def _start_session(self) -> None:
@@ -279,15 +280,27 @@ class Proposals:
         Raises ``Unavailable`` or ``InvalidInput`` if the command is refused; ``resolve`` is then not called.
         """
         self.refuse_if_stopped()
+        # Right after a start the age is unknown, and the write may wait for the first leader.
+        if self._is_behind() and self.clock() - self._started_at > BEHIND_SECONDS:
+            reason = (
+                f"this node's state is more than {BEHIND_SECONDS} s old"
+                if self.core.elections.hears_leader
+                else NOT_SENT
+            )
+            raise Unavailable(reason, definite=True)
         self.session.add(command, request, timeout_ms, self.timer.deadline(timeout_ms), resolve, address)
         self.timer.wake()
+
+    def _is_behind(self) -> bool:
+        """Whether this node would apply its own proposal too late to learn the outcome."""
+        return self.core.role != "leader" and self.core.age_us() > BEHIND_SECONDS * 1_000_000
 
     def hand_over(self) -> None:
         """Give the leader the proposals that it lacks."""
         core, leader, now = self.core, self.core.leader_id, self.clock()
         if leader is None or core.journal.synced_lsn < self._start_lsn:
             return  # a restart would reuse an incarnation that is not on disk
-        if not core.elections.hears_leader:
+        if not core.elections.hears_leader or self._is_behind():
             return  # its link may only look alive; proposals kept here can still fail as not applied
         if leader == core.node_id:
             batch = self.session.hand_over((core.term, leader, 0), now)

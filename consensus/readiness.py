@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from artemis.consensus.admission import Admission
+from artemis.consensus.admission import REJOIN_ADVICE, Admission
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability, Outbox
+from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.snapshotting import Snapshotting
-from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, UNKNOWN_US, NodeStatus, PeerStatus
+from artemis.consensus.status import BEHIND_SECONDS, NO_LEADER, UNKNOWN_MS, UNKNOWN_US, NodeStatus, PeerStatus
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import Clock
 
@@ -43,9 +44,6 @@ class ApplyWatch:
         return f"entry {self._applied + 1} is committed and has not been applied for {now - self._behind_since:.0f} s"
 
 
-BEHIND_SECONDS = 5
-"""A node whose state may be older than this is not ready."""
-
 STATUS_SECONDS = 0.001
 """How long a status is reused if nothing happened. Every HTTP answer asks for it."""
 
@@ -63,6 +61,7 @@ class Readiness:
     digests: StateDigests
     admission: Admission
     snapshots: Snapshotting
+    changes: MemberChanges
     stopped: str | None = None
     """Why this node has stopped, or None."""
     _apply_watch: ApplyWatch = field(default_factory=ApplyWatch)
@@ -104,7 +103,11 @@ class Readiness:
             first_log_index=core.journal.first_index,
             snapshot_index=self.snapshots.index,
             apply_lag_ms=min(UNKNOWN_MS, -(-core.age_us() // 1000)),  # rounded up: it is a bound
-            ready=self._caught_up and self.stopped is None and self.durability.healthy and digests.reason() is None,
+            ready=self._caught_up
+            and self.stopped is None
+            and self.durability.healthy
+            and digests.reason() is None
+            and not self.changes.awaits_vote,
             reasons=tuple(self._reasons()),
             peers=tuple(
                 PeerStatus(
@@ -119,7 +122,35 @@ class Readiness:
             verified_index=digests.verified_index,
             differing=tuple(sorted(digests.differing)),
             lease_clock_age_ms=int((self.clock() - self.state.clock_moved_at) * 1000),
+            cluster_id=self.admission.identities.cluster_id.hex(),
+            warnings=tuple(self._warnings()),
         )
+
+    def _foreign_members(self) -> list[str]:
+        return sorted({*self.admission.identities.foreign_members(), *self.admission.foreign})
+
+    def _outnumbered(self) -> str | None:
+        foreign = [peer for peer in self._foreign_members() if peer in self.core.voters]
+        if len(foreign) < self.core.quorum:
+            return None
+        return (
+            f"data_dir belongs to another cluster than {', '.join(foreign)}. If theirs is the one to keep, add this"
+            f" node there unless it is listed (artemis member add), {REJOIN_ADVICE}"
+        )
+
+    def start_refusal(self) -> str | None:
+        """Why this node cannot finish its start: it has not reached its cluster, and another one has replaced it."""
+        has_started = self._caught_up or self.core.leader_id is not None
+        return None if has_started or not self.admission.done else self._outnumbered()
+
+    def _warnings(self) -> Iterator[str]:
+        for node_id in self.admission.identities.lone_bootstrappers():
+            yield (
+                f"{node_id} would bootstrap a new, empty cluster if it lost its data, because its peers setting names"
+                " only itself: restart it with bootstrap = false (--no-bootstrap)"
+            )
+        for node_id in self._foreign_members():
+            yield f"the node at the address of {node_id} belongs to another cluster, and is rejected"
 
     def _reasons(self) -> Iterator[str]:
         core = self.core
@@ -138,6 +169,10 @@ class Readiness:
             yield "catching up: has not applied all committed entries yet"
         if core.leader_id is None or not core.elections.hears_leader:
             yield NO_LEADER
+            if (outnumbered := self._outnumbered()) is not None:
+                yield outnumbered
+        elif self.changes.awaits_vote:
+            yield "rejoining: waiting to be promoted from learner to voter"
         age_us = core.age_us()
         if age_us > BEHIND_SECONDS * 1_000_000:
             age = "of unknown age" if age_us >= UNKNOWN_US else f"up to {age_us // 1000} ms old"

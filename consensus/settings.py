@@ -42,6 +42,18 @@ class Timing:
             )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartPolicy:
+    """What a node may do if it starts without data (``admission``)."""
+
+    bootstrap: bool = True
+    """Bootstrap a new cluster if all peers are empty too."""
+    auto_rejoin: bool = False
+    """Rejoin if a running cluster knows this node with other data."""
+    rejoin: bool = False
+    """The operator confirms that the data is lost: rejoin, and never bootstrap."""
+
+
 ENTRY_OVERHEAD_BYTES = 1024
 """Upper bound for the size of an entry without its proposals."""
 

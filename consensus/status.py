@@ -14,6 +14,9 @@ UNKNOWN_US = 2**53
 UNKNOWN_MS = UNKNOWN_US // 1000
 """An unknown age, in milliseconds. Larger than any limit that a client may set."""
 
+BEHIND_SECONDS = 5
+"""A node whose state may be older than this is not ready, and refuses writes."""
+
 NO_LEADER = "no leader"
 """One of ``NodeStatus.reasons``."""
 
@@ -45,6 +48,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     connected: bool
     behind: int | None
     """On the leader: how many entries it lacks. None on other nodes, and before its first acknowledgement."""
+    incarnation: int = 0
+    """How many earlier members had this name."""
 
 
 class MemberList(msgspec.Struct, frozen=True):
@@ -84,6 +89,10 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """The last entry at which this node's state agreed with a majority."""
     differing: tuple[str, ...] = ()
     """Members whose state differs from that of a majority."""
+    cluster_id: str = ""
+    """In hexadecimal. Empty until the cluster has one."""
+    warnings: tuple[str, ...] = ()
+    """Problems that need an operator, and do not keep this node from serving."""
 
 
 DURATION_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)

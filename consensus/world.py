@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
+from artemis.consensus.credentials import Credentials
 from artemis.consensus.members import Address, Roster
 from artemis.consensus.messages import Message
 
@@ -54,6 +55,12 @@ class LinkEvents(Protocol):
     def on_removed(self, peer: str) -> None:
         """``peer`` has proven who it is, and says that this node was removed from the cluster."""
 
+    def on_credentials(self, peer: str, credentials: Credentials) -> None:
+        """A new connection from ``peer`` has presented these credentials. Its messages follow."""
+
+    def on_foreign(self, peer: str) -> None:
+        """The address of ``peer`` leads to a node of another cluster, so there is no link."""
+
 
 class Links(Protocol):
     """Authenticated, ordered message links to the other members, one per direction.
@@ -70,6 +77,12 @@ class Links(Protocol):
 
     def send(self, peer: str, message: Message) -> None:
         """Send without blocking. The message is dropped if the link is down."""
+
+    def listener(self, peer: str) -> Credentials:
+        """The credentials presented by the node that this node's link to ``peer`` leads to. ``LEGACY`` if none."""
+
+    def disconnect(self, peer: str) -> None:
+        """Close the connections to and from ``peer``, so that new handshakes decide whether they return."""
 
     def close(self) -> None:
         """Close all links. No callback follows."""

@@ -70,7 +70,17 @@ def _add(node_id: str, address: str, more: str = "") -> None:
     peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
     start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {more}".rstrip()
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
-    show({**found, "start": start}, [start])
+    warnings = _bootstrap_warnings()
+    show({**found, "start": start, "warnings": warnings}, [start])
+    for warning in warnings:
+        hint(f"warning: {warning}")
+
+
+def _bootstrap_warnings() -> list[str]:
+    try:
+        return [warning for warning in read("status/report")["warnings"] if "--no-bootstrap" in warning]
+    except ArtemisError:
+        return []  # the member is added, so the command has not failed
 
 
 @member.command()
@@ -86,7 +96,7 @@ def promote(node_id: str) -> None:
 @member.command()
 @click.argument("node_id", metavar="ID")
 def remove(node_id: str) -> None:
-    """Remove the member ID. It stops when it hears of it, and its ID cannot be used again.
+    """Remove the member ID. It stops when it hears of it. The ID can be added again, with an empty data directory.
 
     Example: artemis member remove n2
     """
@@ -122,13 +132,18 @@ def _check_replacement(old: str, new: str, address: str) -> None:
     except ValueError as exc:
         raise InvalidInput("address", str(exc)) from exc
     found = read("status/report")
-    if new in (old, *found["removed"]):
-        raise InvalidInput("NEW_ID", f"{new} cannot be used again; take another id")
+    if new in (old, *found["removed"]) and not found.get("cluster_id"):
+        rule = "can be used again once all members run version 0.3.0 or later; until then take another id"
+        raise InvalidInput("NEW_ID", f"{new} {rule}")
     for each in found["members"]:
         name, there = each["node_id"], each.get("address")
         if name == old:
             if each["connected"]:
-                raise Failure(f"{old} runs: add {new} first, and remove {old} when {new} has its vote")
+                raise Failure(
+                    f"{old} runs: add {new} first, and remove {old} when {new} has its vote"
+                    if new != old
+                    else f"{old} runs: stop it first"
+                )
         elif (name == new) != (there == wanted):  # both: the command is repeated
             raise InvalidInput("NEW_ID" if name == new else "address", f"{name} is a member already, at {there}")
 

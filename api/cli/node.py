@@ -64,8 +64,8 @@ def _options() -> list[click.Parameter]:
 
 def _run(config_file: str | None, rejoin: bool, **flags: str | bool | None) -> int:
     live = LiveSettings(lambda: read(flags, os.environ, config_file))
-    if rejoin and len(live.config.peers) == 1:
-        raise ConfigError("--rejoin: a cluster of one node has no other member to copy the state from")
+    if rejoin and live.config.raft_listen is None:
+        raise ConfigError("--rejoin: without peers and raft_listen, there is no other member to copy the state from")
     return run_node(live, rejoin=rejoin)
 
 

@@ -56,7 +56,8 @@ def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
         about,
         [
             f"recovered {data_dir}: revision {about['revision']}, digest {about['digest']}",
-            f"Start {config.node_id} with --peers {config.node_id}={address}, and add the others: artemis member add",
+            f"Start {config.node_id} with --peers {config.node_id}={address} --no-bootstrap.",
+            "Then add the others: artemis member add",
         ],
     )
 

@@ -46,17 +46,23 @@ def status() -> int:
                 raise error
         reasons = "; ".join(f"{url}: {_reason(error)}" for url, error in errors.items())
         raise Failure(f"no member answers: {reasons}", EXIT_UNAVAILABLE)
+    cluster_id = next((report["cluster_id"] for report in reports.values() if "cluster_id" in report), None)
+    foreign = _take_foreign(reports, cluster_id)
     newest = max(reports.values(), key=lambda report: (report["term"], report["committed_index"]))
     members = [*newest["members"]]
     others = [member["url"] for member in members if member["node_id"] not in reports and member["url"] not in errors]
     more, failed = reports_of(filter(None, others))
+    foreign |= _take_foreign(more, cluster_id)
     reports, errors = reports | more, errors | failed
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
-    problems = [problem for member in members for problem in _problems(member, reports, errors)]
+    problems = [f"the node that answers as {name} belongs to another cluster" for name in sorted(foreign)]
+    ours = [member for member in members if member["node_id"] not in foreign]
+    problems += [problem for member in ours for problem in _problems(member, reports, errors)]
     refusing = [each for each in members if each["node_id"] not in reports and _forbids(errors.get(each["url"]))]
     health = "degraded" if len(problems) > len(refusing) else "unknown" if refusing else "healthy"
     found = {
         "health": "down" if leader_id is None else health,
+        "cluster_id": cluster_id,
         "leader_id": leader_id,
         "problems": problems,
         "warnings": [f"{name}: {text}" for name, report in reports.items() for text in report["warnings"]],
@@ -64,6 +70,16 @@ def status() -> int:
     }
     show(found, _lines(found, newest))
     return EXIT_NO if leader_id is None or health == "degraded" else EXIT_FORBIDDEN if refusing else 0
+
+
+def _take_foreign(reports: dict[str, Report], cluster_id: str | None) -> set[str]:
+    """Remove the reports of other clusters, whose terms and members say nothing about this one. Returns their names."""
+    foreign = {name for name, report in reports.items() if report.get("cluster_id", cluster_id) != cluster_id}
+    if cluster_id is None:
+        return set()
+    for name in foreign:
+        del reports[name]
+    return foreign
 
 
 def _reason(error: ArtemisError) -> str:

@@ -301,6 +301,13 @@ class Config(Struct, frozen=True, kw_only=True):
     read_replica: Annotated[
         bool, "Never ask for a vote, if this member is added to a cluster. It answers look-ups, and passes writes on."
     ] = False
+    bootstrap: Annotated[
+        bool,
+        "Bootstrap a new cluster if this node and all its peers are empty. If false, wait for an existing one.",
+    ] = True
+    auto_rejoin: Annotated[
+        bool, "Rejoin as a learner if this node is empty and the cluster knows it with other data. Safe on all members."
+    ] = False
     data_dir: Annotated[File, "Directory of the log and the snapshots."]
     cluster_name: Annotated[Name, "Name of the cluster. Members of other clusters are refused."] = "artemis"
     secret_file: Annotated[

@@ -125,7 +125,7 @@ def _flat(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
 
 def _similar(name: str, known: list[str]) -> str:
     if name.lower().removeprefix("artemis_") == "rejoin":
-        return "; --rejoin is a flag only, for one start"
+        return "; --rejoin is a flag only, for one start; the setting is auto_rejoin"
     close = difflib.get_close_matches(name, known, n=1)
     return f"; did you mean {close[0]}?" if close else "; artemis-node --help lists all"
 

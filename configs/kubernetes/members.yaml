@@ -41,6 +41,7 @@ spec:
                 artemis-0=artemis-0.artemis-members:9080,
                 artemis-1=artemis-1.artemis-members:9080,
                 artemis-2=artemis-2.artemis-members:9080
+            - {name: ARTEMIS_AUTO_REJOIN, value: "true"}  # a pod that returns with an empty volume takes the state again
             - {name: ARTEMIS_RAFT_LISTEN, value: "0.0.0.0:9080"}
             - {name: ARTEMIS_ADVERTISE, value: "http://$(ARTEMIS_NODE_ID).artemis-members.$(NAMESPACE).svc:8080"}
             - {name: ARTEMIS_SECRET_FILE, value: /etc/artemis/secret}

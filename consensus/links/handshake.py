@@ -5,9 +5,13 @@
     dialer   -> HELLO      magic, version, mode, founders' digest, dialer nonce, cluster, dialer id, listener id
     listener -> CHALLENGE  listener nonce                     | REFUSED reason, or the connection just closes
     dialer   -> PROOF      MAC("dialer", transcript)
-    listener -> ACCEPTED   MAC("listener", transcript)        | REFUSED reason | REMOVED MAC("removed", transcript)
+    listener -> ACCEPTED   MAC("listener", transcript)        | REFUSED reason | REMOVED or FOREIGN, each with a MAC
 
-The transcript is HELLO and CHALLENGE as sent. So each proof covers the cluster, both ids, the direction, and two new
+A dialer that supports credentials marks its nonce. The listener then appends its credentials to CHALLENGE, and the
+dialer sends its own before PROOF. Versions up to 0.2.0 ignore the mark. Each end rejects the other if it is foreign or
+removed (``credentials``). That check comes first, so nothing that a foreign node says can stop or displace a member.
+
+The transcript is everything sent before PROOF. So each proof covers the cluster, both ids, the direction, and two new
 nonces, and a recorded handshake is useless. The MAC is HMAC-SHA256 with the shared secret. It also derives the key for
 the frames: one key per connection, and so per direction. The dialer proves itself first, so that a stranger gets no MAC
 from which to guess the secret.
@@ -31,9 +35,12 @@ import hmac
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from artemis.consensus.members import Stage
+from msgspec.structs import astuple
+
+from artemis.consensus.credentials import LEGACY, Credentials, rejection
+from artemis.consensus.members import Roster
 from artemis.errors import InvalidInput
 
 FORMAT_VERSION = 1
@@ -44,6 +51,8 @@ GROWN = b"GROW"
 PROCESS_MARK = b"PROC"
 PROCESS_BYTES = 12
 """The first bytes of a nonce are the same for all handshakes of one process, and begin with ``PROCESS_MARK``."""
+CREDENTIALS_MARK = b"CRED"
+"""Follows the process in the nonce of a dialer that supports credentials."""
 NAME_BYTES_MAX = 255
 SECRET_BYTES_MIN = 16
 """A shorter secret could be guessed offline from one recorded handshake."""
@@ -52,10 +61,21 @@ _PREFIX = struct.Struct(">8sHH")
 _BODY = struct.Struct(">B32s32s")
 _BODY_BYTES_MAX = _BODY.size + 3 * (1 + NAME_BYTES_MAX)
 _PROOF_BYTES = 32
+_CREDENTIALS = struct.Struct(">16s?16s?I16sI?")
+"""The fields of ``Credentials`` in their order. An empty id is sent as zeros."""
 HELLO_BYTES_MAX = _PREFIX.size + _BODY_BYTES_MAX
 
-_CHALLENGE, _ACCEPTED, _REFUSED, _REMOVED = 0, 1, 2, 3
-_REPLY_BYTES = {_CHALLENGE: 1 + NONCE_BYTES, _ACCEPTED: 1 + _PROOF_BYTES, _REFUSED: 2, _REMOVED: 1 + _PROOF_BYTES}
+_CHALLENGE, _ACCEPTED, _REFUSED, _REMOVED, _IDENTIFIED_CHALLENGE, _FOREIGN = range(6)
+_REPLY_BYTES = {
+    _CHALLENGE: 1 + NONCE_BYTES,
+    _ACCEPTED: 1 + _PROOF_BYTES,
+    _REFUSED: 2,
+    _REMOVED: 1 + _PROOF_BYTES,
+    _FOREIGN: 1 + _PROOF_BYTES,
+    _IDENTIFIED_CHALLENGE: 1 + NONCE_BYTES + _CREDENTIALS.size,
+}
+_LABELS = {_ACCEPTED: b"listener", _REMOVED: b"removed", _FOREIGN: b"foreign"}
+"""The label in the MAC of each authenticated reply."""
 
 
 class Reason(IntEnum):
@@ -74,6 +94,7 @@ class Reason(IntEnum):
     CERTIFICATE = 10
     PLAIN = 11
     REMOVED = 12
+    FOREIGN = 13
 
 
 _EXPLANATIONS = {
@@ -90,6 +111,7 @@ _EXPLANATIONS = {
     Reason.CERTIFICATE: "the certificate does not name the node id",
     Reason.PLAIN: "the dialed node accepts links with TLS only",
     Reason.REMOVED: "the dialing node was removed from the cluster",
+    Reason.FOREIGN: "the two nodes belong to different clusters with the same name",
 }
 
 
@@ -121,7 +143,7 @@ class Running(NamedTuple):
 class Identity:
     """The configuration that both ends compare: cluster, node id, founders and shared secret."""
 
-    __slots__ = ("_founders_digest", "_state", "accepted", "certified", "cluster", "members", "node_id", "removed")
+    __slots__ = ("_founders_digest", "_state", "accepted", "certified", "cluster", "credentials", "members", "node_id")
 
     def __init__(self, *, node_id: str, cluster: str, members: Iterable[str], secret: bytes | None) -> None:
         self.node_id = node_id
@@ -133,17 +155,28 @@ class Identity:
         if node_id not in self.members:
             raise InvalidInput("node_id", f"{node_id!r} must be one of the members {', '.join(self.members)}")
         self.use(() if secret is None else (secret,))
-        self.follow(self.members, "founded", frozenset())
-        self.certified = frozenset(self.members)
-        """The names that count in a dialer's certificate. Those of removed members too: they must hear of it."""
+        self.follow(Roster({}, frozenset(self.members), "founded"))
 
-    def follow(self, founders: Iterable[str], state: Stage, removed: frozenset[str]) -> None:
-        """The members have changed. See ``members.Roster``."""
-        self.members = tuple(sorted(founders))
+    def follow(self, roster: Roster) -> None:
+        """Apply a change of the members."""
+        self.members = tuple(sorted(roster.founders))
         # Only ids, because nodes may use different addresses for the same member.
         self._founders_digest = hashlib.sha256(b"".join(map(_packed, self.members))).digest()
-        self._state = state
-        self.removed = removed
+        self._state = roster.state
+        self.credentials = roster.credentials
+        self.certified = roster.founders.union(roster.peers, roster.named, roster.removed)
+        """The names that count in a dialer's certificate."""
+
+    def check(self, dialer: str, digest: bytes, theirs: Credentials) -> Reason | None:
+        """Return why ``dialer`` does not belong to this cluster, or None."""
+        rejected = None if self.credentials is None else rejection(self.credentials(dialer), theirs)
+        if rejected == "foreign":
+            return Reason.FOREIGN
+        if not self.accepts(digest):
+            return Reason.MEMBERS
+        if not self.knows(dialer, digest):
+            return Reason.DIALER_ID
+        return None if rejected is None else Reason.REMOVED
 
     @property
     def digest(self) -> bytes:
@@ -194,12 +227,15 @@ class ListenerHandshake:
         """The key for frames, or None without a secret."""
         self.names: frozenset[str] | None = None
         """The names in the dialer's certificate, if it has one. Set it before the first ``receive``."""
+        self.credentials = LEGACY
+        """The dialer's credentials after a successful handshake."""
         self._identity = identity
         self._nonce = nonce
         self._running = running
         self._received = b""
         self._transcript = b""
-        self._dialer = ""
+        self._hello = _Hello("", b"", b"")
+        self._identified = False
 
     @property
     def introduced(self) -> bool:
@@ -227,33 +263,59 @@ class ListenerHandshake:
             raise HandshakeRefused(Reason.MALFORMED, "hello of a wrong length")
         if len(received) < end:
             return b""
-        self._dialer, process = _checked_dialer(received[_PREFIX.size :], self._identity)
-        _check_certificate(self._dialer, self.names and self.names & self._identity.certified)
-        running = self._running(self._dialer)
-        if running is not None and process is not None and process != running.process:
-            raise refusal(Reason.SECOND_PROCESS, f"{self._dialer!r} runs at {running.address}")
-        challenge = bytes([_CHALLENGE]) + self._nonce
+        self._hello = hello = _checked_hello(received[_PREFIX.size :], self._identity)
+        own = self._identity.credentials
+        if own is not None and hello.nonce[PROCESS_BYTES:].startswith(CREDENTIALS_MARK):
+            self._identified = True
+            challenge = bytes([_IDENTIFIED_CHALLENGE]) + self._nonce + _packed_credentials(own(hello.dialer))
+        else:
+            self._check_dialer()
+            challenge = bytes([_CHALLENGE]) + self._nonce
+        _check_certificate(hello.dialer, self.names and self.names & self._identity.certified)
         self._transcript = received + challenge
         self._received = b""
         return challenge
 
+    def _check_dialer(self) -> Reason | None:
+        """Refuse a dialer that is no member. A reason that may stop the dialer is returned, to be sent with a MAC."""
+        dialer, process = self._hello.dialer, process_of(self._hello.nonce)
+        reason = self._identity.check(dialer, self._hello.digest, self.credentials)
+        if reason is Reason.FOREIGN and not self._identified:
+            raise HandshakeRefused(reason, f"{dialer!r} dialed; {_LEGACY_HINT}", reply=refusal(Reason.VERSION).reply)
+        if reason is Reason.MEMBERS:
+            raise refusal(reason, f"{dialer!r} dialed; this node's are {', '.join(self._identity.members)}")
+        if reason in (Reason.REMOVED, Reason.FOREIGN):
+            return reason
+        if reason is not None:
+            raise refusal(reason, f"{dialer!r}")
+        running = self._running(dialer)
+        if running is not None and process is not None and process != running.process:
+            raise refusal(Reason.SECOND_PROCESS, f"{dialer!r} runs at {running.address}")
+        return None
+
     def _receive_proof(self) -> bytes:
+        size = _CREDENTIALS.size if self._identified else 0
         # The dialer sends no frame before it gets ACCEPTED, so additional bytes are an error.
-        if self.peer is not None or len(self._received) > _PROOF_BYTES:
+        if self.peer is not None or len(self._received) > size + _PROOF_BYTES:
             raise HandshakeRefused(Reason.MALFORMED, "bytes after the proof")
-        if len(self._received) < _PROOF_BYTES:
+        if len(self._received) < size + _PROOF_BYTES:
             return b""
+        credentials, proof = self._received[:size], self._received[size:]
+        transcript = self._transcript + credentials
         for secret in self._identity.accepted:
-            if hmac.compare_digest(self._received, _mac(secret, b"dialer", self._transcript)):
+            if hmac.compare_digest(proof, _mac(secret, b"dialer", transcript)):
                 break
         else:
             raise refusal(Reason.PROOF)
-        if self._dialer in self._identity.removed:
-            proof = _mac(secret, b"removed", self._transcript)
-            raise HandshakeRefused(Reason.REMOVED, self._dialer, reply=bytes([_REMOVED]) + proof)
-        self.peer = self._dialer
-        self.frame_key = None if secret is None else _mac(secret, b"frames", self._transcript)
-        return bytes([_ACCEPTED]) + _mac(secret, b"listener", self._transcript)
+        if credentials:
+            self.credentials = _unpacked_credentials(credentials)
+        if (reason := self._check_dialer()) is not None:
+            kind = _REMOVED if reason is Reason.REMOVED else _FOREIGN
+            reply = bytes([kind]) + _mac(secret, _LABELS[kind], transcript)
+            raise HandshakeRefused(reason, self._hello.dialer, reply=reply)
+        self.peer = self._hello.dialer
+        self.frame_key = None if secret is None else _mac(secret, b"frames", transcript)
+        return bytes([_ACCEPTED]) + _mac(secret, b"listener", transcript)
 
 
 class DialerHandshake:
@@ -263,14 +325,20 @@ class DialerHandshake:
         self.done = False
         self.removed = False
         """True if the listener has proven who it is, and that the cluster removed this node."""
+        self.foreign = False
+        """True if the listener has proven who it is, and that it belongs to another cluster."""
         self.frame_key: bytes | None = None
         """The key for frames, or None without a secret."""
         self.process: bytes | None = None
         """The listening process, if it says so."""
         self.names: frozenset[str] | None = None
         """The names in the listener's certificate, if it has one. Set it before the first ``receive``."""
+        self.credentials = LEGACY
+        """The listener's credentials."""
         self._identity = identity
         self._listener = listener
+        if identity.credentials is not None:
+            nonce = nonce[:PROCESS_BYTES] + CREDENTIALS_MARK + nonce[PROCESS_BYTES + len(CREDENTIALS_MARK) :]
         self._hello = _hello(identity, listener, nonce)
         self._received = b""
         self._transcript = b""
@@ -286,29 +354,71 @@ class DialerHandshake:
         if not received:
             return b""
         kind = received[0]
-        expected = (_ACCEPTED, _REMOVED) if self._transcript else (_CHALLENGE,)
+        expected = tuple(_LABELS) if self._transcript else (_CHALLENGE, _IDENTIFIED_CHALLENGE)
         if self.done or kind not in (*expected, _REFUSED) or len(received) > _REPLY_BYTES[kind]:
             raise HandshakeRefused(Reason.MALFORMED, "not the answer of a listener")
         if len(received) < _REPLY_BYTES[kind]:
             return b""
         self._received = b""
         if kind == _REFUSED:
+            if received[1] == Reason.SECOND_PROCESS:
+                self._check_listener()
             raise _refused_by_peer(received[1])
+        if not self._transcript:
+            return self._answer_challenge(received)
         secret = self._identity.secret
-        if kind == _CHALLENGE:
-            self._transcript = self._hello + received
-            _check_certificate(self._listener, self.names)
-            self.process = process_of(received[1:])
-            return _mac(secret, b"dialer", self._transcript)
-        label = b"listener" if kind == _ACCEPTED else b"removed"
-        if not hmac.compare_digest(received[1:], _mac(secret, label, self._transcript)):
+        if not hmac.compare_digest(received[1:], _mac(secret, _LABELS[kind], self._transcript)):
             raise HandshakeRefused(Reason.PROOF)
+        if kind == _FOREIGN:
+            self.foreign = True
+            raise HandshakeRefused(Reason.FOREIGN, by_peer=True)
+        self._check_listener()
         if kind == _REMOVED:
             self.removed = True
             raise HandshakeRefused(Reason.REMOVED, by_peer=True)
         self.frame_key = None if secret is None else _mac(secret, b"frames", self._transcript)
         self.done = True
         return b""
+
+    def _answer_challenge(self, challenge: bytes) -> bytes:
+        _check_certificate(self._listener, self.names)
+        self.process = process_of(challenge[1:])
+        own = b""
+        if challenge[0] == _IDENTIFIED_CHALLENGE and self._identity.credentials is not None:
+            self.credentials = _unpacked_credentials(challenge[1 + NONCE_BYTES :])
+            own = _packed_credentials(self._identity.credentials(self._listener))
+        else:
+            self._check_listener()  # a legacy listener cannot reject this node, and would drop its real member for it
+        self._transcript = self._hello + challenge + own
+        return own + _mac(self._identity.secret, b"dialer", self._transcript)
+
+    def _check_listener(self) -> None:
+        own = self._identity.credentials
+        rejected = None if own is None else rejection(own(self._listener), self.credentials)
+        if rejected == "foreign":
+            raise HandshakeRefused(Reason.FOREIGN, _LEGACY_HINT if self.credentials is LEGACY else "")
+        if rejected == "removed":
+            raise HandshakeRefused(Reason.LISTENER_ID, f"a removed incarnation of {self._listener!r} listens there")
+
+
+class _Hello(NamedTuple):
+    """The unauthenticated claims of a dialer."""
+
+    dialer: str
+    digest: bytes
+    nonce: bytes
+
+
+_LEGACY_HINT = "or one runs version 0.2.0 or older, which cannot read the log of the other"
+
+
+def _packed_credentials(credentials: Credentials) -> bytes:
+    return _CREDENTIALS.pack(*astuple(credentials))
+
+
+def _unpacked_credentials(data: bytes) -> Credentials:
+    values: list[Any] = [b"" if value == bytes(16) else value for value in _CREDENTIALS.unpack(data)]
+    return Credentials(*values)
 
 
 def _mac(secret: bytes | None, label: bytes, transcript: bytes) -> bytes:
@@ -328,8 +438,8 @@ def _hello(identity: Identity, listener: str, nonce: bytes) -> bytes:
     return _PREFIX.pack(MAGIC, FORMAT_VERSION, len(body)) + body
 
 
-def _checked_dialer(body: bytes, identity: Identity) -> tuple[str, bytes | None]:
-    """Check a hello, and return the dialer's id and process. They are not authenticated yet."""
+def _checked_hello(body: bytes, identity: Identity) -> _Hello:
+    """Parse a hello, and check the parts that do not depend on the members."""
     if len(body) < _BODY.size:
         raise HandshakeRefused(Reason.MALFORMED, "hello too short")
     mode, digest, nonce = _BODY.unpack_from(body)
@@ -338,13 +448,11 @@ def _checked_dialer(body: bytes, identity: Identity) -> tuple[str, bytes | None]
         raise refusal(Reason.CLUSTER, f"theirs {cluster!r}, ours {identity.cluster!r}")
     if mode != identity.mode:
         raise refusal(Reason.SECRET_UNEXPECTED if identity.secret is None else Reason.SECRET_REQUIRED)
-    if not identity.accepts(digest):
-        raise refusal(Reason.MEMBERS, f"{dialer!r} dialed; this node's are {', '.join(identity.members)}")
     if listener != identity.node_id:
         raise refusal(Reason.LISTENER_ID, f"{dialer!r} dialed {listener!r}, this is {identity.node_id!r}")
-    if not identity.knows(dialer, digest) or dialer == identity.node_id:
+    if dialer == identity.node_id:
         raise refusal(Reason.DIALER_ID, f"{dialer!r}")
-    return dialer, process_of(nonce)
+    return _Hello(dialer, digest, nonce)
 
 
 def _unpacked_names(data: bytes) -> tuple[str, str, str]:

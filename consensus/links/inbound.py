@@ -106,6 +106,7 @@ class InboundConnection(asyncio.BufferedProtocol):
             self.peer = self._handshake.peer
             self._reader = FrameReader(self._handshake.frame_key)
             self._links.proven(self)
+            self._events.on_credentials(self.peer, self._handshake.credentials)
 
     def check_certificate(self) -> None:
         """Refuse one that names no member, such as that of a client, before anything else is read."""
@@ -278,10 +279,10 @@ class InboundLinks:
         self._gone.set()
 
     def drop(self, peer: str) -> None:
-        """``peer`` was removed from the cluster. It connects again, and is told so."""
+        """Close the connection from ``peer``. It connects again, and the handshake tells it why it is rejected."""
         connection = self.of_peer.get(peer)
         if connection is not None:
-            self.refused(connection, "removed", f"{peer} was removed from the cluster")
+            self.refused(connection, "removed", f"{peer} is not a member of this cluster")
             connection.close()
 
     def sweep(self, now: float) -> None:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import cast
 
 from artemis.consensus import world
+from artemis.consensus.credentials import LEGACY, Credentials
 from artemis.consensus.links.frames import FRAME_BYTES_MAX, FrameWriter
 from artemis.consensus.links.handshake import DialerHandshake, HandshakeRefused, Running
 from artemis.consensus.links.settings import LinkContext, LinkSettings, set_socket_options
@@ -52,6 +53,11 @@ class OutboundConnection(asyncio.BufferedProtocol):
         """The process at the other end, while the connection is up."""
         return self._handshake.process if self.up else None
 
+    @property
+    def credentials(self) -> Credentials:
+        """The credentials that the listener presented, while the connection is up."""
+        return self._handshake.credentials if self.up else LEGACY
+
     # Called by the event loop.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -84,6 +90,8 @@ class OutboundConnection(asyncio.BufferedProtocol):
         except HandshakeRefused as refused:
             if self._handshake.removed:
                 self._link.on_removed()
+            elif self._handshake.foreign:
+                self._link.on_foreign()
             said = "the peer refused: " if refused.by_peer else ""
             self.abort(refused.reason.name.lower(), f"{said}{refused}")
             return
@@ -248,6 +256,11 @@ class PeerLink:
         """The peer has proven who it is, and says that this node is no member any more."""
         if not self._closed:
             self._context.events.on_removed(self.peer)
+
+    def on_foreign(self) -> None:
+        """The address leads to a node of another cluster."""
+        if not self._closed:
+            self._context.events.on_foreign(self.peer)
 
     def _on_lost(self, reason: str, text: str) -> None:
         """Count and log a failed attempt or an ended connection."""

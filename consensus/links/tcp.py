@@ -16,8 +16,10 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 
 from artemis.consensus import messages, world
+from artemis.consensus.credentials import LEGACY, Credentials
 from artemis.consensus.links.acceptor import Acceptor
 from artemis.consensus.links.handshake import (
+    HELLO_BYTES_MAX,
     NONCE_BYTES,
     PROCESS_BYTES,
     PROCESS_MARK,
@@ -121,8 +123,10 @@ class TcpLinks:
             async with asyncio.timeout(self.settings.first_answer_s):
                 tcp, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, *self._addresses[peer])
                 try:
-                    (protocol if isinstance(protocol, TlsConnection) else tcp).write(handshake.hello())
-                    handshake.receive(await reader.read(NONCE_BYTES + 1))
+                    writer = protocol if isinstance(protocol, TlsConnection) else tcp
+                    writer.write(handshake.hello())
+                    while not handshake.done and (data := await reader.read(HELLO_BYTES_MAX)):
+                        writer.write(handshake.receive(data))
                 finally:
                     tcp.abort()
         except HandshakeRefused as refused:
@@ -155,8 +159,7 @@ class TcpLinks:
 
     def follow(self, roster: Roster) -> None:
         """See ``world.Links``. An address that cannot be used gets no link: the log must not stop this node."""
-        self._identity.follow(roster.founders, roster.state, roster.removed)
-        self._identity.certified = roster.founders.union(roster.peers, roster.named, roster.removed)
+        self._identity.follow(roster)
         before = self._addresses
         self._addresses = {peer: address for peer, address in roster.peers.items() if _fault(address) is None}
         if self._context is None or self._inbound is None or self._closed:
@@ -168,7 +171,18 @@ class TcpLinks:
         for peer, address in self._addresses.items():
             if peer not in self._links:
                 self._connect(self._context, peer, address)
-        for peer in roster.removed:
+
+    def listener(self, peer: str) -> Credentials:
+        """See ``world.Links``."""
+        link = self._links.get(peer)
+        return LEGACY if link is None or link.connection is None else link.connection.credentials
+
+    def disconnect(self, peer: str) -> None:
+        """See ``world.Links``."""
+        link = self._links.get(peer)
+        if link is not None and link.connection is not None:
+            link.connection.abort("closed", f"{peer} is not a member of this cluster")
+        if self._inbound is not None:
             self._inbound.drop(peer)
 
     def _connect(self, context: LinkContext, peer: str, address: tuple[str, int]) -> None:

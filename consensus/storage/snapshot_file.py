@@ -74,7 +74,7 @@ class Sealer:
 
     def __init__(self, header: SnapshotHeader) -> None:
         values = (header.cluster, header.index, header.term, header.previous, header.last)
-        fields = _encoder.encode(values if header.members is None else (*values, header.members))
+        fields = _encoder.encode(values if header.members is None else (*values, header.members.stored_form()))
         self.start: Final = _START.pack(_MAGIC, FORMAT_VERSION, len(fields)) + fields
         self._hash = hashlib.sha256(self.start)
         self._state_bytes = 0

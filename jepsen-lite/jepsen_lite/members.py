@@ -16,7 +16,7 @@ def come_or_go(cluster: Cluster) -> tuple[str, str]:
     """
     guests = [node for node in cluster.running() if node not in cluster.founders]
     if not guests or len(cluster.ids) < GROWN:
-        node = f"n{1 + len(list(cluster.directory.glob('n*.log')))}"  # an id is never used again
+        node = f"n{1 + len(list(cluster.directory.glob('n*.log')))}"  # each id has its own directory
         cluster.add(node)
         address = f"{HOST}:{cluster.raft_ports(cluster.founders[0])[node]}"
         cluster.manage(CHANGE, {"id": node, "change": "add", "address": address})

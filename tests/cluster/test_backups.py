@@ -97,4 +97,4 @@ async def test_a_loaded_cluster_begins_again_on_other_machines(
         shutil.copytree(former.data_dir("n3"), cluster.data_dir("n3"))
         cluster.restart("n3")
         assert cluster.nodes["n3"].wait(30) == 70
-        assert "older copy" in cluster.nodes["n3"].log_tail()
+        assert "data_dir belongs to another cluster" in cluster.nodes["n3"].log_tail()

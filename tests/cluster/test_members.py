@@ -121,7 +121,7 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
         cluster.kill(dead)
         until(lambda: not members()[dead]["connected"])
         free, taken = members()[dead]["address"], members()[other]["address"]
-        for wrong in (("n4", HOST), ("n4", taken), ("n/4", free), (dead, free), (other, free)):
+        for wrong in (("n4", HOST), ("n4", taken), ("n/4", free), (other, free)):
             assert (tools.main(["member", "replace", dead, *wrong, *options]), dead in members()) == (2, True), wrong
         right = ["member", "replace", dead, "n4", free, *options]
         with monkeypatch.context() as patch:

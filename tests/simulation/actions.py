@@ -18,6 +18,7 @@ from functools import partial
 from typing import TypeAlias
 
 from tests.simulation.cluster import Cluster, Machine
+from tests.simulation.foreign import ForeignNodes
 
 Value: TypeAlias = "str | int | float | bool | list[str] | None"
 Args: TypeAlias = Mapping[str, Value]
@@ -39,6 +40,7 @@ class Actions:
         self.log: list[Done] = []
         self._cluster = cluster
         self._world = cluster.world
+        self._foreign = ForeignNodes(cluster)
         self._replaced: set[str] = set()
         self._verbs: dict[str, Callable[[_Arguments], None]] = {
             "cut": self._cut,
@@ -60,6 +62,7 @@ class Actions:
             "disk-fail": lambda args: cluster.fail_disk(args.node(), args.text("operation")),
             "add-member": self._add_member,
             "remove-member": self._remove_member,
+            "foreign-node": self._foreign_node,
             "snapshot": lambda args: cluster.take_snapshot(args.node()),
             "clock-rate": self._clock_rate,
         }
@@ -120,7 +123,7 @@ class Actions:
         )
 
     def _replace_disk(self, args: _Arguments) -> None:
-        """The machine burns; its operator starts it with an empty disk and ``--rejoin``, if the atlas allows it."""
+        """The machine burns; its operator starts it with an empty disk and lets it rejoin, if the atlas allows it."""
         name = args.node()
         cluster = self._cluster
         minority = (len(cluster.members) - 1) // 2
@@ -128,7 +131,9 @@ class Actions:
             return
         self._replaced.add(name)
         cluster.power_cut(name)
-        cluster.replace_disk(name, rejoin=True)
+        machine = cluster.machines[name]
+        machine.auto_rejoin = bool(machine.lives % 2)
+        cluster.replace_disk(name, rejoin=not machine.auto_rejoin)
 
     def _restore_copy(self, args: _Arguments) -> None:
         """The machine is set back to its copy, if the atlas allows it. Its operator does not know what that means."""
@@ -143,12 +148,24 @@ class Actions:
             cluster.restore_copy(name)
 
     def _add_member(self, args: _Arguments) -> None:
-        """A new machine joins. ``node``: its name, which nobody has had."""
+        """A new machine joins. ``node``: its name, which is new or that of a removed member."""
         name, cluster = args.text("node"), self._cluster
-        if name not in cluster.machines and any(map(_admitted, cluster.machines.values())):
+        is_free = name not in cluster.members and not (name in cluster.machines and cluster.machines[name].running)
+        if is_free and any(map(_admitted, cluster.machines.values())):
+            is_reused = name in cluster.machines
+            cluster.watch.situations["name of a removed member used again"] += is_reused
             cluster.change_members("add", name)
             cluster.add_machine(name)
+            # A member that missed the removal says that the data is lost, which would stop the node.
+            cluster.machines[name].auto_rejoin = is_reused
             cluster.start(name)
+
+    def _foreign_node(self, args: _Arguments) -> None:
+        """A node of another cluster takes the address of a stopped member, until that starts again."""
+        # An empty node cannot tell which cluster is its own, and data without an id cannot either.
+        engines = self._cluster.engines()
+        if all(map(_admitted, self._cluster.machines.values())) and any(each.identities.cluster_id for each in engines):
+            self._foreign.start(args.node())
 
     def _remove_member(self, args: _Arguments) -> None:
         if len(self._cluster.members) > 1:

@@ -8,7 +8,9 @@ from functools import partial
 from random import Random
 
 from artemis.consensus import acknowledged, world
+from artemis.consensus.engine import Engine
 from artemis.consensus.members import Change, Verb
+from artemis.consensus.settings import StartPolicy
 from artemis.consensus.status import REMOVED
 from artemis.errors import DataDamaged, InvalidInput, Unavailable
 from tests.simulation.disk import Crashed, SimDisk
@@ -49,6 +51,12 @@ class Machine:
         self.crash_cuts_power = False
         self.rejoin = False
         """Its operator knows that its data is gone."""
+        self.bootstrap = True
+        self.auto_rejoin = False
+        self.is_foreign = False
+        """Its data is of another cluster, so the invariants do not apply to it."""
+        self.stop_reason = ""
+        """Why a foreign node has stopped itself."""
         self.backup: tuple[SimDisk, int] | None = None
         """A copy of its disk, and the entry at which the log ended then."""
         self.is_older_copy = False
@@ -74,6 +82,8 @@ class Cluster:
         """The usual one; faults change the network's."""
         self.watch = Invariants(world)
         self.machines = {name: Machine(self, name) for name in self.members}
+        self.on_starting: list[Callable[[str], None]] = []
+        """Told of each node just before its process starts."""
         self.on_booted: list[Callable[[Machine], None]] = []
         """Told of each process whose engine runs: what else lives in a node process starts now."""
         self.on_ending: list[Callable[[Machine, bool], None]] = []
@@ -129,6 +139,8 @@ class Cluster:
         machine, world = self.machines[name], self.world
         if machine.running:
             return
+        for told in self.on_starting:
+            told(name)
         machine.lives += 1
         machine.may_fail = False
         rng = world.stream(f"node/{name}/{machine.lives}")
@@ -146,7 +158,7 @@ class Cluster:
         # Machines' wall clocks differ and step: an hour either way.
         wall_error_ms = machine.rng.randint(-3_600_000, 3_600_000)
         try:
-            engine = self._engine_class(
+            engine = (Engine if machine.is_foreign else self._engine_class)(
                 node_id=machine.name,
                 members=machine.peers,
                 cluster=CLUSTER_NAME,
@@ -164,7 +176,7 @@ class Cluster:
                 timing=self.settings.timing,
                 bounds=self.settings.bounds,
                 on_fatal=partial(self._fatal, machine, process),
-                rejoin=machine.rejoin,
+                policy=StartPolicy(bootstrap=machine.bootstrap, auto_rejoin=machine.auto_rejoin, rejoin=machine.rejoin),
             )
         except (DataDamaged, InvalidInput, OSError) as exc:
             if machine.may_fail and isinstance(exc, OSError):
@@ -172,7 +184,12 @@ class Cluster:
             else:
                 self.world.violate(f"{machine.name} refuses to start on what a crash left: {exc}")
             return
+        if machine.is_foreign:
+            engine.start()
+            return
         machine.engine = engine
+        assign = engine.membership.assign_cluster_id
+        engine.membership.assign_cluster_id = lambda: self.world.now >= self.settings.upgraded_at and assign()
         engine.observe(self.watch)
         self.watch.started(engine)
         engine.start()
@@ -183,7 +200,9 @@ class Cluster:
         if reason == REMOVED:
             self.world.soon(lambda: self._removed(machine, process))
             return
-        if machine.is_older_copy and "older copy" in reason:
+        if machine.is_foreign:
+            machine.stop_reason = reason
+        elif machine.is_older_copy and "older copy" in reason:
             self.watch.situations["older copy of the data refused"] += 1
         elif not machine.may_fail or reason.startswith("SafetyViolation"):
             self.world.violate(f"{machine.name} stops itself: {reason}")
@@ -207,14 +226,18 @@ class Cluster:
     def end_stranded(self, removed: tuple[str, ...]) -> None:
         """An operator ends the removed members that nobody can tell: all whom they know were removed too."""
         for engine in list(self.engines()):
-            if {engine.node_id, *engine.membership._connected_to} <= set(removed):
+            if engine.admission.done and {engine.node_id, *engine.membership._connected_to} <= set(removed):
                 self._end(engine.node_id, power=False)
                 self.members = tuple(name for name in self.members if name != engine.node_id)
 
     def add_machine(self, name: str) -> None:
         """A machine whose settings name the present members and itself. It is off."""
         self.members = (*self.members, name)
+        lives = self.machines[name].lives if name in self.machines else 0
         self.machines[name] = Machine(self, name)
+        if lives:  # the name is used again; its journal id comes from the number of its life
+            self.machines[name].lives = lives
+            self.watch.disk_replaced(name)
 
     def change_members(self, verb: Verb, name: str) -> None:
         """An operator asks a running member for it. Nobody waits for the answer."""

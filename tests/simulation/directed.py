@@ -9,6 +9,7 @@ import pytest
 from artemis import snapshot
 from artemis.consensus.engine import Engine
 from artemis.consensus.settings import Bounds, Timing
+from artemis.errors import Unavailable
 from tests.simulation.clients import FOREVER_MS, Answer, elements_of, register
 from tests.simulation.cluster import Cluster
 from tests.simulation.invariants import ObservedEngine
@@ -26,6 +27,14 @@ def new_cluster(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cl
 
 def settled_cluster(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cluster:
     cluster = new_cluster(seed, members, bounds)
+    cluster.start_all()
+    settle(cluster)
+    return cluster
+
+
+def legacy_cluster(seed: str, members: int = 3) -> Cluster:
+    """A settled cluster that gets no id, as during a rolling upgrade, until ``settings.upgraded_at`` is lowered."""
+    cluster = Cluster(World(seed), Settings(members=members, upgraded_at=float("inf")))
     cluster.start_all()
     settle(cluster)
     return cluster
@@ -64,7 +73,11 @@ def followers_of(cluster: Cluster) -> list[str]:
 def write(cluster: Cluster, node: str, name: str, timeout_ms: int = 5_000) -> bool:
     """Register ``name`` through ``node``; whether it was acknowledged."""
     answers: list[Answer] = []
-    engine_of(cluster, node).proposals.propose(register(SERVICE, (name,), FOREVER_MS), None, timeout_ms, answers.append)
+    command = register(SERVICE, (name,), FOREVER_MS)
+    try:
+        engine_of(cluster, node).proposals.propose(command, None, timeout_ms, answers.append)
+    except Unavailable:
+        return False
     assert cluster.world.run_until_true(lambda: bool(answers), within=timeout_ms / 1000 + 1)
     return not isinstance(answers[0], Exception)
 

@@ -77,6 +77,7 @@ class Nemesis:
             "replace-disk": self._replace_disk,
             "older-copy": self._older_copy,
             "members": self._members,
+            "foreign-node": self._foreign_node,
         }
 
     def start(self) -> None:
@@ -205,9 +206,16 @@ class Nemesis:
         """Between one and six, in any order. One that goes may be the newest, which has no vote yet."""
         count = len(self._cluster.members)
         if count < 2 or (count < 6 and self._rng.random() < 0.5):
-            self._actions.do("add-member", node=f"n{len(self._cluster.machines) + 1}")
+            removed = [name for name in self._cluster.machines if name not in self._cluster.members]
+            self._actions.do("add-member", node=self._rng.choice([*removed, f"n{len(self._cluster.machines) + 1}"]))
         else:
             self._actions.do("remove-member", node=self._victim())
+
+    def _foreign_node(self) -> None:
+        victim = self._victim()
+        self._actions.do("kill", node=victim)
+        self._actions.do("foreign-node", node=victim)
+        self._actions.later(self._duration(), "start", node=victim)
 
     # disks and clocks
 

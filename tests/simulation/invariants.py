@@ -42,7 +42,7 @@ class _Memory:
     """Term, indexes and journal as of the last turn: while they are the same there is nothing to check."""
     dead_journal: Journal | None = None
     """The log as it was when its last life ended: up to ``synced_index`` that is what its disk holds."""
-    votes: dict[int, str] = field(default_factory=dict)
+    votes: dict[tuple[int, int], str] = field(default_factory=dict)
     burned_journals: tuple[Journal, ...] = ()
     """What the disks held that this machine had before: its acknowledgements counted, and who has them still does."""
 
@@ -108,7 +108,7 @@ class Invariants:
         """Its log is gone, and so may be what it was told. What it told others still binds it; a vote for itself was
         counted by nobody else."""
         node = self._nodes[name]
-        votes = {term: candidate for term, candidate in node.votes.items() if candidate != name}
+        votes = {key: candidate for key, candidate in node.votes.items() if candidate != name}
         burned = () if node.dead_journal is None else (node.dead_journal,)
         self._nodes[name] = _Memory(votes=votes, burned_journals=(*node.burned_journals, *burned))
 
@@ -211,7 +211,7 @@ class Invariants:
 
     def _voted(self, engine: ObservedEngine, node: _Memory, term: int, candidate: str) -> None:
         node.term = max(node.term, term)
-        voted = node.votes.setdefault(term, candidate)
+        voted = node.votes.setdefault((engine.identities.own(candidate).incarnation, term), candidate)
         if voted != candidate:
             self._violate(engine.node_id, f"votes for {candidate} in term {term} after voting for {voted}")
 

@@ -266,41 +266,44 @@ def let_a_wiped_member_take_part(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Admission, "done", property(lambda self: True))
 
 
-@mutant("J4", "admission.Admission.on_reply", Named(ADMISSION + "a_member_whose_data_is_gone_does_not_start"))
+@mutant("J4", "admission.Admission._may_rejoin", Named(ADMISSION + "a_member_whose_data_is_gone_does_not_start"))
 def rejoin_without_the_operators_word(patch: pytest.MonkeyPatch) -> None:
-    guarded = Admission.__init__
-    patch.setattr(Admission, "__init__", lambda self, *args, **named: guarded(self, *args, **{**named, "rejoin": True}))
+    patch.setattr(Admission, "_may_rejoin", True)
 
 
-@mutant("P1", "admission.Admission._found_if_complete", Named(RESTORED + "members_without_this_backup_are_waited_for"))
+@mutant(
+    "P1", "admission.Admission._bootstrap_if_complete", Named(RESTORED + "members_without_this_backup_are_waited_for")
+)
 def found_a_cluster_with_members_that_lack_the_backup(patch: pytest.MonkeyPatch) -> None:
     def with_anybody(self: Admission) -> None:
-        if all(peer in self._fresh for peer in self.core.peers()):
-            self.core.journal.admit({**self._fresh, self.core.node_id: self.core.journal.journal_id})
+        if all(peer in self._empty for peer in self.core.peers()):
+            self.core.journal.admit({**self._empty, self.core.node_id: self.core.journal.journal_id})
 
-    patch.setattr(Admission, "_found_if_complete", with_anybody)
+    patch.setattr(Admission, "_bootstrap_if_complete", with_anybody)
 
 
 @mutant(
     "J4",
-    "admission.Admission._is_foreign",
+    "admission.Admission._is_of_another_generation",
     Named(RESTORED + "clusters_that_began_with_the_same_backup_are_told_apart"),
 )
 def believe_members_of_another_restored_cluster(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Admission, "_is_foreign", lambda self, peer, term: False)
+    patch.setattr(Admission, "_is_of_another_generation", lambda self, peer, term: False)
 
 
 @mutant(
     "J4",
-    "admission.Admission._rejoin_if_complete",
+    "admission.Admission._join_if_complete",
     Named(ADMISSION + "a_rejoining_member_hears_of_all_before_it_has_a_vote"),
 )
 def rejoin_before_all_were_heard(patch: pytest.MonkeyPatch) -> None:
     def at_once(self: Any) -> None:
-        if self._has_state:
-            self.core.journal.admit({**self._founders, self.core.node_id: self.core.journal.journal_id})
+        if self._has_state and self._replies:
+            self._admit(
+                {**next(iter(self._replies.values())).founders, self.core.node_id: self.core.journal.journal_id}
+            )
 
-    patch.setattr(Admission, "_rejoin_if_complete", at_once)
+    patch.setattr(Admission, "_join_if_complete", at_once)
 
 
 @mutant(
@@ -316,9 +319,9 @@ def rejoin_with_a_free_vote(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Elections, "adopt_term", adopt)
 
 
-@mutant("J4", "admission.Admission._is_older_copy", Seeds(faults("older-copy", "kill"), "which knows that it had"))
+@mutant("J4", "admission.Admission._stop_if_older_copy", Seeds(faults("older-copy", "kill"), "which knows that it had"))
 def take_part_with_an_older_copy(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Admission, "_is_older_copy", lambda self: False)
+    patch.setattr(Admission, "_stop_if_older_copy", lambda self, peer: False)
 
 
 @mutant(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.consensus.admission import Admission
 from artemis.consensus.digests import StateDigests
-from artemis.consensus.links.handshake import Identity
+from artemis.consensus.joins import Joins
+from artemis.consensus.links.handshake import Identity, Reason
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.members import Configurations, Members
 from artemis.consensus.membership import Membership
-from artemis.consensus.messages import Introduction, VoteGranted
+from artemis.consensus.messages import VoteGranted
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.syncobj import TypedSyncObj
@@ -112,19 +112,9 @@ def let_members_without_a_vote_campaign(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftCore, "has_vote", True)
 
 
-@mutant(
-    "J4", "admission.Admission.on_introduction", Named(MEMBERS + "an_added_member_whose_data_is_gone_does_not_start")
-)
+@mutant("J4", "joins.Joins._status", Named(MEMBERS + "an_added_member_whose_data_is_gone_does_not_start"))
 def admit_an_added_member_with_any_journal(patch: pytest.MonkeyPatch) -> None:
-    guarded = Admission.on_introduction
-
-    def unguarded(self: Admission, peer: str, message: Introduction, confirm: object) -> None:
-        seat = self.core.members.find(peer)
-        if seat is not None and seat.journal_id:
-            message = Introduction(seat.journal_id, message.rejoin)
-        guarded(self, peer, message, confirm)  # type: ignore[arg-type]
-
-    patch.setattr(Admission, "on_introduction", unguarded)
+    patch.setattr(Joins, "_status", lambda self, members, seat, journal_id: "added")
 
 
 @mutant("I", "member_changes.MemberChanges._begin", Named(MEMBERS + "a_change_that_would_leave_no_majority_is_refused"))
@@ -141,14 +131,12 @@ def keep_the_own_address_secret(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "I",
-    "links.handshake.Identity.follow",
-    Named(MEMBERS + "a_removed_member_is_told_when_it_returns_and_its_id_is_gone"),
+    "links.handshake.Identity.check",
+    Named(MEMBERS + "a_removed_member_is_told_when_it_returns"),
 )
 def tell_removed_members_nothing(patch: pytest.MonkeyPatch) -> None:
-    follow = Identity.follow
-    patch.setattr(
-        Identity, "follow", lambda self, founders, state, _removed: follow(self, founders, state, frozenset())
-    )
+    check = Identity.check
+    patch.setattr(Identity, "check", lambda self, *dialer: check(self, *dialer) and Reason.MEMBERS)
 
 
 @mutant(

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from artemis.consensus import messages
-from artemis.consensus.links.handshake import Identity
+from artemis.consensus.credentials import LEGACY, Credentials, rejection
+from artemis.consensus.links.handshake import Identity, Reason
 from artemis.consensus.members import Roster
 from artemis.consensus.world import LinkEvents
 from tests.simulation.process import Process
@@ -91,10 +92,10 @@ class Network:
     def cuts(self) -> int:
         return len(self._cut)
 
-    def refuse(self, listener: str, removed: frozenset[str]) -> None:
-        """``listener`` closes its connections from removed members."""
+    def refuse(self, listener: str, dialer: str) -> None:
+        """``listener`` closes its connections from ``dialer``."""
         for connection in list(self._connections):
-            if connection.target == listener and connection.source in removed:
+            if connection.target == listener and connection.source == dialer:
                 connection.break_()
 
     # processes
@@ -135,6 +136,9 @@ class Connection:
         self._world = network.world
         self._links = links
         self._receiver: SimLinks | None = network.lives[target]
+        self.credentials = links.credentials(target)
+        """The dialer's, as of the last message delivered."""
+        self.listener = network.lives[target].credentials(self.source)
         self._in_flight: deque[tuple[float, bytes]] = deque()
         self._held: list[bytes] = []
         self._last_arrival = 0.0
@@ -194,7 +198,7 @@ class Connection:
         while self._in_flight and self._in_flight[0][0] <= now + 1e-9:
             _, data = self._in_flight.popleft()
             self._world.trace.bytes_moved(now, self._label, data)
-            receiver.received(self.source, data)
+            receiver.received(self, data)
 
     # what happens to it
 
@@ -285,6 +289,7 @@ class SimLinks:
         self._dialing: dict[str, tuple[int, Event]] = {}
         self._closed = False
         self._peers: frozenset[str] = frozenset()
+        self._reading: dict[str, Connection] = {}
         self.identity = Identity(node_id=name, cluster="simulated", members=(name,), secret=None)
 
     # world.Links
@@ -296,7 +301,7 @@ class SimLinks:
             self._redial(peer, 0)
 
     def follow(self, roster: Roster) -> None:
-        self.identity.follow(roster.founders, roster.state, roster.removed)
+        self.identity.follow(roster)
         before, self._peers = self._peers, frozenset(roster.peers)
         if self._events is None or self._closed:
             return
@@ -308,7 +313,18 @@ class SimLinks:
                 self._dialing.pop(peer)[1].cancel()
         for peer in sorted(self._peers - before):
             self._redial(peer, 0)
-        self._network.refuse(self.name, roster.removed)
+
+    def credentials(self, peer: str) -> Credentials:
+        return LEGACY if self.identity.credentials is None else self.identity.credentials(peer)
+
+    def listener(self, peer: str) -> Credentials:
+        connection = self._out.get(peer)
+        return connection.listener if connection is not None and connection.up else LEGACY
+
+    def disconnect(self, peer: str) -> None:
+        if (connection := self._out.get(peer)) is not None:
+            self._world.soon(connection.break_)
+        self._world.soon(partial(self._network.refuse, self.name, peer))
 
     def send(self, peer: str, message: messages.Message) -> None:
         connection = self._out.get(peer)
@@ -324,9 +340,17 @@ class SimLinks:
 
     # the network
 
-    def received(self, peer: str, data: bytes) -> None:
-        if not self._closed and self.process.alive and self._events is not None:
-            self._events.on_message(peer, messages.decode(data))
+    def received(self, connection: Connection, data: bytes) -> None:
+        if self._closed or not self.process.alive or self._events is None:
+            return
+        peer, message = connection.source, messages.decode(data)
+        # Late bytes of an old connection may come between those of a new one, and are judged by their own sender.
+        if self._reading.get(peer) is not connection:
+            self._reading[peer] = connection
+            self._events.on_credentials(peer, connection.credentials)
+        if isinstance(message, Credentials):
+            connection.credentials = message
+        self._events.on_message(peer, message)
 
     def lost(self, connection: Connection) -> None:
         if self._out.get(connection.target) is connection:
@@ -358,10 +382,15 @@ class SimLinks:
         if listener is None or not reachable or listener.process.paused or not listener.process.alive:
             self._redial(peer, min(self._dialing[peer][0] + 1, 5))
             return
-        if self.name in listener.identity.removed and self._events is not None:
+        ours = self.credentials(peer)
+        refused = listener.identity.check(self.name, self.identity.digest, ours)
+        unwanted = rejection(ours, listener.credentials(self.name))
+        if refused is Reason.REMOVED and unwanted is None and self._events is not None:
             self._events.on_removed(peer)
             return
-        if not listener.identity.accepts(self.identity.digest):
+        if refused is not None or unwanted is not None:
+            if refused is Reason.FOREIGN and self._events is not None:
+                self._events.on_foreign(peer)
             self._redial(peer, min(self._dialing[peer][0] + 1, 5))
             return
         del self._dialing[peer]

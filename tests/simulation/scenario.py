@@ -197,7 +197,9 @@ class Run:
             return False
         known = engine.core.members
         self.cluster.end_stranded(engine.core.configurations_in_doubt()[0].removed)
-        unknown = [name for name in self.cluster.members if known.find(name) is None and name not in known.removed]
+        waiting = {each.node_id for each in self.cluster.engines() if not each.admission.done}
+        wanted = [name for name in self.cluster.members if name in waiting or name not in known.removed]
+        unknown = [name for name in wanted if known.find(name) is None]
         if unknown and engine.changes.idle:
             self.cluster.change_members("add", unknown[0])
         return not unknown

@@ -30,6 +30,7 @@ FaultKind = Literal[
     "replace-disk",
     "older-copy",
     "members",
+    "foreign-node",
 ]
 FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
 
@@ -44,6 +45,8 @@ class Settings:
     """Times in seconds unless the name says otherwise."""
 
     members: int = 3
+    upgraded_at: float = 0.0
+    """Until then the cluster gets no id, as if a member ran version 0.2.0."""
     timing: Timing = field(default_factory=Timing)
     bounds: Bounds = field(default_factory=Bounds)
     network: NetworkSettings = field(default_factory=NetworkSettings)
@@ -128,7 +131,7 @@ def swarm(rng: Random, *, lulls: bool = True) -> Settings:
         clients=rng.choice((1, 2, 4)),
         lease_owners=lease_owners,
         think=log_uniform(rng, 0.2, 4.0),
-        faults=tuple(kind for kind in FAULT_KINDS if kind != "members" and rng.random() < 0.5),
+        faults=tuple(kind for kind in FAULT_KINDS if kind not in ("members", "foreign-node") and rng.random() < 0.5),
         fault_pause=log_uniform(rng, 0.3, 4.0),
         fault_length=log_uniform(rng, 0.2, 5.0),
     )
@@ -143,6 +146,10 @@ def swarm(rng: Random, *, lulls: bool = True) -> Settings:
         _live_long(drawn, rng)
     if rng.random() < 0.2:
         _focus_on_members(drawn, rng)
+    if rng.random() < 0.25:
+        drawn.upgraded_at = rng.uniform(0.0, 15.0)
+    if rng.random() < 0.25:
+        drawn.faults += ("foreign-node",)
     return drawn
 
 

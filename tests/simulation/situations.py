@@ -78,6 +78,9 @@ SITUATIONS = (
     "member removed",
     "removed member told",
     "configuration truncated",
+    "name of a removed member used again",
+    "member replaced by its next incarnation",
+    "foreign node at a member's address",
 )
 
 
@@ -159,9 +162,11 @@ class WatchfulEngine(ObservedEngine):
             apply(index, payload)
 
         def watched_change(members: Members) -> None:
-            before = self.core.voters
+            before, seats = self.core.voters, len(self.core.members.seats)
             change(members)
-            if len(self.core.voters) != len(before):
+            if self.core.voters < before and len(members.seats) == seats:
+                self._meet("member replaced by its next incarnation")
+            elif len(self.core.voters) != len(before):
                 self._meet("member removed" if self.core.voters < before else "new member gets its vote")
 
         def watched_truncate(index: int) -> None:
@@ -268,7 +273,7 @@ class WatchfulEngine(ObservedEngine):
         if self._disk_failed and self.durability.healthy:
             self._disk_failed = False
             self._meet("disk works again and the node comes back")
-        if self.admission.rejoin_from is not None and not self._rejoined and self.admission.done:
+        if self.admission.rejoined and not self._rejoined and self.admission.done:
             self._rejoined = True
             self._meet("rejoined with a replaced disk")
 

@@ -16,6 +16,7 @@ from tests.simulation.directed import (
     engine_of,
     followers_of,
     leader_of,
+    legacy_cluster,
     names_on,
     new_cluster,
     settle,
@@ -127,7 +128,7 @@ def test_a_rejoining_member_says_that_it_waits_for_a_majority_of_the_others() ->
     cluster.start("n2")
     cluster.world.run_for(5)
     reasons = engine_of(cluster, "n2").readiness.status().reasons
-    assert any("waits for a leader that a majority confirms without it" in reason for reason in reasons)
+    assert any("waiting for a leader that a quorum confirms" in reason for reason in reasons)
     assert not any("new cluster" in reason for reason in reasons)
     cluster.start("n3")
     settle(cluster)
@@ -137,12 +138,12 @@ def test_a_rejoining_member_says_that_it_waits_for_a_majority_of_the_others() ->
 def test_the_state_may_come_before_the_names_of_the_founders(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer to an introduction waits for its sender's disk, the state from a leader does not. A member admitted
     with itself as the only founder ran on, and refused its next start: its members were others."""
-    cluster = settled_cluster("state before names")
+    cluster = legacy_cluster("state before names")
     assert write(cluster, "n1", "a")
     held: list[tuple[Admission, str, IntroductionReply]] = []
-    heard = Admission.on_reply
+    heard = Admission.on_introduction_reply
     with monkeypatch.context() as patch:
-        patch.setattr(Admission, "on_reply", lambda *reply: held.append(reply))
+        patch.setattr(Admission, "on_introduction_reply", lambda *reply: held.append(reply))
         cluster.kill("n2")
         cluster.replace_disk("n2", rejoin=True)
         cluster.start("n2")
@@ -179,7 +180,7 @@ def test_a_rejoining_member_helps_nobody_who_lacks_what_it_acknowledged() -> Non
 def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
     """A candidate that is cut off holds the lost vote. With a second vote of that member in its term, and one more for
     each later on, two would lead it."""
-    cluster = settled_cluster("lost vote", members=5)
+    cluster = legacy_cluster("lost vote", members=5)
     assert write(cluster, "n1", "a")
     leader = leader_of(cluster)
     candidate, voter, *rest = followers_of(cluster)

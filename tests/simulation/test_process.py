@@ -42,6 +42,10 @@ class Node:
 
     def on_removed(self, peer: str) -> None: ...
 
+    def on_credentials(self, peer, credentials): ...
+
+    def on_foreign(self, peer): ...
+
     def on_message(self, peer: str, message: messages.Message) -> None:
         assert isinstance(message, messages.Heartbeat)
         self.arrived.append((self.world.now, message.proof.stamp))

@@ -9,6 +9,8 @@ from artemis.api.protocols.artemis.status.probes import is_ready
 from artemis.consensus.readiness import BEHIND_SECONDS, STUCK_SECONDS
 from artemis.consensus.status import NodeStatus
 from artemis.consensus.timer import STALL_SHOWN_SECONDS
+from artemis.errors import Unavailable
+from tests.simulation.clients import FOREVER_MS, register
 from tests.simulation.directed import converge, engine_of, followers_of, leader_of, settled_cluster, write
 
 
@@ -150,3 +152,25 @@ def test_the_others_stay_ready_while_they_elect_a_leader(seed: int) -> None:
     assert [status for status in seen if not is_ready(status, HttpSettings().request_timeout_ms)] == []
     assert any(not status.known_leader for status in seen)
     assert seen[-1].known_leader
+
+
+@pytest.mark.parametrize("cause", ["slow link", "slow disk", "cut off"])
+def test_a_follower_that_is_far_behind_refuses_writes_at_once(cause):
+    """It would forward the write and never see the outcome, which leaves the client with ``unknown``."""
+    cluster = settled_cluster(cause)
+    leader, name = leader_of(cluster), followers_of(cluster)[0]
+    follower = engine_of(cluster, name)
+    if cause == "slow link":
+        deliver = follower.on_message
+        follower.on_message = lambda *message: cluster.world.after(8, lambda: deliver(*message))
+    elif cause == "slow disk":
+        cluster.machines[name].speed.stalled = 30.0
+    else:
+        cluster.network.cut(leader, name)
+    for number in range(10):
+        assert write(cluster, leader, f"i{number}")
+        cluster.world.run_for(1)
+    assert any(reason.startswith("state is") for reason in follower.readiness.status().reasons)
+    with pytest.raises(Unavailable) as refused:
+        follower.proposals.propose(register("s", ("late",), FOREVER_MS), None, 1_800, lambda _: None)
+    assert refused.value.definite

@@ -13,6 +13,7 @@ from artemis.consensus.storage.restore import read_survivor, restore
 from tests.simulation.cluster import CLUSTER_NAME, Cluster
 from tests.simulation.directed import converge, engine_of, names_on, new_cluster, settle, settled_cluster, write
 from tests.simulation.run import drawn
+from tests.simulation.test_identities import start_unobserved
 from tests.simulation.test_members import changed, join, leave
 from tests.simulation.world import Violation
 
@@ -104,19 +105,19 @@ def test_a_member_of_the_former_cluster_cannot_join() -> None:
     cluster.world.run_for(3)
     cluster.kill("n3")
     former.kill("n3")
-    cluster.machines["n3"].backup = (former.machines["n3"].disk, 0)
-    cluster.restore_copy("n3")
-    cluster.start("n3")
-    assert cluster.world.run_until_true(lambda: not cluster.machines["n3"].running, within=5)
-    assert cluster.watch.situations["older copy of the data refused"] == 1
+    machine = start_unobserved(cluster, "n3", former.machines["n3"].disk)
+    assert cluster.world.run_until_true(lambda: not machine.running, within=5)
+    assert "data_dir belongs to another cluster" in machine.stop_reason
 
 
-def test_clusters_that_began_with_the_same_backup_are_told_apart(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("upgraded_at", [float("inf"), 0.0], ids=["without ids", "with ids"])
+def test_clusters_that_began_with_the_same_backup_are_told_apart(caplog, upgraded_at):
     """Their logs have other entries in the same places. Here a member of the other one has the longer log."""
     _, data = former_cluster("former")
     other = restored("other", data, "n1", "n2", "n3")
     cluster = restored("restored", data, "n1", "n2", "n3")
     for each in (other, cluster):
+        each.settings.upgraded_at = upgraded_at
         each.start_all()
         settle(each)
     assert all(write(other, "n1", f"other-{number}") for number in range(30))
@@ -129,7 +130,7 @@ def test_clusters_that_began_with_the_same_backup_are_told_apart(caplog: pytest.
     cluster.start("n3")
     machine.may_fail = True
     assert cluster.world.run_until_true(lambda: not machine.running, within=2)
-    assert "n3 belongs to another cluster" in caplog.text
+    assert "data_dir belongs to another cluster than n1, n2" in caplog.text
     cluster.start("n3")  # empty, as its message says
     settle(cluster)
     assert names_on(cluster, "n3") == {"saved", "new"}

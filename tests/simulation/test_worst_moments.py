@@ -155,7 +155,7 @@ def test_a_forward_that_waited_for_a_stopped_leader_has_no_effect(origin_stops: 
     cluster.world.run_for(20.0)
     for node in (leader, origin, third):
         cluster.resume(node)
-    assert write(cluster, third, "new")
+    assert cluster.world.run_until_true(lambda: write(cluster, third, "new"), within=10)
     converge(cluster, "new")
 
 

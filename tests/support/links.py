@@ -68,6 +68,10 @@ class Recorder:
 
     def on_removed(self, peer: str) -> None: ...
 
+    def on_credentials(self, peer, credentials): ...
+
+    def on_foreign(self, peer): ...
+
     def on_disconnected(self, peer: str) -> None:
         self.events.append(("down", peer))
 

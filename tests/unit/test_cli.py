@@ -44,6 +44,8 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2",
         "raft_listen": "127.0.0.1:2",
         "data_dir": str(tmp_path),
+        "bootstrap": False,
+        "auto_rejoin": True,
         "cluster_name": "other",
         "secret_file": str(tmp_path / "secret"),
         "insecure": True,
@@ -298,9 +300,9 @@ def test_too_few_open_files_are_exit_code_1_with_the_number_needed(tmp_path: Pat
 def test_rejoin_without_other_members_is_refused(
     started: list[Config], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The empty node would found a new cluster of one, and look like one that had taken its state from somewhere."""
+    """No cluster could ever connect to it."""
     assert node.main(["--rejoin"]) == 2
-    assert "--rejoin: a cluster of one node has no other member" in capsys.readouterr().err
+    assert "--rejoin: without peers and raft_listen" in capsys.readouterr().err
     monkeypatch.setenv("ARTEMIS_REJOIN", "true")
     assert node.main([]) == 2
     assert "unknown setting; --rejoin is a flag only" in capsys.readouterr().err

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from artemis.consensus.credentials import Credentials
 from artemis.consensus.links.handshake import (
     HELLO_BYTES_MAX,
     MAGIC,
@@ -24,6 +25,7 @@ from artemis.consensus.links.handshake import (
     process_of,
 )
 from artemis.consensus.links.inbound import HANDSHAKE_BYTES_MAX
+from artemis.consensus.members import Roster
 from artemis.errors import InvalidInput
 
 SECRET = b"sixteen bytes or more"
@@ -303,7 +305,7 @@ def test_a_wrong_identity_is_refused_with_its_field(kwargs: dict[str, object], f
 
 def test_a_removed_member_cannot_return_under_another_name_of_its_certificate() -> None:
     grown = identity("n2", secret=None)
-    grown.follow(MEMBERS, "grown", frozenset({"n1"}))
+    grown.follow(Roster({}, frozenset(MEMBERS), "grown", credentials=lambda _: Credentials(receiver_incarnation=1)))
     listener = ListenerHandshake(grown, nonce(2))
     listener.names = frozenset({"n1", "host-1"})
     dialer = DialerHandshake(identity("host-1", members=("host-1", "n2"), secret=None), "n2", nonce(1))

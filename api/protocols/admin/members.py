@@ -49,6 +49,7 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
         rows.append(
             {
                 "nodeId": member.node_id,
+                "incarnation": member.incarnation,
                 "votes": member.votes,
                 "leads": status.known_leader and member.node_id == status.leader_id,
                 "connected": member.connected,

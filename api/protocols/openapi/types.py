@@ -356,6 +356,7 @@ class Listeners(Done):
 
 class ClusterMember(TypedDict):
     node_id: str
+    incarnation: Annotated[int, Meta(description="How many earlier members had this name.")]
     votes: Annotated[bool, Meta(description="A new member has no vote until it is promoted.")]
     leads: bool
     connected: Annotated[bool, Meta(description="Whether the node that answers reaches it.")]
@@ -368,7 +369,7 @@ class ClusterMember(TypedDict):
 
 class Members(Done):
     members: list[ClusterMember]
-    removed: Annotated[list[str], Meta(description="Names that never count again.")]
+    removed: Annotated[list[str], Meta(description="Names of former members that were not added again.")]
 
 
 class CreatedToken(Done):
@@ -395,6 +396,7 @@ class Report(Members):
     """What a node knows of itself and of the cluster."""
 
     node_id: str
+    cluster_id: NotRequired[Annotated[str, Meta(description="Absent until all members run 0.3.0 or later.")]]
     version: str
     ready: bool
     reasons: Annotated[list[str], Meta(description="Why it is not ready.")]

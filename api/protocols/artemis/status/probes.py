@@ -134,7 +134,7 @@ def _report(status: NodeStatus, ready: bool, registry: RegistryState, deployment
         f"[{'-' if status.quarantined else '+'}]state compared with the others' {_compared(status)}\n",
         *(f"[-]{reason}\n" for reason in status.reasons),
         *(f"[{_child_mark(child)}]{_child_state(child)}\n" for child in deployment.children),
-        *(f"[!]{warning}\n" for warning in nearly_full(registry)),
+        *(f"[!]{warning}\n" for warning in (*status.warnings, *nearly_full(registry))),
         *(f"[!]insecure: {weakness}\n" for weakness in deployment.weaknesses),
         f"role {status.role}, applied {status.applied_index} of {status.commit_index} committed, {_age(status)}\n",
         f"log format {registry.log_format}\n",

@@ -80,10 +80,11 @@ class StatusRoutes:
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
         answer: dict[str, object] = {
             "nodeId": status.node_id,
+            "clusterId": status.cluster_id or None,
             "version": self._version,
             "ready": is_ready(status, self._deps.settings.request_timeout_ms),
             "reasons": status.reasons,
-            "warnings": [*nearly_full(registry), *insecure],
+            "warnings": [*status.warnings, *nearly_full(registry), *insecure],
             "role": status.role,
             "leaderId": status.leader_id if status.known_leader else None,
             "term": status.term,

@@ -1,0 +1,66 @@
+"""What two nodes tell each other about their identity, and the rule that decides whether they may talk.
+
+Names and addresses do not identify a node: a cluster can be bootstrapped again under the same names, and a name can be
+removed and added again. So a cluster has a random id, and each name has an incarnation (``members.ClusterIdentity``).
+
+The id is an entry of the log. A member may lack it, or hold one that a later leader replaces, so the entry also lists
+the journal ids of the members at that time. Those members are recognised by their journal until they have the entry.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+
+class Credentials(msgspec.Struct, frozen=True, array_like=True, tag=25):
+    """The sender's identity and what it knows of the receiver's. Sent in the handshake, and again when it changes."""
+
+    cluster_id: bytes = b""
+    """Empty while the sender's log has none."""
+    committed: bool = False
+    """The sender knows that the entry with ``cluster_id`` is committed."""
+    journal_id: bytes = b""
+    admitted: bool = True
+    """False while the sender waits to bootstrap or join a cluster."""
+    incarnation: int = 0
+    receiver_journal_id: bytes = b""
+    """The receiver's journal id when the cluster got its id. Empty if it was no member then."""
+    receiver_incarnation: int = 0
+    """Incarnations of the receiver's name below this one were removed."""
+    bootstraps_alone: bool = False
+    """With an empty data directory, the sender's settings would bootstrap a cluster of one."""
+
+
+LEGACY: Final = Credentials()
+"""Stands in for a node of version 0.2.0 or older, which sends no credentials."""
+
+Rejection = Literal["foreign", "removed"]
+
+
+def rejection(ours: Credentials, theirs: Credentials) -> Rejection | None:
+    """Return why the node that presents ``theirs`` must be rejected, or None if it may connect."""
+    if _is_foreign(ours, theirs):
+        return "foreign"
+    if theirs.admitted and theirs.incarnation < ours.receiver_incarnation:
+        return "removed"
+    return None
+
+
+def _is_foreign(one: Credentials, other: Credentials) -> bool:
+    if one.cluster_id == other.cluster_id:
+        return False
+    if one.committed and other.committed:
+        return True
+    if _recognises(one, other) or _recognises(other, one):
+        return False
+    if one.cluster_id and other.cluster_id:
+        return True
+    # An uncommitted id may still be truncated, so it must not lock out a member that joined under another leader.
+    identified, anonymous = (one, other) if one.cluster_id else (other, one)
+    return identified.committed and anonymous.admitted
+
+
+def _recognises(sender: Credentials, receiver: Credentials) -> bool:
+    return bool(sender.receiver_journal_id) and sender.receiver_journal_id == receiver.journal_id

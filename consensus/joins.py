@@ -1,0 +1,97 @@
+"""The cluster's side of a join: how members answer a node that has no data (``admission`` is that node's side).
+
+A node joins as a learner, in three steps. The leader commits a configuration that binds the member's name to the node's
+journal id. It confirms its leadership with a quorum. Then it sends a snapshot that contains that configuration.
+
+A member that lost its data joins in the same way, as the next incarnation of its name. For Raft it is a new member, so
+the votes and acknowledgements that it forgot bind nobody. Its log starts after the change, so it never votes for a
+candidate, or follows a leader, that could mistake it for its predecessor.
+
+A cluster without an id, which has members of version 0.2.0 or older, uses their protocol (``_answer_legacy``).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from artemis.consensus.durability import Outbox
+from artemis.consensus.members import Members, Seat, with_journal
+from artemis.consensus.membership import Membership
+from artemis.consensus.messages import Admitted, Introduction, IntroductionReply, JoinReply, JoinStatus
+from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.reads import Confirmations
+from artemis.consensus.snapshotting import Snapshotting
+
+log = logging.getLogger("artemis.consensus")
+
+
+@dataclass(eq=False, repr=False)
+class Joins:
+    """Answers introductions, and as leader brings their senders into the cluster."""
+
+    core: RaftCore
+    outbox: Outbox
+    membership: Membership
+    confirmations: Confirmations
+    snapshots: Snapshotting
+
+    def on_introduction(self, peer: str, message: Introduction) -> None:
+        """Tell ``peer`` what the cluster knows about its name, and as leader take the next step of its join."""
+        members, founders = self.core.members, self.core.journal.founders
+        if members.identity is None or not founders:
+            self._answer_legacy(peer, message)
+            return
+        seat = members.find(peer)
+        status = "unknown" if seat is None else self._status(members, seat, message.journal_id)
+        self.outbox.send_when_durable(peer, JoinReply(self.core.term, founders, status))
+        if seat is None or not message.rejoin or self.membership.refusal() is not None:
+            return
+        # An empty node started elsewhere under a member's name must not evict a member that is merely down.
+        if self.membership.links.listener(peer).journal_id != message.journal_id:
+            return
+        if status == "lost":
+            log.warning("%s has lost its data and rejoins as a learner", peer)
+            self.membership.append(with_journal(members, peer, message.journal_id, replaces=True))
+        elif not seat.journal_id:
+            self.membership.append(with_journal(members, peer, message.journal_id))
+        else:
+            self._send_state(peer, message.journal_id)
+
+    def _status(self, members: Members, seat: Seat, journal_id: bytes) -> JoinStatus:
+        is_founder = seat.node_id in self.core.journal.founders and not members.incarnation(seat.node_id)
+        return "added" if not seat.voter and not is_founder and seat.journal_id in (b"", journal_id) else "lost"
+
+    def _answer_legacy(self, peer: str, message: Introduction) -> None:
+        journal, founders = self.core.journal, self.core.journal.founders
+        seat = self.core.configurations_in_doubt()[0].find(peer)
+        if founders and peer not in founders and seat is not None:
+            if not seat.journal_id:
+                if self.membership.refusal() is None:
+                    self.membership.append(with_journal(self.core.members, peer, message.journal_id))
+            elif seat.journal_id == message.journal_id:
+                self.outbox.send_when_durable(peer, Admitted(message.journal_id, founders))
+                return
+            else:
+                founders = {**founders, peer: seat.journal_id}
+        # The reply waits for the disk: after a power cut this node might have forgotten its own bootstrap.
+        self.outbox.send_when_durable(peer, IntroductionReply(self.core.term, journal.journal_id, founders))
+        if founders and message.rejoin and founders.get(peer) != message.journal_id:
+            self._send_state(peer, message.journal_id)
+
+    def _send_state(self, peer: str, journal_id: bytes) -> None:
+        """As leader, send ``peer`` a snapshot once a quorum has confirmed this leadership.
+
+        ``peer`` answers no read probes before it is admitted, so it is not part of that quorum.
+        """
+        if not self.core.leader_ready or self.snapshots.serving_rejoin(peer, journal_id):
+            return
+        term = self.core.term
+
+        def confirmed(index: int) -> None:
+            # A transfer that replication started does not help: the peer accepts no chunk before it knows the index.
+            if term == self.core.term and not self.snapshots.serving_rejoin(peer, journal_id):
+                self.snapshots.send_from(peer, index, journal_id)
+
+        self.core.replication.forget_match(peer)
+        self.confirmations.ask(confirmed)

@@ -1,0 +1,83 @@
+"""A node of another cluster that runs under a member's name and address while that member is down."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from artemis.consensus import world
+from artemis.consensus.engine import Engine
+from tests.simulation.clients import FOREVER_MS, register
+from tests.simulation.cluster import CLUSTER_NAME, WALL_MS, Cluster, Machine
+from tests.simulation.network import SimLinks
+from tests.simulation.process import Process
+from tests.simulation.queues import VirtualDiskQueue
+from tests.simulation.settings import Settings
+from tests.simulation.world import World
+
+TERM = 1_000
+"""Higher than any term of a run, so that a message of the foreign node would depose the leader."""
+
+
+def _other_cluster(size):
+    """Return a stopped cluster with the same names, a higher term, and a write of its own."""
+    other = Cluster(World("foreign"), Settings(members=size))
+    other.start_all()
+    assert other.world.run_until_true(other.settled, within=30)
+    other.engine("n1").core.elections.on_term_hint(TERM)
+    other.world.run_for(3)
+    other.engine("n1").proposals.propose(register("foreign", ("f",), FOREVER_MS), None, 5_000, lambda _: None)
+    other.world.run_for(3)
+    for name in other.members:
+        other.stop(name)
+    return other
+
+
+class ForeignNodes:
+    """Runs at most one at a time. It is not observed: only its effect on the members counts."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._other = None
+        self._process = None
+        cluster.on_starting.append(self.end)
+
+    def start(self, name):
+        cluster = self._cluster
+        self._other = self._other or _other_cluster(cluster.settings.members)
+        if self._process is not None or name not in self._other.machines or cluster.machines[name].running:
+            return
+        cluster.world.note(f"a node of another cluster starts as {name}")
+        cluster.watch.situations["foreign node at a member's address"] += 1
+        machine, rng = Machine(cluster, name), cluster.world.stream(f"foreign/{name}")
+        disk = self._other.machines[name].disk.copy()
+        self._process = process = Process(cluster.world, name, machine.clock, rng, 0.0, lambda: None)
+        environment = world.World(
+            clock=machine.clock,
+            rng=rng,
+            scheduler=process,
+            disk=disk,
+            disk_queue=VirtualDiskQueue(process, disk, machine.speed),
+            snapshot_queue=VirtualDiskQueue(process, disk, machine.speed),
+            links=SimLinks(cluster.network, process, name),
+            addresses={peer: (peer, 1) for peer in self._other.members},
+            wall_ms=lambda: WALL_MS,
+        )
+        process.run(partial(self._boot, name, environment))
+
+    def _boot(self, name, environment):
+        settings = self._other.settings
+        Engine(
+            node_id=name,
+            members=self._other.members,
+            cluster=CLUSTER_NAME,
+            world=environment,
+            timing=settings.timing,
+            bounds=settings.bounds,
+            on_fatal=lambda _reason: None,
+        ).start()
+
+    def end(self, name):
+        if self._process is not None and self._process.name == name:
+            self._process.alive = False
+            self._process = None
+            self._cluster.network.process_ended(name, power=False)
