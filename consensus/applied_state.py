@@ -1,7 +1,7 @@
 """This node's copy of the registry.
 
-A snapshot replaces the ``Registry`` object. So other parts keep the ``AppliedState``, and read its ``registry`` anew
-each time.
+Installing a snapshot replaces the ``Registry`` object. Other components therefore hold the ``AppliedState`` and must
+not cache its ``registry``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class AppliedState:
     def __init__(self, registry: Registry, now: float) -> None:
         self.registry = registry
         self.clock_moved_at = now
-        """When this process first applied the lease clock's present value."""
+        """When this process first applied the lease clock's current value."""
         self._replaced: Iterator[object] = iter(())
         """Parts of replaced registries that are still to be freed."""
 
@@ -37,7 +37,7 @@ class AppliedState:
         return outcomes
 
     def replace(self, registry: Registry, now: float) -> None:
-        """Use ``registry``, from a snapshot, from now on."""
+        """Switch to ``registry`` from a snapshot. The old one is freed incrementally by ``free_replaced``."""
         registry.lease_stats = self.registry.lease_stats
         self._replaced = chain(self._replaced, snapshot.take_apart(self.registry))
         self.registry = registry

@@ -1,4 +1,4 @@
-"""Applies committed entries and installed snapshots, and tells the parts that depend on the state."""
+"""Applies committed entries and installed snapshots, and notifies the components that depend on the state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from artemis.registry import Registry
 
 @dataclass(eq=False, repr=False)
 class Applying:
-    """Takes each committed entry through the registry, and its outcomes to the callers that wait for them."""
+    """Applies each committed entry to the registry and delivers the outcomes to waiting callers."""
 
     state: AppliedState
     clock: Clock
@@ -26,7 +26,7 @@ class Applying:
     listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called with the applied index whenever it grows. Must not raise."""
     copies: list[Callable[[int, bytes | None], None]] = field(default_factory=list)
-    """See ``RegistryNode.on_entry``."""
+    """Called with each entry's index and payload before it is applied; the payload is None for a snapshot."""
 
     def apply(self, index: int, payload: bytes) -> None:
         """Apply the committed entry ``index``. ``payload`` is empty for a leader's no-op."""

@@ -1,22 +1,22 @@
-"""Compares the state of all members. Raft keeps the logs equal; bugs or bad memory may still make states differ.
+"""Detects state divergence between members. Raft keeps logs equal, but bugs or bad memory can still make states differ.
 
-Every entry that moves the lease clock past a multiple of ``CHECKPOINT_MS`` is a checkpoint, the same one on every node.
-Each member then computes a digest of its state and sends it to the others. Digests of one entry have three outcomes:
+Every entry that moves the lease clock past a multiple of ``CHECKPOINT_MS`` is a checkpoint, the same on every node.
+Each member computes a digest of its state there and sends it to the others. There are three outcomes:
 
-- This node agrees with a majority. Its state is right, and members that differ are reported.
-- A majority agrees, and this node differs. Its state is wrong. The node is *quarantined*: until it is restarted it
-  answers no requests and does not lead. Its log is sound, so it keeps voting and storing entries.
-- Digests differ and no majority agrees, because a member is away. After ``DOUBT_SECONDS`` the members that differ
-  answer no requests. They stay in the cluster, so that the missing member can decide when it is back.
+- This node agrees with a quorum. Its state is correct, and members that differ are reported.
+- A quorum agrees and this node differs. The node is *quarantined*: until it is restarted it serves no requests and does
+  not lead. Its log is intact, so it keeps voting and storing entries.
+- Digests differ and no quorum agrees, because a member is down. After ``DOUBT_SECONDS`` the members that differ stop
+  serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
 
-With its digest, each member sends the newest log format that it reads (``artemis.commands.LOG_FORMAT``). Members of
-different versions compare nothing, and the leader uses a format when all members read it.
+With its digest, each member sends the newest log format that it can read (``artemis.commands.LOG_FORMAT``). Members
+with different formats do not compare digests, and the leader switches to a format once all members can read it.
 
-Digests also tell who can serve. A member sends one every few seconds even if nothing happens, and only when its log is
-on its disk. So one that says nothing is stopped or cannot write, and one that names an old entry lags.
+Digests double as health reports. A member sends one every few seconds even when idle, and only once its log is on disk.
+So a silent member is down or cannot write, and one that reports an old index is lagging.
 
-The digest of the records is updated when a record changes. It does not show a record that was damaged in memory. So all
-records are read again and again, a few at a time, and their digest is compared with the stored one.
+The digest of the records is maintained incrementally, so it would miss a record corrupted in memory. A background scrub
+therefore rereads all records, a few at a time, and compares their digest with the maintained one.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from artemis.registry import Registry
 log = logging.getLogger("artemis.consensus")
 
 CHECKPOINT_MS = 1_000
-"""Lease time between checkpoints. A wrong state is found within two seconds, at almost no cost."""
+"""Lease time between checkpoints. Divergence is detected within two seconds, at almost no cost."""
 
 CHECKPOINTS_KEPT = 64
 """A member that lags by more checkpoints than this is not compared until it has caught up."""
@@ -51,13 +51,13 @@ IDLE_REPORT_SECONDS = 2.0
 """Longest time between two reports. Versions up to 0.1.0 send none while there are no leases."""
 
 SERVING_SECONDS = 5.0
-"""A member can serve if it has reported within this time, and then had all that this node had so long ago."""
+"""A member counts as serving if it has reported within this time and lags this node by no more than this time."""
 
 DOUBT_SECONDS = 2.0
-"""How long digests may differ without a majority. The third digest normally arrives within milliseconds."""
+"""How long digests may differ without a quorum. The third digest normally arrives within milliseconds."""
 
 REREAD_AT_ONCE = 1_000
-"""Most records read again in one turn: about 1 ms."""
+"""Maximum number of records scrubbed per event loop iteration: about 1 ms."""
 
 REREAD_PAUSE_SECONDS = 0.02
 
@@ -73,20 +73,20 @@ class StateDigests:
     send: Callable[[str, Message], None]
     bounds: Bounds
     on_quarantined: Callable[[str], None]
-    """Gets the reason when this node's state is found wrong."""
+    """Called with the reason when this node is quarantined."""
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
     """entry index -> member -> digest, the newest ``CHECKPOINTS_KEPT`` of them"""
     _checkpoint: int = 0
     _doubt: tuple[float, int, tuple[str, ...]] | None = None
-    """An undecided difference: (monotonic seconds, entry index, other members)."""
+    """A mismatch that no quorum has resolved: (monotonic seconds, entry index, other members)."""
     quarantined: str | None = None
-    """Why this node's state is wrong, or None. Stays set until the process ends."""
+    """Why this node is quarantined, or None. Stays set until the process exits."""
     verified_index: int = 0
-    """The last entry at which this node agreed with a majority."""
+    """The last entry at which this node agreed with a quorum."""
     differing: dict[str, int] = field(default_factory=dict)
-    """Members whose state is wrong, with the last entry at which it differed."""
+    """Members whose state has diverged, each with the last entry at which it differed."""
     _heard: dict[str, tuple[float, StateDigest]] = field(default_factory=dict)
-    """The last report of each connected member, and when it came."""
+    """The last report of each connected member, with its arrival time."""
     _reports: deque[tuple[float, int]] = field(default_factory=lambda: deque([(float("-inf"), 0)]))
     """Own reports of the last ``SERVING_SECONDS``, and the one before: (monotonic seconds, entry index)."""
 
@@ -96,7 +96,7 @@ class StateDigests:
         self.on_replaced()
 
     def reason(self) -> str | None:
-        """Why this node must not answer from its state, or None."""
+        """Return why this node must not serve from its state, or None."""
         if self.quarantined is not None:
             return self.quarantined
         if self._doubt is not None and self.clock() - self._doubt[0] >= DOUBT_SECONDS:
@@ -105,19 +105,19 @@ class StateDigests:
         return None
 
     def follow(self, peers: tuple[str, ...], voters: frozenset[str]) -> None:
-        """The members have changed. Only those with a vote decide which state is right."""
+        """Apply a membership change. Only the digests of ``voters`` count towards a quorum."""
         self.peers = peers
         self._voters = voters
         self._majority = len(voters) // 2 + 1
 
     @property
     def log_format(self) -> int:
-        """The newest log format that all members read. 0 while a member has not said so."""
+        """The newest log format that all members can read; 0 until every member has reported."""
         heard = self._heard
         return min([LOG_FORMAT, *[heard[peer][1].format if peer in heard else 0 for peer in self.peers]])
 
     def serves(self, peer: str) -> bool | None:
-        """Whether the state of ``peer`` is right and current. None if it has said nothing for a while."""
+        """Whether the state of ``peer`` is correct and current; None if it has not reported recently."""
         at, message = self._heard.get(peer, (0.0, None))
         if message is None or self.clock() - at >= SERVING_SECONDS:
             return None
@@ -125,20 +125,20 @@ class StateDigests:
         return message.index >= self._reports[0][1] and peer not in (*self.differing, *suspects)
 
     def on_connected(self, peer: str) -> None:
-        """The link to ``peer`` is up: tell it at once which log format this node reads."""
+        """Send a newly connected ``peer`` a report, so that it learns this node's log format without delay."""
         self.send(peer, self._own())
 
     def on_disconnected(self, peer: str) -> None:
-        """The link to ``peer`` is down. It may come back with another version."""
+        """Forget the report of ``peer``, which may return with another version."""
         self._heard.pop(peer, None)
 
     def on_replaced(self) -> None:
-        """A snapshot replaced the state."""
+        """Restart checkpoints and the scrub after a snapshot has replaced the state."""
         self._checkpoint = self.state.registry.clock_ms // CHECKPOINT_MS
         self._reread = Reread(self.state.registry)
 
     def on_applied(self) -> None:
-        """An entry is applied: read some records again, and send a digest if this is a checkpoint."""
+        """Advance the scrub after an entry was applied, and send a digest if the entry is a checkpoint."""
         registry, now = self.state.registry, self.clock()
         self._read_again(now)
         checkpoint = registry.clock_ms // CHECKPOINT_MS
@@ -151,12 +151,12 @@ class StateDigests:
             self._own()
 
     def tick(self) -> None:
-        """Report even if nothing happens. Call it several times per second."""
+        """Send a report if none was sent recently. Call this several times per second."""
         if self.clock() - self._reports[-1][0] >= IDLE_REPORT_SECONDS:
             self.report()
 
     def report(self) -> None:
-        """Tell all members which state this node has now."""
+        """Send the current digest to all members."""
         message, reports, now = self._own(), self._reports, self.clock()
         reports.append((now, message.index))
         while now - reports[1][0] >= SERVING_SECONDS:
@@ -165,11 +165,11 @@ class StateDigests:
             self.send(peer, message)
 
     def _own(self) -> StateDigest:
-        """Note the digest of this node's state, and return it for the others."""
+        """Record this node's current digest and return it as a message."""
         registry = self.state.registry
         digest = registry.state_digest()
         if self.quarantined is not None:
-            # A record damaged in memory does not show in it. Each such node has another one, so they are no majority.
+            # Memory corruption does not change the digest, so alter it, per node: quarantined nodes must not agree.
             digest ^= crc32(self.node_id.encode())
         self._note(registry.applied_index, self.node_id, digest)
         return StateDigest(registry.applied_index, digest, LOG_FORMAT)
@@ -235,7 +235,8 @@ class StateDigests:
 
 
 class Reread:
-    """One pass over all records that exist at its start. Records are immutable, so the state may change meanwhile."""
+    """One scrub pass over the records that exist at its start. Records are immutable, so the state may change
+    meanwhile."""
 
     def __init__(self, registry: Registry) -> None:
         self._expected = registry.digest
@@ -247,11 +248,10 @@ class Reread:
 
     @property
     def finished(self) -> bool:
-        """True if all records were read."""
         return self._read >= self._count
 
     def advance(self, count: int) -> str | None:
-        """Read ``count`` more records. After the last one, return what is wrong, or None."""
+        """Read ``count`` more records. After the last one, return a description of any corruption."""
         if count:
             # Drop records once they are read. This list may hold the last reference to replaced ones, and freeing
             # 100,000 of them at the end would take 100 ms.

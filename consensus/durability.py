@@ -1,10 +1,11 @@
-"""Messages that wait for fsync, and what this node does when its disk is slow or fails.
+"""Messages that wait for fsync, and handling of a slow or failed disk.
 
-Acknowledgements, votes and vote requests are promises (hazards D1, D4). They are sent only after the journal that they
-depend on is on disk; else a power cut makes this node forget them. Log entries promise nothing and are sent at once.
+Acknowledgements, votes and vote requests are promises (hazards D1, D4). They are sent only after the journal records
+they depend on are on disk, or a power failure could make this node forget them. Log entries promise nothing and are
+sent immediately.
 
-A node that cannot write its journal acknowledges nothing, stops leading, and is not ready. When the disk works again,
-the node continues. A write that takes longer than an election timeout counts as a failure until it returns.
+A node that cannot write its journal acknowledges nothing, steps down, and reports not ready until the disk recovers. A
+write that takes longer than an election timeout counts as a failure until it returns.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from artemis.errors import DataDamaged
 log = logging.getLogger("artemis.consensus")
 
 REPAIR_SECONDS = 1.0
-"""Pause between attempts to write to a failed disk."""
+"""Delay between attempts to write to a failed disk."""
 
 
 class Outbox:
@@ -34,7 +35,7 @@ class Outbox:
     def __init__(self, journal: Journal, send: Callable[[str, Message], None]) -> None:
         self.send = send
         self.links_up: dict[str, int] = {}
-        """Connected peers, each with the number of its link. A new link gets a new number."""
+        """Connected peers, each with a generation number that changes on reconnect."""
         self._links = 0
         self._journal = journal
         self._waiting: deque[tuple[int, str, Message]] = deque()
@@ -43,12 +44,10 @@ class Outbox:
         return len(self._waiting)
 
     def on_connected(self, peer: str) -> None:
-        """The link to ``peer`` is up."""
         self._links += 1
         self.links_up[peer] = self._links
 
     def on_disconnected(self, peer: str) -> None:
-        """The link to ``peer`` is down."""
         self.links_up.pop(peer, None)
 
     def send_when_durable(self, peer: str, message: Message) -> None:
@@ -67,7 +66,7 @@ class Outbox:
             self.send(peer, message)
 
     def drop(self) -> None:
-        """Discard waiting messages: the disk failed. Their receivers will ask again."""
+        """Discard waiting messages after a disk failure. Their recipients will retry."""
         self._waiting.clear()
 
 
@@ -86,7 +85,7 @@ class Durability:
     stop: Callable[[str], None]
     """Ends the node with a reason. Called if data on disk is lost."""
     syncs: Durations = field(default_factory=Durations)
-    """How long the journal took to be on disk, each time."""
+    """Histogram of journal sync durations."""
     _began_at: float | None = None
     _try_again_at: float = float("-inf")
     _failure: str | None = None

@@ -1,22 +1,23 @@
-"""The stamp a leader puts on its entries, from which the lease clock of the whole cluster is made.
+"""The lease clock: the timestamp that a leader puts on its entries, which is the cluster's time for lease expiry.
 
 The rules (times in milliseconds):
 
 1. The stamp advances by elapsed monotonic time since the last advance, at most ``STEP_MAX_MS`` at once: a leader that
-   was stopped for a minute adds one step, not the minute.
-2. It does not advance while an earlier advance is uncommitted: time without a majority does not count.
+   was paused for a minute adds one step, not the minute.
+2. It does not advance while an earlier advance is uncommitted: time without a quorum does not count.
 3. A new leader continues from the last applied stamp, and counts the time since it applied that itself. Of the time
    since it last heard a leader it counts at most ``STAMP_ERROR_MS``.
 4. Time spent waiting for a commit is made up by the next step, as far as it is below ``STAMP_ERROR_MS``. What exceeds
    it is dropped, and every deadline is longer by that bound, so a renewal that carries a slightly old stamp never
-   ends early: it was stamped at most ``STAMP_ERROR_MS`` of counted time too low.
+   expires early: it was stamped at most ``STAMP_ERROR_MS`` of counted time too low.
 
 How often the clock must step follows from the first rule: more often than every ``STEP_MAX_MS``, else it loses time
-(``REST_STEP_MS``). While a lease may end within such a step, the steps are short (``Timing.lease_step_ms``). So a lease
-ends at most a short step and two commits after its deadline, and a cluster in which none ends writes little.
+(``REST_STEP_MS``). While a lease may expire within such a step, the steps are short (``Timing.lease_step_ms``). So a
+lease expires at most a short step and two commits after its deadline, and a cluster in which none expires writes
+little.
 
 Rule 3 is rule 4 across a change of leader. Without it every change loses the time between the last stamp and the
-leader's end, in which leases were renewed, and a dead holder's lease lives longer with each. It never ends a lease
+leader's end, in which leases were renewed, and a dead holder's lease lives longer with each. It never expires a lease
 early. Let B be the last committed stamp, ordered at real time b. The new leader begins at n, having applied B at a. It
 counts at most n - a, so at a later time e it stamps at most B + (e - a).
 
@@ -28,8 +29,8 @@ counts at most n - a, so at a later time e it stamps at most B + (e - a).
   every renewal in a log that is kept, and the stamp at e is at most B + (e - r): again e >= r + TTL.
 
 ``a`` is this node's own clock when it applied the stamp. What it has heard can only make it count less. A node that was
-stopped, cut off or restarted meanwhile applies late, so it counts less too. Else a change of leader takes only a - b
-off the clock, one commit.
+stopped, cut off or restarted meanwhile applies late, so it counts less too. Otherwise a change of leader takes only a -
+b off the clock, one commit.
 """
 
 from __future__ import annotations
@@ -39,11 +40,11 @@ from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 STEP_MAX_MS = 500
 
 REST_STEP_MS = 400
-"""Longest time between steps while the clock runs. With late timers it must be below ``STEP_MAX_MS``."""
+"""Longest interval between steps while the clock runs. It must stay below ``STEP_MAX_MS`` even if timers fire late."""
 
 
 class LeaseClock:
-    """The stamps of one leadership. Create a new one for each."""
+    """Produces the stamps of one leadership. Create a new one for each term."""
 
     def __init__(self, applied_clock_ms: int, applied_at: float, heard_at: float, now: float) -> None:
         """``applied_clock_ms``: the lease clock after everything earlier leaders could have committed is applied.
@@ -52,7 +53,7 @@ class LeaseClock:
         self._stamp_ms = applied_clock_ms
         alone = now - max(applied_at, heard_at)
         self.counted_to = applied_at + max(0.0, alone - STAMP_ERROR_MS / 1000)
-        """Monotonic time that the stamp stands for."""
+        """The monotonic time that the current stamp corresponds to."""
         self._step_index: int | None = None  # the entry whose advance is not committed yet
 
     def due_ms(self, now: float) -> int:
@@ -62,7 +63,7 @@ class LeaseClock:
         return min(STEP_MAX_MS, max(0, int((now - self.counted_to) * 1000)))
 
     def stamp(self, now: float, index: int) -> int:
-        """The stamp for the entry that will stand at ``index``."""
+        """Return the stamp for the entry at ``index``, advancing the clock if a step is due."""
         step_ms = self.due_ms(now)
         if step_ms > 0:
             self._stamp_ms += step_ms
@@ -73,7 +74,7 @@ class LeaseClock:
         return self._stamp_ms
 
     def on_committed(self, index: int, now: float) -> None:
-        """Everything up to ``index`` is committed. Call it before ``stamp``."""
+        """Record that entries up to ``index`` are committed. Call this before ``stamp``."""
         if self._step_index is not None and index >= self._step_index:
             self._step_index = None
             self.counted_to = max(self.counted_to, now - STAMP_ERROR_MS / 1000)

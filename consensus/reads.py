@@ -1,17 +1,17 @@
 """Linearizable reads by ReadIndex (Raft dissertation 6.4), and reads that wait for a revision.
 
-``Confirmations`` is the leader's half. It notes its commit index and asks a majority whether it still leads. Their
-answers prove that no later leader had committed anything when the question left. ``ReadBarriers`` is every node's half.
-It gets such an index from the leader and waits until this node has applied it. ``Reads`` sends the questions of both.
+``Confirmations`` runs on the leader. It records the commit index and probes a quorum, whose replies prove that no later
+leader had committed anything when the probe was sent. ``ReadBarriers`` runs on every node. It obtains such a read index
+from the leader and waits until it is applied locally. ``Reads`` sends the messages for both.
 
-- A round serves only reads that arrived before it started. A question without an answer is repeated under the same
-  number, and an answer to any of the copies counts. Abandoning the round instead would confirm nothing on a network
-  with longer round trips than the timeout.
-- A new leader, term or link voids the round. Its reads get a new one, which is answered sooner than the old one.
-- A leader confirms nothing before the first entry of its own term is applied. Until then it may not know everything
-  that was acknowledged under earlier leaders.
-- One round serves all reads that wait for it. No message is sent per read.
-- While reads keep coming, a round asks only the members that confirmed the last one. If they are late, it asks all.
+- Reads are batched into rounds. A round serves only reads that arrived before it started.
+- An unanswered request is resent with the same round number, and a reply to any copy counts. Starting a new round
+  instead would never succeed on a network whose round trip exceeds the resend interval.
+- After a change of leader, term or connection, unconfirmed reads move to a new round, which completes sooner.
+- A leader confirms nothing until the first entry of its term is applied. Before that it may lack writes that earlier
+  leaders acknowledged.
+- Under sustained load, a round probes only the members that confirmed the previous one, and all members if those are
+  late.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from artemis.consensus.world import Clock
 from artemis.errors import ArtemisError, Unavailable
 
 Done = Callable[[ArtemisError | None], None]
-"""Called once with None when the read may go ahead, or with an error. Must not raise."""
+"""Called once, with None when the read may proceed or with an error. Must not raise."""
 
 ROUNDS_AT_ONCE = 4
-"""Most rounds in flight. With one, a read waits for the round before it; with many, messages multiply."""
+"""With one round in flight, each read would wait for the previous round; with many, messages multiply."""
 
 ASK_AGAIN_SECONDS = 0.1
-"""Time after which an unanswered question is repeated: a link may have lost it or its answer."""
+"""Resend interval of probes and ReadIndex requests, in case a request or its reply was lost."""
 
 ASK_OTHERS_SECONDS = 0.005
-"""Time after which a question to a bare majority goes to all members."""
+"""How long to wait for the fastest quorum before probing all members."""
 
 
 @dataclass(slots=True)
@@ -50,10 +50,10 @@ class _Confirmation:
 
 
 class Confirmations:
-    """The leader's half: proves to each caller that this node still led after the call."""
+    """The leader's pending ReadIndex requests. Each is confirmed by a quorum round that started after it."""
 
     def __init__(self, members: int) -> None:
-        self._needed = members // 2  # answers besides its own
+        self._needed = members // 2  # replies needed besides the leader's own
         self._waiting: list[Callable[[int], None]] = []
         self._rounds: dict[int, _Confirmation] = {}
         self._last_round = 0
@@ -62,29 +62,28 @@ class Confirmations:
         self._asked_all_at = float("-inf")
 
     def follow(self, voters: frozenset[str], needed: int) -> None:
-        """The members have changed. A majority is ``needed`` of ``voters`` besides this node."""
+        """Apply a membership change. ``needed`` of ``voters`` form a quorum together with this node."""
         self._needed = needed
         for number, round_ in list(self._rounds.items()):
             round_.answered &= voters
             self._finish_if_confirmed(number, round_)
 
     def clear(self) -> None:
-        """Forget everything: the leadership ended, and callers ask the next leader."""
+        """Drop all requests because the leadership ended. Callers retry with the next leader."""
         self._waiting.clear()
         self._rounds.clear()
         self._last_round = 0
 
     @property
     def idle(self) -> bool:
-        """True if no read waits."""
         return not (self._waiting or self._rounds)
 
     def ask(self, callback: Callable[[int], None]) -> None:
-        """Call ``callback`` with an index that is safe to read at, once a round that starts after this is confirmed."""
+        """Queue a request. ``callback`` gets the read index once the next round is confirmed."""
         self._waiting.append(callback)
 
     def start(self, commit_index: int, now: float) -> int | None:
-        """Start a round for all waiting callers. Returns its number if other members have to be asked."""
+        """Start a round for all queued requests. Return its number if a probe must be sent."""
         if not self._waiting or len(self._rounds) >= ROUNDS_AT_ONCE:
             return None
         callbacks, self._waiting = self._waiting, []
@@ -97,7 +96,8 @@ class Confirmations:
         return self._last_round
 
     def ask_first(self, number: int, peers: Sequence[str], now: float) -> Sequence[str]:
-        """The peers that get the question of the new round ``number``. Now and then all do, to find the quickest."""
+        """Choose which peers to probe first in round ``number``. Periodically all are probed, to find the fastest
+        quorum."""
         if not self._quickest or now - self._asked_all_at >= ASK_AGAIN_SECONDS:
             self._asked_all_at = now
             return peers
@@ -105,7 +105,7 @@ class Confirmations:
         return [peer for peer in peers if peer in self._quickest]
 
     def on_answer(self, peer: str, number: int) -> None:
-        """``peer``, which has a vote, confirmed in this term that this node led when round ``number`` was asked."""
+        """Count the reply of the voter ``peer`` to round ``number``. The caller has checked the term."""
         round_ = self._rounds.get(number)
         if round_ is not None:
             round_.answered.add(peer)
@@ -119,11 +119,11 @@ class Confirmations:
                 callback(round_.index)
 
     def due_at(self) -> float:
-        """When the next question must be repeated, in monotonic seconds."""
+        """Return the monotonic time at which a probe must be resent."""
         return min([round_.again_at for round_ in self._rounds.values()], default=float("inf"))
 
     def ask_again(self, now: float) -> list[int]:
-        """Return the rounds whose question to the other members is due again."""
+        """Return the rounds whose probe is due to be resent, and restart their timers."""
         return _repeat(self._rounds, now)
 
 
@@ -141,11 +141,10 @@ class _Round:
 
 
 class ReadBarriers:
-    """Every node's half: this node's reads that wait for a confirmed index.
+    """This node's linearizable reads, each waiting for a read index and then for that index to be applied.
 
-    Rounds are numbered from ``base``, which is random at each start. Numbered from 0, a late answer to a question of
-    this node's earlier process would count for a new one. The read would be stale, and the node would call itself
-    caught up too early.
+    Rounds are numbered from ``base``, which is drawn at each start. If they started at 0, a late reply meant for this
+    node's previous process could confirm a new round, and the read would be stale.
     """
 
     def __init__(self, bound: int, base: int) -> None:
@@ -159,7 +158,6 @@ class ReadBarriers:
 
     @property
     def idle(self) -> bool:
-        """True if no read waits."""
         return not (self._waiting or self._rounds)
 
     def join(self, deadline: float, done: Done) -> None:
@@ -178,7 +176,7 @@ class ReadBarriers:
         return self._last_round
 
     def due_at(self) -> float:
-        """When the next read expires or a question must be repeated, in monotonic seconds."""
+        """Return the monotonic time at which a read times out or a request must be resent."""
         if self.idle:
             return float("inf")
         lists = [self._waiting, *(round_.waiters for round_ in self._rounds.values())]
@@ -187,17 +185,17 @@ class ReadBarriers:
         return min(expires, again)
 
     def ask_again(self, now: float) -> list[int]:
-        """Return the rounds whose question to the leader is due again."""
+        """Return the rounds whose ReadIndex request is due to be resent, and restart their timers."""
         return _repeat({n: round_ for n, round_ in self._rounds.items() if round_.index is None}, now)
 
     def on_index(self, number: int, index: int) -> None:
-        """The leader confirmed round ``number``: its reads may go ahead once ``index`` is applied."""
+        """Record the read index that the leader confirmed for round ``number``."""
         round_ = self._rounds.get(number)
         if round_ is not None:
             round_.index = index
 
     def release(self, applied_index: int) -> None:
-        """Let the reads go ahead whose index is applied."""
+        """Complete the reads whose read index has been applied."""
         for number, round_ in list(self._rounds.items()):
             if round_.index is not None and round_.index <= applied_index:
                 del self._rounds[number]
@@ -205,7 +203,7 @@ class ReadBarriers:
                     waiter.done(None)
 
     def restart(self) -> None:
-        """The term, the leader or its link changed: unconfirmed reads need a new round."""
+        """Requeue unconfirmed reads after a change of term, leader or connection."""
         self._give_up(lambda round_: round_.index is None)
 
     def expire(self, now: float) -> None:
@@ -258,7 +256,7 @@ class RevisionWaiters:
         self._waiting.append((revision, _Waiter(deadline, done)))
 
     def release(self, applied_revision: int) -> None:
-        """Let the reads go ahead whose revision is applied."""
+        """Complete the reads whose revision has been applied."""
         if not self._waiting:
             return
         reached = [waiter for revision, waiter in self._waiting if revision <= applied_revision]
@@ -282,7 +280,7 @@ class RevisionWaiters:
 
 @dataclass(eq=False, repr=False)
 class Reads:
-    """This node's open reads: those that wait for a barrier and those that wait for a revision."""
+    """This node's pending reads, linearizable or waiting for a revision, and their messages."""
 
     core: RaftCore
     state: AppliedState
@@ -291,9 +289,9 @@ class Reads:
     timer: Timer
     bounds: Bounds
     base: int
-    """See ``ReadBarriers``."""
+    """Random number from which ``ReadBarriers`` numbers its rounds."""
     refuse_if_stopped: Callable[[], None]
-    """See ``Proposals``."""
+    """Raises ``Unavailable`` if this node must not serve requests."""
 
     def __post_init__(self) -> None:
         self.confirmations = Confirmations(len(self.core.voters))
@@ -303,7 +301,7 @@ class Reads:
     def barrier(self, timeout_ms: int, done: Done) -> None:
         """Call ``done`` once the applied state holds every write that any node acknowledged before this call.
 
-        Raises ``Unavailable`` if this node must not answer or too many reads wait.
+        Raises ``Unavailable`` if this node must not serve requests or too many reads wait.
         """
         self.refuse_if_stopped()
         self.barriers.join(self.timer.deadline(timeout_ms), done)
@@ -319,7 +317,7 @@ class Reads:
 
     @property
     def due_at(self) -> float:
-        """When a read expires or a question must be repeated, in monotonic seconds."""
+        """The monotonic time at which a read times out or a request must be resent."""
         return min(self.barriers.due_at(), self.revisions.due_at())
 
     def expire(self, now: float) -> None:
@@ -333,7 +331,7 @@ class Reads:
         self.revisions.fail_all(reason)
 
     def advance(self) -> None:
-        """Start a round for waiting reads, repeat unanswered questions, and release reads whose index is applied."""
+        """Start a round for waiting reads, resend unanswered requests, and complete reads whose index is applied."""
         if self.barriers.idle and self.confirmations.idle:
             return
         if self.core.leader_ready:
@@ -343,7 +341,7 @@ class Reads:
         self.barriers.release(self.core.applied_index)
 
     def _probe(self) -> None:
-        """As leader: ask the others whether this node still leads, for its own reads and for theirs."""
+        """Confirm leadership with a quorum, for the leader's own reads and those of its followers."""
         barriers, confirmations, now = self.barriers, self.confirmations, self.clock()
         number = barriers.start(now)
         if number is not None:

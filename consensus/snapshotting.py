@@ -1,10 +1,11 @@
-"""When snapshots are taken, sent and installed.
+"""Taking, sending and installing snapshots.
 
 - Taking: when the log has grown enough, the state is frozen (shallow copies) and encoded in slices between other work.
-  The start of the log is deleted only after the complete file has its final name.
-- Sending: chunk by chunk, each after the answer to the one before. So no heartbeat waits behind a snapshot.
-- Installing: only after every byte is verified and on disk, and never over a newer state. The answer waits until the
-  journal that starts at the snapshot is on disk too (hazard E).
+  The log is compacted only after the complete file has been renamed into place.
+- Sending: one chunk at a time, each after the reply to the previous one, so that heartbeats never queue behind a
+  snapshot.
+- Installing: only after every byte is verified and on disk, and never over a newer state. The reply waits until the
+  reset journal is on disk too (hazard E).
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from artemis.registry import Registry
 log = logging.getLogger("artemis.consensus")
 
 RESEND_SECONDS = 2.0
-"""Time after which an unanswered chunk is sent again. The answer may be lost with its link."""
+"""Resend interval of an unacknowledged chunk, whose reply may have been lost with its connection."""
 
 RETRY_SECONDS = 10.0
-"""Pause after a snapshot that could not be written, for example because the disk is full."""
+"""Delay after a snapshot that could not be written, for example because the disk is full."""
 
 
 @dataclass(slots=True)
@@ -42,7 +43,7 @@ class _Transfer:
 
     reader: SnapshotReader
     rejoins: bytes | None = None
-    """The journal id of a member that lost its data, else None."""
+    """If the follower is rejoining after data loss, its journal ID."""
     offset: int = 0
     sent_at: float = 0.0
 
@@ -61,9 +62,9 @@ class Snapshotting:
     queue: DiskQueue
     bounds: Bounds
     replace_state: Callable[[Registry, int], None]
-    """Gets the registry of an installed snapshot, and its index."""
+    """Called with the registry and the index of an installed snapshot."""
     on_installed: Callable[[int], None]
-    """Gets the index of each snapshot that is stored here."""
+    """Called with the index of each received snapshot once this node has its state."""
     _transfers: dict[str, _Transfer] = field(default_factory=dict)
     _installing: tuple[int, int] | None = None
     _not_before: float = float("-inf")
@@ -78,7 +79,7 @@ class Snapshotting:
     # -- start -------------------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
-        """Load the newest snapshot at start-up. Raises ``DataDamaged`` if it does not meet the journal."""
+        """Load the newest snapshot at startup. Raises ``DataDamaged`` if there is a gap between it and the journal."""
         journal = self.core.journal
         if self.store.latest is None:
             if journal.first_index > 1:
@@ -148,7 +149,7 @@ class Snapshotting:
         return self.core.journal.entry_bytes >= max(self.bounds.snapshot_log_bytes, self.store.size_bytes)
 
     def _trailing(self, index: int) -> int:
-        """How many entries below ``index`` to keep for followers that were away for a short time."""
+        """Return how many entries below ``index`` to keep, so that briefly disconnected followers need no snapshot."""
         journal, room = self.core.journal, self.bounds.snapshot_log_bytes // 4
         most = min(self.bounds.snapshot_trailing_entries, index - journal.first_index)
         for count in range(most):
@@ -206,12 +207,12 @@ class Snapshotting:
         self._send_chunk(peer, transfer)
 
     def on_disconnected(self, peer: str) -> None:
-        """Stop sending to ``peer``. The leader starts again later, and the follower keeps the chunks that it has."""
+        """Abort the transfer to ``peer``. A later transfer resumes after the chunks that the follower already has."""
         self._wanted.pop(peer, None)
         self._end(peer)
 
     def stop_sending(self) -> None:
-        """Stop sending to all followers: the leadership ended."""
+        """Abort all transfers, because the leadership ended."""
         self._wanted.clear()
         for peer in list(self._transfers):
             self._end(peer)
@@ -235,7 +236,7 @@ class Snapshotting:
                 return
             term = self.core.term
             if transfer.rejoins is not None:
-                # Repeated with each chunk, because the link may have lost it.
+                # Repeated with each chunk, because the connection may have lost it.
                 self.outbox.send(peer, RejoinIndex(term, header.index, transfer.rejoins))
             self.outbox.send(peer, SnapshotChunk(term, header.index, header.term, transfer.reader.total, offset, data))
 

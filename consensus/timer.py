@@ -1,8 +1,7 @@
-"""The engine's only timer, and noticing that the process was stopped.
+"""The engine's only timer, and detection of event loop stalls.
 
-The timer fires at the next deadline, so an idle node uses almost no processor time. A new deadline only moves it
-forward; a deadline that is no longer needed costs one early tick at most. The longest pause between two ticks is short
-enough to notice that the process did not run.
+The timer fires at the next deadline, so an idle node uses almost no CPU. A new deadline can only make it fire earlier;
+an obsolete deadline costs at most one spurious tick. Ticks are frequent enough to detect that the process was paused.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ LONG_STALL_SECONDS = 1.0
 """Longer than an election timeout. The other members may have elected a new leader meanwhile."""
 
 STALL_SHOWN_SECONDS = 2.0
-"""How long a node is not ready after such a stall. Long enough for a probe to see it. Short, because a suspended host
-stalls all its nodes at once."""
+"""How long a node reports not ready after a long stall: long enough for a probe to see it, but short, because a
+suspended host stalls all its nodes at once."""
 
 
 class StallWatch:
@@ -29,7 +28,7 @@ class StallWatch:
         self._seconds = 0.0
 
     def ended(self, now: float, seconds: float) -> None:
-        """The loop runs again after a stall of ``seconds``."""
+        """Record a stall of ``seconds`` that ended at ``now``."""
         if seconds >= LONG_STALL_SECONDS:
             self.count += 1
             self._ended_at, self._seconds = now, seconds
@@ -42,15 +41,15 @@ class StallWatch:
 
 
 STALL_SECONDS = 0.1
-"""A timer that is later than this means that the process did not run."""
+"""A timer that fires later than this indicates that the process was paused."""
 
 LISTEN_SECONDS = 0.05
-"""How long the node then reads its sockets before it checks deadlines. Else it would depose a healthy leader because of
-its own pause, and fail writes whose acknowledgements have already arrived."""
+"""How long a node drains its sockets after a stall before it checks deadlines. Otherwise it would depose a healthy
+leader because of its own pause, and fail writes whose acknowledgements have already arrived."""
 
 PERIODS_MAX = 10
-"""Most periods (``Timing.timer_ms``) between two ticks. With ``STALL_SECONDS`` it bounds the stalls that go unnoticed,
-well below the shortest election timeout."""
+"""Maximum number of periods (``Timing.timer_ms``) between ticks. Together with ``STALL_SECONDS`` it keeps undetected
+stalls well below the minimum election timeout."""
 
 LATE_SECONDS = 0.001
 """The timer fires this long after a deadline, so that the deadline has certainly passed. Event loops count whole
@@ -68,7 +67,7 @@ class Timer:
         """No deadline is checked before this time."""
         self.stalls = StallWatch()
         self.woken = False
-        """True if a step will follow in this turn of the event loop."""
+        """True if a step is scheduled for this event loop iteration."""
         self.stopped = False
         self._scheduler = scheduler
         self._clock = clock
@@ -79,7 +78,7 @@ class Timer:
         self._due = float("inf")
 
     def wake(self) -> None:
-        """Call ``step`` once at the end of this turn of the event loop."""
+        """Schedule one call of ``step`` at the end of this event loop iteration."""
         if not self.woken and not self.stopped:
             self.woken = True
             self._scheduler.call_soon(self._on_woken)
@@ -95,7 +94,7 @@ class Timer:
         return self._timer is not None
 
     def after_stall(self) -> bool:
-        """True shortly after the process did not run: read sockets first, check deadlines later."""
+        """Detect a stall. Return True during the grace period after one, when deadlines must not be checked."""
         now = self._clock()
         if now > self._due:
             if now - self._due > STALL_SECONDS:
@@ -114,7 +113,7 @@ class Timer:
         """Tick at ``deadline``, or earlier to notice stalls. If it has passed, tick in one period."""
         if self.stopped:
             return
-        self.after_stall()  # one in the middle of a step would be forgotten with the former deadline
+        self.after_stall()  # a stall during a step must be detected before ``_due`` is overwritten
         now = self._clock()
         wait = deadline - now
         if wait <= 0:

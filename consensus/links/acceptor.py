@@ -18,10 +18,10 @@ _RETRY_S = 1.0
 
 
 class Acceptor:
-    """Connects accepted sockets to their protocols.
+    """Accepts connections and attaches a protocol to each.
 
-    ``new_protocol`` gets the address and returns a protocol. ``failed`` gets a protocol that never got its connection,
-    and so no other callback. ``wrap`` puts TLS before a protocol.
+    ``new_protocol`` creates a protocol for a peer address. ``failed`` is called for a protocol that never got its
+    connection, and so gets no other callback. ``wrap`` adds TLS around a protocol.
     """
 
     def __init__(

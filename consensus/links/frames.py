@@ -1,12 +1,12 @@
-"""Frames of an authenticated connection. Pure: bytes in, bytes out.
+"""Framing of an authenticated connection. No IO.
 
 ::
 
     frame = length (4 bytes, big-endian) | tag | payload
 
-The tag covers the payload and the frame's number in the connection. Both ends count; the number is not sent. With a key
-the tag is a 16-byte keyed BLAKE2b, and injected, altered, repeated, reordered and missing frames are refused. Without a
-key it is CRC32C, which detects only damage. After a bad frame the connection must be closed.
+The tag covers the payload and the frame's sequence number, which both ends count and neither sends. With a key, the tag
+is a 16-byte keyed BLAKE2b, which rejects injected, altered, replayed, reordered and dropped frames. Without a key it is
+a CRC32C, which detects only accidental corruption. After a bad frame the connection must be closed.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class FrameReader:
         return memoryview(self._buffer)[self._end :]
 
     def received(self, count: int) -> None:
-        """``count`` bytes were written into ``room()``."""
+        """Record that ``count`` bytes were written into ``room()``."""
         self._end += count
 
     def next(self) -> bytes | None:

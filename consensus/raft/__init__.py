@@ -1,6 +1,7 @@
-"""PySyncObj behind guards: elections, replication and the commit rule of one member.
+"""Elections, replication and the commit rule of one node: PySyncObj, with guards around its hazards.
 
-Its own encryption is not in use (``links/``), and is kept from loading ``cryptography``: 6 MB in each node.
+The library's encryption is unused (``links/`` authenticates peers). Its module is stubbed out here so that it does not
+import ``cryptography``, which would add 6 MB to each node.
 """
 
 import sys

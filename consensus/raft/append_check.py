@@ -1,10 +1,9 @@
-"""What a follower may accept from an append_entries message. Pure, so that it can be read beside the Raft paper
-(figure 2, AppendEntries, receiver steps 2 to 5).
+"""Log matching: the AppendEntries receiver rules of the Raft paper (figure 2, steps 2 to 5), as a pure function.
 
-The library deletes everything after ``prev_index`` and appends the message's entries, even if they are the same (hazard
-C). So a repeated batch can delete acknowledged entries: the leader sends 4 to 6 again after 7 and 8 were acknowledged,
-the follower's log then ends at 6, the leader dies, and 7 and 8 are lost. Therefore only new and conflicting entries are
-accepted, and the reply claims only what this message verified.
+The library deletes everything after ``prev_index`` and appends the message's entries, even if they are identical
+(hazard C). A repeated batch can thus delete acknowledged entries: the leader resends 4 to 6 after 7 and 8 were
+acknowledged, the follower's log then ends at 6, the leader dies, and 7 and 8 are lost. So only new and conflicting
+entries are passed on, and the reply claims only what this message verified.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ class SafetyViolation(RuntimeError):
 
 
 class Log(Protocol):
-    """A log that is read only."""
+    """The read-only view of the log that ``check`` needs."""
 
     @property
     def first_index(self) -> int:
@@ -42,7 +41,7 @@ class Reply(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What to accept and what to answer."""
+    """Which entries a follower appends, how far it commits, and what it replies."""
 
     reply: Reply
     commit_index: int
@@ -52,7 +51,8 @@ class Verdict(NamedTuple):
 
 
 def check(message: AppendEntries, log: Log, commit_index: int) -> Verdict:
-    """Decide about one message. Raises ``SafetyViolation`` if it contradicts committed entries."""
+    """Check one AppendEntries message against ``log``. Raises ``SafetyViolation`` if it contradicts committed
+    entries."""
     prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
     if any(entry[1] != prev_index + 1 + i for i, entry in enumerate(entries)):
         raise SafetyViolation(f"entries out of order after index {prev_index}")
@@ -76,8 +76,8 @@ def check(message: AppendEntries, log: Log, commit_index: int) -> Verdict:
 
 
 def _first_of_conflict(log: Log, index: int, commit_index: int) -> int:
-    """Where the leader should continue: the first entry with the conflicting term. So a long divergent tail is
-    skipped in one step, and not one entry per heartbeat (hazard N5; Raft paper, end of 5.3)."""
+    """Return the first index of the conflicting term, from which the leader should resend. This skips a long divergent
+    tail in one step instead of one entry per heartbeat (hazard N5; Raft paper, end of 5.3)."""
     if index <= commit_index:
         raise SafetyViolation(f"the leader disagrees about the committed entry {index}")
     term = log.term_at(index)

@@ -1,18 +1,19 @@
-"""PySyncObj behind guards: one node's Raft state.
+"""One node's Raft state: drives PySyncObj and overrides the methods that it calls.
 
-Three parts handle the messages: ``elections``, ``following`` (this node and its leader) and ``replication`` (this node
-as leader, and its followers). This file drives the library and overrides the methods that it calls.
+Incoming messages pass through ``elections``, ``follower`` (messages from the leader) or ``replication`` (replies from
+followers) before the library sees them.
 
 Rules for changes in this package:
 
-1. PySyncObj decides elections, log matching, commitment and the order of applying. Guards filter its input, rewrite its
-   output, and stop the node if it cannot continue correctly. They add no second protocol.
-2. Guards do no IO, do not wait, and know nothing of proposals and reads.
+1. PySyncObj holds the term, the role and the indexes, casts and counts votes, and advances the leader's commit index.
+   Log matching (``append_check``) and the apply loop are ours. Guards filter the library's input, rewrite its output,
+   and stop the node if it cannot continue safely.
+2. Guards do no IO, never wait, and know nothing of proposals and reads.
 3. Each guard names the hazard that it prevents. ``DESIGN.md`` lists the letters.
 
-Without guards the library truncates matching entries, accepts commit indexes that nothing verified, counts
-acknowledgements of other terms, and lets a returning node depose a healthy leader. Each loses acknowledged writes or
-availability, even with perfect disks.
+Without guards the library truncates matching entries, accepts unverified commit indexes, counts acknowledgements from
+other terms, and lets a returning node depose a healthy leader. Each of these loses acknowledged writes or availability,
+even with perfect disks.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ from artemis.consensus.world import Clock
 REGULAR = b"\x00"
 NO_OP = b"\x01"
 APPLY_ENTRY_BYTES = 256
-"""Added to the size of each entry when ``Bounds.apply_bytes`` is counted: an entry without proposals is work too."""
+"""Fixed cost of an entry, counted against ``Bounds.apply_bytes``: even an empty entry takes time to apply."""
 APPLY_INSTANCE_BYTES = 128
-"""Added for each instance that an entry ended or searched: about what a registration counts."""
+"""Cost of each instance that an entry removed or scanned: about the size of a registration."""
 
 
 class RaftCore(TypedSyncObj):
@@ -63,9 +64,7 @@ class RaftCore(TypedSyncObj):
         on_members_committed: Callable[[], None] = lambda: None,
         work: Callable[[], int],
     ) -> None:
-        """``members``: the founders, for a log that names no members.
-
-        Callbacks connect the core to the engine.
+        """``members`` are the bootstrap members, used while the log has no configuration entry.
 
         ``apply`` gets each committed entry as (index, payload). The payload is empty for a leader's no-op. If it
         raises, the node stops. ``may_campaign`` is False while this node must not lead. ``on_role`` gets each new role.
@@ -84,7 +83,7 @@ class RaftCore(TypedSyncObj):
         self._on_role = on_role
         self._send_snapshot = send_snapshot
         self._on_members_committed = on_members_committed
-        self._majority_until = float("-inf")  # as leader: it has one until then at least
+        self._majority_until = float("-inf")  # a leader has a quorum at least until then
         self._elected_alone = False
         self._apply_bytes = bounds.apply_bytes
         self.elections = Elections(self, journal, outbox, clock, timing)
@@ -97,27 +96,27 @@ class RaftCore(TypedSyncObj):
 
     @property
     def leader_ready(self) -> bool:
-        """True if this node leads and has applied the first entry of its term. Only then does it know everything that
-        was ever acknowledged (hazard G4)."""
+        """Whether this node is the leader and has applied the first entry of its term. Only then does its state include
+        every acknowledged write (hazard G4)."""
         return self.role == "leader" and self._SyncObj__raftLastApplied >= self._SyncObj__noopIDx
 
     def age_us(self) -> int:
-        """Upper bound for the age of the applied state in microseconds, proven by round trips, or ``UNKNOWN_US``.
+        """Return an upper bound on the staleness of the applied state in microseconds, or ``UNKNOWN_US``.
 
-        A leader vouches for its state only when it is ready. Before that it may lack entries of earlier leaders: after
-        a restart it stands at its snapshot until its first entry is committed. What it proved as a follower remains
-        true, also until the first round trip of its own term.
+        A leader's own bound counts only once it is ready. Before that it may lack entries of earlier leaders: after a
+        restart it stays at its snapshot until its first entry commits. The bound that it established as a follower
+        remains valid.
         """
         now = self._clock()
         return min(self._vouched_us(now), self._freshness.follower_age_us(now))
 
     def _vouched_us(self, now: float) -> int:
-        """The age that a leader reports to its followers."""
+        """Return the staleness bound that a leader reports to its followers."""
         return self._freshness.leader_age_us(now) if self.leader_ready else UNKNOWN_US
 
     def _keep_proof(self) -> None:
-        """Remember the proven age when a leadership ends. Else it is unknown until the next leader's first round
-        trip."""
+        """Retain the leader's staleness bound as its leadership ends. Otherwise the bound would be unknown until the
+        next leader's first round trip."""
         if self.leader_ready and not self.behind:
             self._freshness.keep_proof()
 
@@ -125,25 +124,25 @@ class RaftCore(TypedSyncObj):
 
     @property
     def members(self) -> Members:
-        """The configuration in force."""
+        """The active cluster configuration: the newest one in the log, committed or not."""
         return self.journal.configurations.newest or self.founding
 
     @property
     def founding(self) -> Members:
-        """The configuration of a log that names no members."""
+        """The bootstrap configuration, which applies while the log has no configuration entry."""
         return founding(self.journal.founders or self._founders)
 
     @property
     def joined(self) -> bool:
-        """True if this member takes part and did not found the cluster."""
+        """Whether this node was added to the cluster after bootstrap."""
         return bool(self.journal.founders) and self.node_id not in self.journal.founders
 
     def configurations_in_doubt(self) -> list[Members]:
-        """The last committed configuration, and all later ones in the log."""
+        """Return the last committed configuration and all later ones in the log."""
         return [members or self.founding for members in self.journal.configurations.since(self.commit_index)]
 
     def follow_log(self) -> None:
-        """Another configuration is in force."""
+        """Apply the active configuration to the library, the staleness bound and replication."""
         self.follow(self.members)
         self._majority_until = float("-inf")
         self._freshness.follow(self.voters - {self.node_id}, self.quorum - 1)
@@ -159,7 +158,7 @@ class RaftCore(TypedSyncObj):
         self._on_members_committed()
 
     def recommit(self, index: int) -> None:
-        """Apply the log up to entry ``index``, which was committed before this start. No leader can replace it then."""
+        """Restore the commit index from before a restart, so that no leader can overwrite entries up to ``index``."""
         self._SyncObj__raftCommitIndex = max(self.commit_index, index)
 
     def tick(self) -> None:
@@ -175,7 +174,7 @@ class RaftCore(TypedSyncObj):
 
     @property
     def behind(self) -> bool:
-        """True if a committed entry is not applied yet."""
+        """Whether a committed entry is still to be applied."""
         return bool(self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied)
 
     @property
@@ -184,8 +183,11 @@ class RaftCore(TypedSyncObj):
         return self.behind or (self.role == "leader" and self.journal.last_index > self._SyncObj__raftCommitIndex)
 
     def due_at(self, now: float) -> float:
-        """When a tick is needed although nothing arrived, in monotonic seconds. The library checks these times in
-        every tick. The leader's majority is computed from the answers so far; later answers only extend it."""
+        """Return the monotonic time at which a tick is needed even if no message arrives.
+
+        These are the deadlines that the library checks in each tick. The leader's quorum deadline is cached, because
+        later responses can only extend it.
+        """
         second = self._SyncObj__startTime + self._SyncObj__numOneSecondDumps
         if self.role != "leader":
             return min(second, self._SyncObj__raftElectionDeadline) if self.has_vote else second
@@ -197,10 +199,10 @@ class RaftCore(TypedSyncObj):
         return min(second, self._SyncObj__newAppendEntriesTime, self._majority_until)
 
     def append(self, payload: bytes, kind: bytes = REGULAR) -> int:
-        """As leader: append one entry and return its index.
+        """Append one entry as leader and return its index.
 
-        The library's queue of commands is not used. If the process stands still for a heartbeat period, it keeps the
-        command until the next one comes, even into a later term.
+        This bypasses the library's command queue. If the process stalls for a heartbeat period, that queue holds a
+        command until the next one arrives, even into a later term.
         """
         if self.role != "leader":
             raise SafetyViolation(f"a {self.role} must not append an entry")
@@ -212,19 +214,17 @@ class RaftCore(TypedSyncObj):
         self._SyncObj__deleteEntriesTo(index)
 
     def on_connected(self, peer: str) -> None:
-        """The link to ``peer`` is up."""
         self._SyncObj__onNodeConnected(self._nodes[peer])
         self.replication.windows.forget(peer)
 
     def on_disconnected(self, peer: str) -> None:
-        """The link to ``peer`` is down."""
         self._SyncObj__onNodeDisconnected(self._nodes[peer])
         self.replication.windows.forget(peer)
 
     # -- messages out ------------------------------------------------------------------------------------------------
 
     def _outgoing(self, node: Member, message: dict[str, Any]) -> None:
-        """Translate a message of the library, and send it. Promises wait for the disk."""
+        """Translate a message from the library and send it. Votes and acknowledgements wait for fsync."""
         peer = node.name
         match message["type"]:
             case "append_entries" if "serialized" in message:
@@ -246,12 +246,12 @@ class RaftCore(TypedSyncObj):
     # -- overridden methods of PySyncObj -----------------------------------------------------------------------------
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Called when the election deadline has passed: may this node start an election?"""
+        """Decide whether to start an election. The library calls this once the election deadline has passed."""
         return self._may_campaign() and self.elections.may_campaign()
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """Delay the leadership of a lone member to the end of the tick. The rest of the tick would commit its first
-        entry before it is on disk."""
+        """In a single-node cluster, defer becoming leader to the end of the tick. The rest of the tick would commit the
+        no-op entry before it is on disk."""
         if self.alone:
             self._elected_alone = True
         else:
@@ -267,8 +267,11 @@ class RaftCore(TypedSyncObj):
             self._on_members_committed()
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Apply at most ``Bounds.apply_bytes``. A restarted node may have several 100,000 registrations to apply, and
-        would read no messages for seconds. The engine steps again for the rest (``behind``)."""
+        """Apply committed entries, at most ``Bounds.apply_bytes`` per call.
+
+        A restarted node may have hundreds of thousands of registrations to apply, and would otherwise read no messages
+        for seconds. The engine calls again while ``behind`` is true.
+        """
         journal, room = self.journal, self._apply_bytes
         while room > 0 and self.behind:
             command = journal[self.applied_index + 1 - journal.first_index][0]
@@ -278,7 +281,7 @@ class RaftCore(TypedSyncObj):
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """Do nothing: the library looks for waiting commands in every tick, but there are none (``append``)."""
+        """Do nothing: ``append`` bypasses the library's command queue, so it is always empty."""
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
         return self.journal.last_index

@@ -1,10 +1,10 @@
-"""Elections: votes, pre-votes, terms, and whether a leader is alive (Raft paper 5.2).
+"""Elections: pre-vote, terms and leader stickiness (Raft paper 5.2).
 
-The library casts and counts votes. Two guards filter what it gets. A node that hears a leader ignores vote requests and
+The library casts and counts votes; two guards filter its input. A node with a live leader ignores vote requests and
 their terms (hazard G2), and each voter counts once (hazard J2).
 
-Pre-vote (Raft dissertation 9.6): a node asks whether it could win before it starts an election in a new term. Without
-pre-vote, a node that was cut off returns with a high term and deposes a healthy leader.
+With pre-vote (Raft dissertation 9.6), a node checks that it could win before it increments its term. Otherwise a
+partitioned node would return with a high term and depose a healthy leader.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Elections:
     _prevote_at: float = float("-inf")
     _prevotes: set[str] = field(default_factory=set)
     transfer: bool = False
-    """True if the leader asked this node to start an election."""
+    """True while this node campaigns because of a leadership transfer."""
 
     def __post_init__(self) -> None:
         self._prevote_seconds = self.timing.election_timeout_ms_min / 1000 / 2
@@ -44,13 +44,12 @@ class Elections:
 
     @property
     def hears_leader(self) -> bool:
-        """True if a leader sent a message within the shortest election timeout, or this node leads."""
+        """Whether this node is the leader, or has heard from one within the minimum election timeout."""
         if self.raft.role == "leader":
             return True
         return (self.clock() - self.leader_heard_at) * 1000 < self.timing.election_timeout_ms_min
 
     def on_role(self, role: Role) -> None:
-        """This node's role changed."""
         self.transfer = self.transfer and role == "candidate"
         if role == "follower":
             # The deadline of a deposed leader lies in the past. Without a new one it would start an election at once.
@@ -59,7 +58,8 @@ class Elections:
     # -- campaigning -------------------------------------------------------------------------------------------------
 
     def may_campaign(self) -> bool:
-        """Whether to start an election now that its deadline has passed. Needs the pre-votes of a majority."""
+        """Whether to start an election now that the election deadline has passed. Normally needs a quorum of
+        pre-votes."""
         return self.raft.has_vote and (self.raft.alone or self.transfer or self._has_prevotes())
 
     def _has_prevotes(self) -> bool:
@@ -83,7 +83,7 @@ class Elections:
         return False
 
     def _end_prevote(self) -> None:
-        """End the round: it was used, or a leader is alive."""
+        """Discard the pre-vote round, because it has started an election or a leader is alive."""
         self._prevote_at = float("-inf")
         self._prevotes = set()
 
@@ -92,7 +92,7 @@ class Elections:
         self.raft.election_deadline = float("-inf")
 
     def on_timeout_now(self, peer: str, term: int) -> None:
-        """The leader hands over (dissertation 3.10): start an election at once, without pre-votes."""
+        """Accept a leadership transfer (dissertation 3.10): start an election immediately, without pre-vote."""
         if term == self.raft.term and peer == self.raft.leader_id:
             self.transfer = True
             self.campaign_now()
@@ -103,7 +103,7 @@ class Elections:
             self._prevotes.add(peer)
 
     def on_vote_granted(self, peer: str, message: VoteGranted) -> None:
-        """Count each voter once, and only voters. The library counts answers, so a repeated one could win an election
+        """Count each voter once, and ignore learners. The library counts messages, so a duplicate could win an election
         (hazard J2)."""
         if message.term != self.raft.term or peer not in self.raft.voters:
             return
@@ -117,7 +117,7 @@ class Elections:
     # -- voting ------------------------------------------------------------------------------------------------------
 
     def on_prevote_request(self, peer: str, request: PreVoteRequest) -> None:
-        """Grant a pre-vote if no leader is alive and the sender's log is complete."""
+        """Grant a pre-vote if no leader is alive and the sender's log is at least as up to date as ours."""
         if request.term < self.raft.term:
             self.outbox.send(peer, TermHint(self.raft.term))
             return
@@ -130,27 +130,30 @@ class Elections:
         self.outbox.send(peer, PreVoteGranted(request.term, request.round))
 
     def on_vote_request(self, peer: str, message: VoteRequest) -> None:
-        """Ignore the request while a leader is alive, even its term. Else a returning node would depose the leader
-        (hazard G2)."""
+        """Pass a vote request to the library unless a leader is alive. Even its term is ignored then, or a returning
+        node would depose the leader (hazard G2)."""
         if message.transfer or not self.hears_leader:
             self.raft.take_vote_request(peer, message.term, message.last_index, message.last_term)
 
     # -- terms and leaders -------------------------------------------------------------------------------------------
 
     def on_leader_contact(self) -> None:
-        """The leader of this term or a later one is alive."""
+        """Record a message from the leader of this or a later term."""
         self.leader_heard_at = self.clock()
         self._end_prevote()
 
     def on_term_hint(self, term: int) -> None:
-        """A peer is in a later term. Adopt it, and stop leading."""
+        """Adopt a peer's later term and become a follower."""
         if term > self.raft.term:
             self.raft.enter_term(term, None)
             self.raft.follow_nobody()
 
     def adopt_term(self, term: int, voted_for: str) -> None:
-        """Enter ``term`` with its vote already used. Lost data may have held a vote in it, and a second one could elect
-        a second leader. ``voted_for`` must not need this vote any more: it is the leader or this node."""
+        """Enter ``term`` with the vote already cast.
+
+        Lost data may have included a vote in this term, and voting again could elect a second leader. ``voted_for``
+        must no longer need the vote: it is the leader or this node.
+        """
         if term > self.raft.term:
             self.raft.enter_term(term, voted_for)
 

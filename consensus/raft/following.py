@@ -1,7 +1,7 @@
-"""This node as follower: what it accepts from its leader, and what it answers.
+"""The follower's side of replication.
 
-``append_check`` decides which part of a message is safe. The library gets exactly that part. Its own answer claims more
-than the message verified, and is replaced.
+``append_check`` decides which part of a leader's message is safe, and the library gets exactly that part. The library's
+reply is replaced, because it claims more than the message verified.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ NO_REPLY = Reply(1, success=False, reset=False)
 
 @dataclass(eq=False, repr=False)
 class Following:
-    """Handles the messages of a leader."""
+    """Handles AppendEntries and heartbeats from the leader."""
 
     raft: TypedSyncObj
     journal: Journal
@@ -31,11 +31,11 @@ class Following:
     clock: Clock
     elections: Elections
     freshness: Freshness
-    _reply: Reply = NO_REPLY  # the content of the next reply
-    _silent: bool = False  # the next reply is not wanted
+    _reply: Reply = NO_REPLY  # replaces the library's next reply
+    _silent: bool = False  # the leader asked for no reply
 
     def on_append_entries(self, peer: str, message: AppendEntries) -> None:
-        """Accept the entries that ``append_check`` allows, and answer."""
+        """Append the entries that ``append_check`` allows, and reply."""
         if self._accept_leader(peer, message.term):
             verdict = append_check.check(message, self.journal, self.raft.commit_index)
             self._silent = message.quiet and verdict.reply.success
@@ -45,13 +45,13 @@ class Following:
             self.freshness.on_applied(self.raft.applied_index)
 
     def on_heartbeat(self, peer: str, message: Heartbeat) -> None:
-        """The leader is alive and sends this node a snapshot."""
+        """Handle the heartbeat that a leader sends instead of entries, for example during a snapshot transfer."""
         self.on_leader_contact(peer, message.term)
         if message.term == self.raft.term:
             self.freshness.on_contact(peer, message.proof)
 
     def on_leader_contact(self, peer: str, term: int) -> None:
-        """The leader is alive. Nothing is verified, so the commit index must not change (hazard A)."""
+        """Reset the election timer. The commit index must not change, because no entry was verified (hazard A)."""
         if self._accept_leader(peer, term):
             nothing = Reply(self.journal.last_index + 1, success=False, reset=False)
             self._feed(peer, term, Verdict(nothing, self.raft.commit_index))
@@ -67,15 +67,15 @@ class Following:
         return True
 
     def _feed(self, peer: str, term: int, verdict: Verdict) -> None:
-        """Give the library a message that changes exactly ``verdict.entries``. Without entries it refers to the last
-        entry of this log, where it truncates nothing. ``verdict.reply`` replaces the library's reply."""
+        """Give the library a synthetic message that appends exactly ``verdict.entries``. With no entries it is anchored
+        at the end of the log, where it truncates nothing."""
         log, entries = self.journal, verdict.entries
         anchor = entries[0][1] - 1 if entries else log.last_index
         self._reply = verdict.reply
         self.raft.take_append_entries(peer, term, verdict.commit_index, (anchor, log.term_at(anchor)), entries)
 
     def answer(self, peer: str) -> None:
-        """Send the reply, after the library has produced its own."""
+        """Send our reply in place of the one that the library has just produced."""
         if not self._silent:
             proof = self.freshness.proof(peer, self.clock())
             self.outbox.send_when_durable(peer, AppendReply(self.raft.term, *self._reply, proof))

@@ -1,7 +1,7 @@
-"""This node as leader: what it sends to followers, and how it counts their answers.
+"""The leader's side of replication: flow control, and which acknowledgements count.
 
 An acknowledgement counts only in its own term (hazard B) and only up to the entries on the leader's disk (hazard D1).
-It never moves the next index back (hazard C). The log bytes in flight are limited per follower.
+It never moves the next index back (hazard C).
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from artemis.consensus.world import Clock
 
 
 class SendWindows:
-    """Limits the unacknowledged bytes of each follower.
+    """Limits the unacknowledged bytes in flight to each follower.
 
-    Without a limit, a follower that was away gets the whole log at once. That is more than its link may queue, so the
-    link is closed, and everything starts again.
+    Without a limit, a returning follower would get the whole log at once. That overflows its connection's queue, which
+    closes the connection, and the same happens again after reconnecting.
     """
 
     def __init__(self, window_bytes: int) -> None:
@@ -35,7 +35,7 @@ class SendWindows:
         self._held_from: dict[str, int] = {}
 
     def admit(self, peer: str, first_index: int, last_index: int, size: int) -> bool:
-        """Return whether the batch may be sent. If not, sending must continue from there later (``take_held``)."""
+        """Return whether the batch may be sent. If not, ``take_held`` later reports where to resume."""
         if self._sent_bytes.get(peer, 0) > self._window_bytes:
             self._held_from.setdefault(peer, first_index)
             return False
@@ -49,18 +49,18 @@ class SendWindows:
         return sent[-1][0] if sent else 0
 
     def acknowledge(self, peer: str, index: int) -> None:
-        """``peer`` has the entries up to ``index``."""
+        """Free the batches up to ``index``."""
         sent = self._sent.get(peer)
         while sent and sent[0][0] <= index:
             self._sent_bytes[peer] -= sent.popleft()[1]
 
     def forget(self, peer: str) -> None:
-        """Nothing is in flight: the link is new, or the follower asked to start again."""
+        """Forget the batches in flight to ``peer``, after a reconnect or a rejected append."""
         self._sent.pop(peer, None)
         self._sent_bytes.pop(peer, None)
 
     def keep(self, peers: tuple[str, ...]) -> None:
-        """Forget all others."""
+        """Forget all followers except ``peers``."""
         for table in (self._sent, self._sent_bytes, self._held_from):
             for peer in [peer for peer in table if peer not in peers]:
                 del table[peer]
@@ -71,7 +71,6 @@ class SendWindows:
         return held
 
     def clear(self) -> None:
-        """Forget all followers."""
         self._sent.clear()
         self._sent_bytes.clear()
         self._held_from.clear()
@@ -87,7 +86,7 @@ class Replication:
     clock: Clock
     freshness: Freshness
     vouched_us: Callable[[float], int]
-    """The age of this leader's state at a given time, in microseconds."""
+    """Returns the leader's staleness bound at a given time, in microseconds."""
     timing: Timing
     bounds: Bounds
     _sign_sent_at: dict[str, float] = field(default_factory=dict)
@@ -101,12 +100,12 @@ class Replication:
         self.windows = SendWindows(self.bounds.append_window_bytes)
 
     def clear(self) -> None:
-        """A leadership starts or ends."""
+        """Reset all per-leadership state, at a role change."""
         self._held_acks.clear()
         self.windows.clear()
 
     def follow(self, peers: tuple[str, ...]) -> None:
-        """The members have changed. Nothing of a former one counts any more."""
+        """Drop the state of followers that are no longer members."""
         for peer in [peer for peer in self._held_acks if peer not in peers]:
             del self._held_acks[peer]
         self.windows.keep(peers)
@@ -121,8 +120,8 @@ class Replication:
         self.rewind_closed_windows()
 
     def send(self, peer: str, message: dict[str, Any]) -> None:
-        """Send an append_entries message of the library. A follower that receives a snapshot or has too much in flight
-        gets a heartbeat instead."""
+        """Send one of the library's AppendEntries messages. A follower that is receiving a snapshot, or whose window is
+        full, gets a heartbeat or probe instead."""
         term, commit_index, entries = message["term"], message["commit_index"], tuple(message["entries"])
         if peer in self.in_snapshot:
             self._sign_of_life(peer, Heartbeat(term, self._proof(peer)))
@@ -130,7 +129,7 @@ class Replication:
             peer, entries[0][1], entries[-1][1], sum(len(entry[0]) for entry in entries)
         ):
             prev_index, prev_term = message["prevLogIdx"], message["prevLogTerm"]
-            # An answer to each new commit index would double the messages of a single write.
+            # A reply to each new commit index would double the messages of a single write.
             quiet = self._announcing and not entries
             proof = self._proof(peer)
             self.outbox.send(peer, AppendEntries(term, commit_index, prev_index, prev_term, entries, proof, quiet))
@@ -138,8 +137,11 @@ class Replication:
             self._ask_where(peer, term, commit_index)
 
     def _ask_where(self, peer: str, term: int, commit_index: int) -> None:
-        """Send an empty message after the last batch, instead of one that was held back. Its answer opens the window if
-        earlier answers were lost. That happens if only the follower's link to the leader breaks."""
+        """Send an empty AppendEntries anchored at the last batch in flight.
+
+        Its reply reopens the window if earlier replies were lost, which happens when only the follower's connection to
+        the leader breaks.
+        """
         asked = self.windows.last_sent(peer)
         entry_term = self.journal.term_at(asked)
         if entry_term is None:
@@ -148,7 +150,8 @@ class Replication:
             self._sign_of_life(peer, AppendEntries(term, commit_index, asked, entry_term, (), self._proof(peer)))
 
     def _sign_of_life(self, peer: str, message: AppendEntries | Heartbeat) -> None:
-        """Send at most two per heartbeat period. The library asks once for each batch that it cannot send."""
+        """Send a heartbeat or probe, at most twice per heartbeat period: the library triggers one for every batch that
+        is held back."""
         now = self.clock()
         if now - self._sign_sent_at.get(peer, float("-inf")) >= self._pause_seconds:
             self._sign_sent_at[peer] = now
@@ -167,14 +170,14 @@ class Replication:
     # -- from followers ----------------------------------------------------------------------------------------------
 
     def on_append_reply(self, peer: str, message: AppendReply) -> None:
-        """Handle an answer of this term. A late one from an earlier leadership could raise the match index above what
-        the follower still has (hazard B)."""
+        """Handle a follower's reply. Replies from earlier terms are dropped, because they could raise the match index
+        above what the follower still has (hazard B)."""
         raft = self.raft
         if raft.role != "leader" or message.term != raft.term:
             return
         self.freshness.on_reply(peer, message.proof, self.clock(), votes=peer in raft.voters)
         if message.reset:
-            # The lowest of several resets wins. With batches in flight a follower answers 5, 6, 6; the last one alone
+            # The lowest of several resets wins. With batches in flight a follower replies 5, 6, 6; the last one alone
             # would send from 6 for ever (hazard N7). Entries that are known to match are not sent again.
             next_index = max(raft.match_index(peer) + 1, min(raft.next_index(peer), message.next_index))
             self.windows.forget(peer)
@@ -200,24 +203,24 @@ class Replication:
         self.windows.acknowledge(peer, index)
 
     def on_synced(self) -> None:
-        """The leader's journal is on disk: count the acknowledgements that waited for it."""
+        """Count the acknowledgements that were waiting for the leader's own fsync."""
         if self.raft.role != "leader":
             self._held_acks.clear()
         for peer, index in list(self._held_acks.items()):
             self._on_acknowledged(peer, index)
 
     def on_snapshot_installed(self, peer: str, index: int) -> None:
-        """``peer`` has installed a snapshot that ends at ``index``."""
+        """Resume replication to ``peer`` after the snapshot that ends at ``index``."""
         if self.raft.role == "leader":
             self._on_acknowledged(peer, index)
             self.raft.set_next_index(peer, index + 1)
 
     def on_contact(self, peer: str) -> None:
-        """``peer`` answered in this term, so it still follows."""
+        """Record a response from ``peer`` in this term, for the leader's quorum check."""
         self.raft.answered(peer, self.clock())
 
     def forget_match(self, peer: str) -> None:
-        """``peer`` lost its data: its log matches nowhere. Committed entries stay committed."""
+        """Reset the match index of ``peer``, which has lost its data. Committed entries stay committed."""
         self.raft.set_match_index(peer, 0)
         self._held_acks.pop(peer, None)
         self.windows.forget(peer)

@@ -1,14 +1,13 @@
-"""PySyncObj with types: its state as properties, its messages as calls. ``RaftCore`` adds the guards.
+"""A typed facade over PySyncObj: its state as properties, its messages as method calls. ``RaftCore`` adds the guards.
 
-Private names of PySyncObj may change with any release. This file lists those in use, and ``check`` runs at import. It
-refuses any version except the reviewed one, and any class that lacks such a name. Else a guard could do nothing,
-unnoticed.
+PySyncObj's private names may change in any release, which could silently disable a guard. This module lists the names
+in use. At import, ``check`` rejects any version but the reviewed one, and any class that lacks one of the names.
 
-Three names of the library's module are replaced:
+Three globals of the library's module are replaced:
 
-- ``createJournal`` accepts a ``Journal``, so that the constructor recovers term, vote and log from it.
-- ``monotonicTime`` and ``random`` are those of the running engine (``activate``). One thread runs one engine at a time,
-  also in a simulation of many.
+- ``createJournal`` accepts our ``Journal``, so that the constructor recovers term, vote and log from it.
+- ``monotonicTime`` and ``random`` are those of the running engine (``activate``). A thread runs one engine at a time,
+  even in a simulation of many nodes.
 """
 
 from __future__ import annotations
@@ -75,23 +74,22 @@ def activate(clock: Clock, rng: Random) -> None:
 
 
 class CallbackTransport(Transport):  # type: ignore[misc]  # PySyncObj is untyped
-    """Replaces PySyncObj's transport. Passes every message to ``outgoing``, at once."""
+    """Replaces PySyncObj's transport with a synchronous call to ``outgoing``."""
 
     def __init__(self, outgoing: Callable[[Member, dict[str, Any]], None]) -> None:
         super().__init__(None, None, [])
         self._outgoing = outgoing
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Pass one message to ``outgoing``."""
         self._outgoing(node, message)
         return True
 
 
 class NoSerializer:
-    """Replaces PySyncObj's snapshots. ``snapshotting`` does the work.
+    """Replaces PySyncObj's snapshot serializer; ``snapshotting`` does the work.
 
-    The library asks for a snapshot when the log no longer holds what a follower needs. The answer produces a message
-    that ``RaftCore`` recognises.
+    The library requests snapshot data when a follower needs compacted entries. The placeholder returned here produces a
+    message that ``RaftCore`` recognises.
     """
 
     def getTransmissionData(self, _node: Node) -> tuple[bytes, bool, bool]:
@@ -139,8 +137,8 @@ _ROLES: Mapping[int, Role] = {0: "follower", 1: "candidate", 2: "leader"}
 
 
 class Member(Node):  # type: ignore[misc]  # PySyncObj is untyped
-    """A peer. There is one object of each, so identity is equality. The library compares and hashes names, which takes
-    a tenth of the time of a message."""
+    """A peer as the library sees it. There is one object per peer, so it compares by identity: the library's comparison
+    and hashing by name took a tenth of the time per message."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -152,14 +150,15 @@ class Member(Node):  # type: ignore[misc]  # PySyncObj is untyped
 
 
 class Nodes(tuple[Member, ...]):
-    """Replaces PySyncObj's sets of peers, with a defined order."""
+    """Replaces PySyncObj's sets of peers. The fixed order keeps simulations deterministic."""
 
     def __or__(self, other: Nodes) -> Nodes:
         return Nodes((*self, *other))
 
 
 class _NodeByName(dict[str, Member]):
-    """The object of each peer, also of one that is no member: it may lead, and this node's log does not say so yet."""
+    """Creates peer objects on demand, even for non-members: the leader may be a member that this node's log does not
+    list yet."""
 
     def __missing__(self, name: str) -> Member:
         node = self[name] = Member(name)
@@ -194,15 +193,15 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     ) -> None:
         """Recover term, vote and log from ``journal``. ``outgoing`` gets every message that the library sends.
 
-        It has no peers before ``follow``.
+        It has no peers before ``set_members``.
         """
         self.node_id = node_id
         self._nodes = _NodeByName()
         self._peers: tuple[str, ...] = ()
         self.voters: frozenset[str] = frozenset()
-        """Ids of the members with a vote, maybe with this one."""
+        """IDs of the voting members, including this node if it votes."""
         self.quorum = 1
-        """How many of them are a majority."""
+        """Number of voters that form a quorum."""
         self.role: Role = "follower"
         conf = SyncObjConf(
             autoTick=False,
@@ -212,7 +211,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             connectionTimeout=timing.election_timeout_ms_max / 1000 * 4,
             dynamicMembershipChange=False,
             journalFile=journal,
-            # A leader without a majority steps down within one election timeout (hazard G1: the default is 30 s).
+            # A leader without a quorum steps down within one election timeout (hazard G1: the default is 30 s).
             leaderFallbackTimeout=timing.election_timeout_ms_min / 1000,
             raftMaxTimeout=timing.election_timeout_ms_max / 1000,
             raftMinTimeout=timing.election_timeout_ms_min / 1000,
@@ -226,7 +225,6 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
 
     @property
     def term(self) -> int:
-        """The current term."""
         return self._SyncObj__raftCurrentTerm
 
     @property
@@ -247,26 +245,25 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
 
     @property
     def election_deadline(self) -> float:
-        """When to start an election without a leader, in monotonic seconds."""
+        """The monotonic time at which this node starts an election unless it hears from a leader."""
         return self._SyncObj__raftElectionDeadline
 
     @election_deadline.setter
     def election_deadline(self, at: float) -> None:
-        """Set the deadline."""
         self._SyncObj__raftElectionDeadline = at
 
     def peers(self) -> tuple[str, ...]:
-        """All other members."""
+        """Return the IDs of all other members, including learners."""
         return self._peers
 
     @property
     def has_vote(self) -> bool:
-        """True if this member counts for majorities."""
+        """Whether this node is a voter, not a learner."""
         return self.node_id in self.voters
 
     @property
     def alone(self) -> bool:
-        """True if this member is a majority by itself."""
+        """Whether this node forms a quorum by itself."""
         return self.quorum == 1 and self.has_vote
 
     def match_index(self, peer: str) -> int:
@@ -274,7 +271,6 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         return self._SyncObj__raftMatchIndex.get(self._nodes[peer], 0)
 
     def set_match_index(self, peer: str, index: int) -> None:
-        """Set ``match_index``."""
         self._SyncObj__raftMatchIndex[self._nodes[peer]] = index
 
     def next_index(self, peer: str) -> int:
@@ -282,24 +278,23 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         return self._SyncObj__raftNextIndex[self._nodes[peer]]
 
     def set_next_index(self, peer: str, index: int) -> None:
-        """Set ``next_index``."""
         self._SyncObj__raftNextIndex[self._nodes[peer]] = index
 
     def answered(self, peer: str, at: float) -> None:
-        """As leader: ``peer`` still followed at this time."""
+        """Record, as leader, that ``peer`` responded at the monotonic time ``at``."""
         self._SyncObj__lastResponseTime[self._nodes[peer]] = at
 
     def answered_at(self, peer: str) -> float:
-        """As leader: when ``peer`` was last heard, in monotonic seconds."""
+        """Return, as leader, the monotonic time of the last response from ``peer``."""
         return self._SyncObj__lastResponseTime.get(self._nodes[peer], float("-inf"))
 
     # -- changes -----------------------------------------------------------------------------------------------------
 
     def follow(self, members: Members) -> None:
-        """Count and inform these members from now on.
+        """Switch the library to the configuration ``members``.
 
-        The library counts ``otherNodes`` and this node itself for majorities. It sends entries to ``readonlyNodes`` too
-        and does not count them: these are the members without a vote. A leader always has a vote (``membership``).
+        The library counts ``otherNodes`` and this node towards quorums. It also replicates to ``readonlyNodes`` without
+        counting them, so those are our learners. A leader is always a voter (``membership``).
         """
         self.voters = members.voters
         self.quorum = len(self.voters) // 2 + 1
@@ -321,17 +316,17 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self._SyncObj__setCurrentTerm(term, voted_for)
 
     def follow_nobody(self) -> None:
-        """Become a follower without a leader."""
+        """Become a follower with no known leader."""
         self._SyncObj__raftLeader = None
         self._SyncObj__setState(0)
 
     def random_timeout(self) -> float:
-        """Draw the time without a leader after which to start an election, in seconds."""
+        """Draw a randomized election timeout, in seconds."""
         timeout: float = self._SyncObj__generateRaftTimeout()
         return timeout
 
     def _become(self, role: Role) -> None:
-        """The role changes. Subclasses extend this."""
+        """Handle a role change. Subclasses extend this."""
         self.role = role
 
     def _SyncObj__setState(self, state: int) -> None:
@@ -358,17 +353,15 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         )
 
     def take_append_reply(self, peer: str, next_index: int, *, success: bool, reset: bool) -> None:
-        """Handle a follower's answer."""
+        """Pass a follower's AppendEntries response to the library."""
         self._take(peer, {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": reset})
 
     def take_vote_request(self, peer: str, term: int, last_index: int, last_term: int) -> None:
-        """Handle a vote request."""
         self._take(
             peer, {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
         )
 
     def take_vote(self, peer: str, term: int) -> None:
-        """Count a vote."""
         self._take(peer, {"type": "response_vote", "term": term})
 
     def _take(self, peer: str, message: dict[str, Any]) -> None:
