@@ -6,8 +6,8 @@ Each member computes a digest of its state there and sends it to the others. The
 - This node agrees with a quorum. Its state is correct, and members that differ are reported.
 - A quorum agrees and this node differs. The node is *quarantined*: until it is restarted it serves no requests and does
   not lead. Its log is intact, so it keeps voting and storing entries.
-- Digests differ and no quorum agrees, because a member is down. After ``DOUBT_SECONDS`` the members that differ stop
-  serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
+- Digests differ and no quorum agrees, because a member is down. After ``MISMATCH_GRACE_SECONDS`` the members that
+  differ stop serving requests. They stay in the cluster, so that the missing member can break the tie when it returns.
 
 With its digest, each member sends the newest log format that it can read (``artemis.commands.LOG_FORMAT``). Members
 with different formats do not compare digests, and the leader switches to a format once all members can read it.
@@ -53,13 +53,13 @@ IDLE_REPORT_SECONDS = 2.0
 SERVING_SECONDS = 5.0
 """A member counts as serving if it has reported within this time and lags this node by no more than this time."""
 
-DOUBT_SECONDS = 2.0
+MISMATCH_GRACE_SECONDS = 2.0
 """How long digests may differ without a quorum. The third digest normally arrives within milliseconds."""
 
-REREAD_AT_ONCE = 1_000
+SCRUB_BATCH_SIZE = 1_000
 """Maximum number of records scrubbed per event loop iteration: about 1 ms."""
 
-REREAD_PAUSE_SECONDS = 0.02
+SCRUB_INTERVAL_SECONDS = 0.02
 
 
 @dataclass(eq=False, repr=False)
@@ -77,7 +77,7 @@ class StateDigests:
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
     """entry index -> member -> digest, the newest ``CHECKPOINTS_KEPT`` of them"""
     _checkpoint: int = 0
-    _doubt: tuple[float, int, tuple[str, ...]] | None = None
+    _mismatch: tuple[float, int, tuple[str, ...]] | None = None
     """A mismatch that no quorum has resolved: (monotonic seconds, entry index, other members)."""
     quarantined: str | None = None
     """Why this node is quarantined, or None. Stays set until the process exits."""
@@ -85,62 +85,62 @@ class StateDigests:
     """The last entry at which this node agreed with a quorum."""
     differing: dict[str, int] = field(default_factory=dict)
     """Members whose state has diverged, each with the last entry at which it differed."""
-    _heard: dict[str, tuple[float, StateDigest]] = field(default_factory=dict)
+    _last_reports: dict[str, tuple[float, StateDigest]] = field(default_factory=dict)
     """The last report of each connected member, with its arrival time."""
     _reports: deque[tuple[float, int]] = field(default_factory=lambda: deque([(float("-inf"), 0)]))
     """Own reports of the last ``SERVING_SECONDS``, and the one before: (monotonic seconds, entry index)."""
 
     def __post_init__(self) -> None:
-        self.follow(self.peers, frozenset((self.node_id, *self.peers)))
-        self._reread_at = self.clock()
+        self.set_members(self.peers, frozenset((self.node_id, *self.peers)))
+        self._scrubbed_at = self.clock()
         self.on_replaced()
 
     def reason(self) -> str | None:
         """Return why this node must not serve from its state, or None."""
         if self.quarantined is not None:
             return self.quarantined
-        if self._doubt is not None and self.clock() - self._doubt[0] >= DOUBT_SECONDS:
-            others = ", ".join(self._doubt[2])
-            return f"state differs from {others} at entry {self._doubt[1]}, and no majority decides which is right"
+        if self._mismatch is not None and self.clock() - self._mismatch[0] >= MISMATCH_GRACE_SECONDS:
+            others = ", ".join(self._mismatch[2])
+            return f"state differs from {others} at entry {self._mismatch[1]}, and no majority decides which is right"
         return None
 
-    def follow(self, peers: tuple[str, ...], voters: frozenset[str]) -> None:
+    def set_members(self, peers: tuple[str, ...], voters: frozenset[str]) -> None:
         """Apply a membership change. Only the digests of ``voters`` count towards a quorum."""
         self.peers = peers
         self._voters = voters
-        self._majority = len(voters) // 2 + 1
+        self._quorum = len(voters) // 2 + 1
 
     @property
     def log_format(self) -> int:
         """The newest log format that all members can read; 0 until every member has reported."""
-        heard = self._heard
+        heard = self._last_reports
         return min([LOG_FORMAT, *[heard[peer][1].format if peer in heard else 0 for peer in self.peers]])
 
     def serves(self, peer: str) -> bool | None:
         """Whether the state of ``peer`` is correct and current; None if it has not reported recently."""
-        at, message = self._heard.get(peer, (0.0, None))
+        at, message = self._last_reports.get(peer, (0.0, None))
         if message is None or self.clock() - at >= SERVING_SECONDS:
             return None
-        suspects = self._doubt[2] if self._doubt is not None else ()
+        suspects = self._mismatch[2] if self._mismatch is not None else ()
         return message.index >= self._reports[0][1] and peer not in (*self.differing, *suspects)
 
     def on_connected(self, peer: str) -> None:
         """Send a newly connected ``peer`` a report, so that it learns this node's log format without delay."""
-        self.send(peer, self._own())
+        self.send(peer, self._own_digest())
 
     def on_disconnected(self, peer: str) -> None:
         """Forget the report of ``peer``, which may return with another version."""
-        self._heard.pop(peer, None)
+        self._last_reports.pop(peer, None)
 
     def on_replaced(self) -> None:
         """Restart checkpoints and the scrub after a snapshot has replaced the state."""
         self._checkpoint = self.state.registry.clock_ms // CHECKPOINT_MS
-        self._reread = Reread(self.state.registry)
+        self._scrub = MemoryScrub(self.state.registry)
 
     def on_applied(self) -> None:
         """Advance the scrub after an entry was applied, and send a digest if the entry is a checkpoint."""
         registry, now = self.state.registry, self.clock()
-        self._read_again(now)
+        self._advance_scrub(now)
         checkpoint = registry.clock_ms // CHECKPOINT_MS
         if checkpoint == self._checkpoint:
             return
@@ -148,7 +148,7 @@ class StateDigests:
         if now - self._reports[-1][0] >= REPORT_SECONDS:
             self.report()
         else:
-            self._own()
+            self._own_digest()
 
     def tick(self) -> None:
         """Send a report if none was sent recently. Call this several times per second."""
@@ -157,57 +157,57 @@ class StateDigests:
 
     def report(self) -> None:
         """Send the current digest to all members."""
-        message, reports, now = self._own(), self._reports, self.clock()
+        message, reports, now = self._own_digest(), self._reports, self.clock()
         reports.append((now, message.index))
         while now - reports[1][0] >= SERVING_SECONDS:
             reports.popleft()
         for peer in self.peers:
             self.send(peer, message)
 
-    def _own(self) -> StateDigest:
+    def _own_digest(self) -> StateDigest:
         """Record this node's current digest and return it as a message."""
         registry = self.state.registry
         digest = registry.state_digest()
         if self.quarantined is not None:
             # Memory corruption does not change the digest, so alter it, per node: quarantined nodes must not agree.
             digest ^= crc32(self.node_id.encode())
-        self._note(registry.applied_index, self.node_id, digest)
+        self._record(registry.applied_index, self.node_id, digest)
         return StateDigest(registry.applied_index, digest, LOG_FORMAT)
 
     def on_report(self, peer: str, message: StateDigest) -> None:
         """Compare a digest of ``peer``."""
-        self._heard[peer] = self.clock(), message
+        self._last_reports[peer] = self.clock(), message
         if message.format == LOG_FORMAT:
-            self._note(message.index, peer, message.digest)
+            self._record(message.index, peer, message.digest)
 
-    def _note(self, index: int, member: str, digest: int) -> None:
-        of_entry = self._digests.setdefault(index, {})
-        of_entry[member] = digest
+    def _record(self, index: int, member: str, digest: int) -> None:
+        by_member = self._digests.setdefault(index, {})
+        by_member[member] = digest
         if len(self._digests) > CHECKPOINTS_KEPT:
             del self._digests[min(self._digests)]
-        own = of_entry.get(self.node_id)
+        own = by_member.get(self.node_id)
         if own is not None:
-            self._judge(index, own, of_entry)
+            self._compare(index, own, by_member)
 
-    def _judge(self, index: int, own: int, of_entry: dict[str, int]) -> None:
-        counted = {member: digest for member, digest in of_entry.items() if member in self._voters}
-        held, holders = Counter(counted.values()).most_common(1)[0] if counted else (own, 0)
-        if holders >= self._majority:
-            self._decided(index, held, of_entry)
+    def _compare(self, index: int, own: int, by_member: dict[str, int]) -> None:
+        counted = {member: digest for member, digest in by_member.items() if member in self._voters}
+        quorum_digest, holders = Counter(counted.values()).most_common(1)[0] if counted else (own, 0)
+        if holders >= self._quorum:
+            self._on_quorum_digest(index, quorum_digest, by_member)
             return
         others = [peer for peer, digest in sorted(counted.items()) if digest != own and peer not in self.differing]
-        if others and index > self.verified_index and self._doubt is None:
-            self._doubt = (self.clock(), index, tuple(others))
+        if others and index > self.verified_index and self._mismatch is None:
+            self._mismatch = (self.clock(), index, tuple(others))
 
-    def _decided(self, index: int, held: int, of_entry: dict[str, int]) -> None:
-        if of_entry[self.node_id] != held:
+    def _on_quorum_digest(self, index: int, quorum_digest: int, by_member: dict[str, int]) -> None:
+        if by_member[self.node_id] != quorum_digest:
             self._quarantine(f"state differs from the majority at entry {index}")
             return
         self.verified_index = max(self.verified_index, index)
-        if self._doubt is not None and index >= self._doubt[1]:
-            self._doubt = None
-        for member, digest in of_entry.items():
-            if digest == held:
+        if self._mismatch is not None and index >= self._mismatch[1]:
+            self._mismatch = None
+        for member, digest in by_member.items():
+            if digest == quorum_digest:
                 if self.differing.get(member, index) < index:
                     del self.differing[member]
                     log.warning("state of %s agrees with the majority again, at entry %d", member, index)
@@ -216,16 +216,16 @@ class StateDigests:
                     log.error("state of %s differs from the majority at entry %d", member, index)
                 self.differing[member] = index
 
-    def _read_again(self, now: float) -> None:
-        seconds = now - self._reread_at
-        if seconds < REREAD_PAUSE_SECONDS:
+    def _advance_scrub(self, now: float) -> None:
+        seconds = now - self._scrubbed_at
+        if seconds < SCRUB_INTERVAL_SECONDS:
             return
-        self._reread_at = now
-        wrong = self._reread.advance(min(int(seconds * self.bounds.reread_records_per_second), REREAD_AT_ONCE))
+        self._scrubbed_at = now
+        wrong = self._scrub.advance(min(int(seconds * self.bounds.reread_records_per_second), SCRUB_BATCH_SIZE))
         if wrong is not None:
             self._quarantine(wrong)
-        elif self._reread.finished:
-            self._reread = Reread(self.state.registry)
+        elif self._scrub.finished:
+            self._scrub = MemoryScrub(self.state.registry)
 
     def _quarantine(self, reason: str) -> None:
         if self.quarantined is None:
@@ -234,7 +234,7 @@ class StateDigests:
             self.on_quarantined(reason)
 
 
-class Reread:
+class MemoryScrub:
     """One scrub pass over the records that exist at its start. Records are immutable, so the state may change
     meanwhile."""
 

@@ -48,7 +48,7 @@ from artemis.consensus.messages import (
 )
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Reads
-from artemis.consensus.snapshotting import Snapshotting
+from artemis.consensus.snapshotting import SnapshotManager
 
 BEFORE_ADMISSION = (
     Introduction,
@@ -78,7 +78,7 @@ class Dispatch:
     digests: StateDigests
     acknowledged: Acknowledged
     admission: Admission
-    snapshots: Snapshotting
+    snapshots: SnapshotManager
     membership: Membership
     changes: MemberChanges
     identities: Identities
@@ -95,7 +95,7 @@ class Dispatch:
         core = self.core
         match message:
             case AppendEntries():
-                core.following.on_append_entries(peer, message)
+                core.follower.on_append_entries(peer, message)
             case AppendReply() if peer in core.peers():
                 core.replication.on_append_reply(peer, message)
             case ReadProbe() if message.term == core.term:
@@ -105,16 +105,16 @@ class Dispatch:
             case Forward() if self._leads(message.term):
                 self.leadership.on_forward(peer, message)
             case ReadIndexRequest() if self._leads(message.term):
-                self.reads.confirmations.ask(lambda index: self._answer_read(peer, message, index))
+                self.reads.read_index.request(lambda index: self._answer_read(peer, message, index))
             case ReadProbeReply() if self._leads(message.term) and peer in core.peers():
                 core.replication.on_contact(peer)
                 if peer in core.voters:
-                    self.reads.confirmations.on_answer(peer, message.round)
+                    self.reads.read_index.on_probe_reply(peer, message.round)
             case SnapshotReply() if self._leads(message.term) and peer in core.peers():
                 core.replication.on_contact(peer)
                 self.snapshots.on_reply(peer, message)
             case Heartbeat():
-                core.following.on_heartbeat(peer, message)
+                core.follower.on_heartbeat(peer, message)
             case PreVoteRequest():
                 core.elections.on_prevote_request(peer, message)
             case PreVoteGranted():
@@ -169,7 +169,7 @@ class Dispatch:
 
     def _snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         if self.admission.done:
-            self.core.following.on_leader_contact(peer, chunk.term)
+            self.core.follower.on_leader_contact(peer, chunk.term)
             if chunk.term == self.core.term:
                 self.snapshots.on_chunk(peer, chunk)
             return

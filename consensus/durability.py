@@ -86,8 +86,8 @@ class Durability:
     """Ends the node with a reason. Called if data on disk is lost."""
     syncs: Durations = field(default_factory=Durations)
     """Histogram of journal sync durations."""
-    _began_at: float | None = None
-    _try_again_at: float = float("-inf")
+    _sync_started_at: float | None = None
+    _repair_at: float = float("-inf")
     _failure: str | None = None
 
     def __post_init__(self) -> None:
@@ -102,16 +102,16 @@ class Durability:
         """Why this node cannot store entries durably now, or None."""
         if self._failure is not None:
             return f"the journal cannot be written: {self._failure}"
-        if self._began_at is not None and self.clock() - self._began_at >= self._stuck_seconds:
-            return f"a journal write has not returned for {int((self.clock() - self._began_at) * 1000)} ms"
+        if self._sync_started_at is not None and self.clock() - self._sync_started_at >= self._stuck_seconds:
+            return f"a journal write has not returned for {int((self.clock() - self._sync_started_at) * 1000)} ms"
         return None
 
     @property
     def due_at(self) -> float:
         """When a pending write counts as failed, or the next repair is due, in monotonic seconds."""
         if self._failure is not None:
-            return self._try_again_at
-        return float("inf") if self._began_at is None else self._began_at + self._stuck_seconds
+            return self._repair_at
+        return float("inf") if self._sync_started_at is None else self._sync_started_at + self._stuck_seconds
 
     def sync(self) -> None:
         """Start writing pending records, or try to repair a failed journal."""
@@ -120,15 +120,15 @@ class Durability:
             if journal.in_step:
                 return
             journal.begin_sync(self.queue, self._synced)
-        elif self.clock() >= self._try_again_at:
+        elif self.clock() >= self._repair_at:
             journal.repair(self.queue, self._repaired)
-        if journal.syncing and self._began_at is None:
-            self._began_at = self.clock()
+        if journal.syncing and self._sync_started_at is None:
+            self._sync_started_at = self.clock()
 
     def _synced(self, error: Exception | None) -> None:
-        if self._began_at is not None:
-            self.syncs.observe(self.clock() - self._began_at)
-        self._began_at = None
+        if self._sync_started_at is not None:
+            self.syncs.observe(self.clock() - self._sync_started_at)
+        self._sync_started_at = None
         if error is None:
             self.outbox.release()
             self.on_synced()
@@ -138,7 +138,7 @@ class Durability:
         self.timer.wake()
 
     def _repaired(self, error: Exception | None) -> None:
-        self._began_at = None
+        self._sync_started_at = None
         if isinstance(error, DataDamaged):
             # The disk works, but has lost records that it had stored.
             self.stop(str(error))
@@ -150,7 +150,7 @@ class Durability:
             self._synced(None)
 
     def _failed(self, error: Exception) -> None:
-        self._try_again_at = self.clock() + REPAIR_SECONDS
+        self._repair_at = self.clock() + REPAIR_SECONDS
         if self._failure is None:
             log.error("the journal cannot be written; this node stops leading and acknowledging: %s", error)
         self._failure = str(error)

@@ -16,7 +16,7 @@ from typing import ParamSpec
 from artemis.consensus.acknowledged import Acknowledged
 from artemis.consensus.admission import Admission, warn_of_settings
 from artemis.consensus.applied_state import AppliedState
-from artemis.consensus.applying import Applying
+from artemis.consensus.applier import Applier
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.dispatch import Dispatch
@@ -30,11 +30,11 @@ from artemis.consensus.messages import Message
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft import syncobj
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.raft.freshness import Freshness
+from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.readiness import Readiness
 from artemis.consensus.reads import Reads
 from artemis.consensus.settings import Bounds, StartPolicy, Timing
-from artemis.consensus.snapshotting import Snapshotting
+from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import REMOVED, Role
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.snapshot_store import SnapshotStore, check_formats
@@ -91,8 +91,8 @@ class Engine:
             clock,
             timing,
             bounds,
-            Freshness(len(members) // 2, stamp_base, clock()),
-            apply=lambda index, payload: self.applying.apply(index, payload),
+            StalenessBound(len(members) // 2, stamp_base, clock()),
+            apply=lambda index, payload: self.applier.apply(index, payload),
             may_campaign=self._may_campaign,
             on_role=self._on_role,
             send_snapshot=lambda peer: self.snapshots.send(peer),
@@ -122,7 +122,7 @@ class Engine:
         )
         self.proposals = proposals = Proposals(core, state, outbox, clock, timer, bounds, self._refuse_if_stopped)
         self.reads = reads = Reads(core, state, outbox, clock, timer, bounds, read_base, self._refuse_if_stopped)
-        orderer, confirmations = proposals.orderer, reads.confirmations
+        orderer, read_index = proposals.orderer, reads.read_index
         self.digests = digests = StateDigests(
             core.node_id, core.peers(), state, clock, outbox.send_when_durable, bounds, self._on_quarantined
         )
@@ -141,26 +141,26 @@ class Engine:
             identities,
             self._world.rng,
             digests,
-            confirmations,
+            read_index,
             self._world.addresses,
             self.on_disconnected,
         )
         self.leadership = Leadership(
-            core, state, outbox, clock, self._world.wall_ms, timer, orderer, confirmations, digests, timing, bounds
+            core, state, outbox, clock, self._world.wall_ms, timer, orderer, read_index, digests, timing, bounds
         )
         self.changes = changes = MemberChanges(
             core, membership, self.leadership, admission, clock, timer, timing, read_base, self._refuse_if_stopped
         )
-        self.applying = applying = Applying(state, clock, proposals, reads, digests)
+        self.applier = applier = Applier(state, clock, proposals, reads, digests)
         queue = self._world.snapshot_queue
         self.acknowledged = Acknowledged(core, outbox, clock, self._world.disk, queue)
-        self.snapshots = snapshots = Snapshotting(
-            core, state, outbox, clock, timer, digests, store, queue, bounds, applying.replace, admission.on_installed
+        self.snapshots = snapshots = SnapshotManager(
+            core, state, outbox, clock, timer, digests, store, queue, bounds, applier.replace, admission.on_installed
         )
         self.readiness = Readiness(
             core, state, outbox, clock, timer, durability, digests, admission, snapshots, changes
         )
-        joins = Joins(core, outbox, membership, confirmations, snapshots)
+        joins = Joins(core, outbox, membership, read_index, snapshots)
         self._dispatch = Dispatch(
             core,
             outbox,
@@ -231,7 +231,7 @@ class Engine:
     def _tick(self) -> None:
         """Check deadlines, and step even if no message arrived."""
         if self.timer.after_stall():
-            self.timer.set(self.timer.listens_until)
+            self.timer.set(self.timer.grace_until)
             return
         now = self._clock()
         self.proposals.session.expire(now)
@@ -239,7 +239,7 @@ class Engine:
         self.readiness.look(now)
         self.snapshots.tick()
         self.acknowledged.tick()
-        if self.core.elections.hears_leader:
+        if self.core.elections.has_live_leader:
             self.digests.tick()
         self.admission.tick()
         if (refusal := self.readiness.start_refusal()) is not None:

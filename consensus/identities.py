@@ -51,7 +51,7 @@ class Identities:
 
     def own(self, peer: str) -> Credentials:
         """Return the credentials that this node presents to ``peer``."""
-        journal, known = self.core.journal, self.core.configurations_in_doubt()
+        journal, known = self.core.journal, self.core.possible_configurations()
         # A leader appends a configuration only after the previous one is committed. So all but the newest are
         # committed, even if a restart has made this node forget its commit index.
         committed, newest = known[max(0, len(known) - 2)], known[-1]
@@ -69,7 +69,7 @@ class Identities:
     def _own_incarnation(self) -> int:
         # Found by journal id, not by name: a replaced member may receive the entry that names its successor.
         core = self.core
-        for members in reversed(core.configurations_in_doubt()):
+        for members in reversed(core.possible_configurations()):
             seat = members.find(core.node_id)
             if seat is not None and seat.journal_id == core.journal.journal_id:
                 return members.incarnation(core.node_id)

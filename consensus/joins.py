@@ -20,8 +20,8 @@ from artemis.consensus.members import Members, Seat, with_journal
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import Admitted, Introduction, IntroductionReply, JoinReply, JoinStatus
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.reads import Confirmations
-from artemis.consensus.snapshotting import Snapshotting
+from artemis.consensus.reads import ReadIndexQueue
+from artemis.consensus.snapshotting import SnapshotManager
 
 log = logging.getLogger("artemis.consensus")
 
@@ -33,8 +33,8 @@ class Joins:
     core: RaftCore
     outbox: Outbox
     membership: Membership
-    confirmations: Confirmations
-    snapshots: Snapshotting
+    read_index: ReadIndexQueue
+    snapshots: SnapshotManager
 
     def on_introduction(self, peer: str, message: Introduction) -> None:
         """Tell ``peer`` what the cluster knows about its name, and as leader take the next step of its join."""
@@ -64,7 +64,7 @@ class Joins:
 
     def _answer_legacy(self, peer: str, message: Introduction) -> None:
         journal, founders = self.core.journal, self.core.journal.founders
-        seat = self.core.configurations_in_doubt()[0].find(peer)
+        seat = self.core.possible_configurations()[0].find(peer)
         if founders and peer not in founders and seat is not None:
             if not seat.journal_id:
                 if self.membership.refusal() is None:
@@ -84,14 +84,14 @@ class Joins:
 
         ``peer`` answers no read probes before it is admitted, so it is not part of that quorum.
         """
-        if not self.core.leader_ready or self.snapshots.serving_rejoin(peer, journal_id):
+        if not self.core.leader_ready or self.snapshots.is_serving_rejoin(peer, journal_id):
             return
         term = self.core.term
 
         def confirmed(index: int) -> None:
             # A transfer that replication started does not help: the peer accepts no chunk before it knows the index.
-            if term == self.core.term and not self.snapshots.serving_rejoin(peer, journal_id):
+            if term == self.core.term and not self.snapshots.is_serving_rejoin(peer, journal_id):
                 self.snapshots.send_from(peer, index, journal_id)
 
         self.core.replication.forget_match(peer)
-        self.confirmations.ask(confirmed)
+        self.read_index.request(confirmed)

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
-from artemis.consensus.lease_clock import REST_STEP_MS, LeaseClock
+from artemis.consensus.lease_clock import IDLE_STEP_MS, LeaseClock
 from artemis.consensus.messages import Forward, TimeoutNow
 from artemis.consensus.proposals import Orderer
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.reads import Confirmations
+from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.settings import Bounds, Timing
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import Clock
@@ -46,7 +46,7 @@ class Leadership:
     wall_ms: Callable[[], int]
     timer: Timer
     orderer: Orderer
-    confirmations: Confirmations
+    read_index: ReadIndexQueue
     digests: StateDigests
     timing: Timing
     bounds: Bounds
@@ -74,7 +74,7 @@ class Leadership:
         """Forget the last leadership: this node's role changed."""
         self._end_resignation()
         self.orderer.clear()
-        self.confirmations.clear()
+        self.read_index.clear()
         self._lease_clock = None
         self._announced_commit = self._awaited = 0
         self._stalls_before = self.timer.stalls.count
@@ -112,7 +112,7 @@ class Leadership:
         return (
             not len(orderer)
             and not orderer.in_flight
-            and self.confirmations.idle
+            and self.read_index.idle
             and self._resignation is None
             and (self._lease_clock is None or not self._new_format)
         )
@@ -125,7 +125,7 @@ class Leadership:
     @property
     def due_at(self) -> float:
         """When the leader must act although nothing arrives, in monotonic seconds."""
-        due = min(self.confirmations.due_at(), self._step_at)
+        due = min(self.read_index.due_at(), self._step_at)
         if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
             due = min(due, self._quiet_until)
         return due if self._resignation is None else min(due, self._resignation.deadline)
@@ -136,12 +136,12 @@ class Leadership:
         clock, registry, step_ms = self._lease_clock, self.state.registry, self.timing.lease_step_ms
         if clock is None:
             return float("inf")
-        if not registry.clock_needed or not registry.may_end_by(registry.clock_ms + REST_STEP_MS):
-            step_ms = max(step_ms, REST_STEP_MS)
+        if not registry.clock_needed or not registry.may_end_by(registry.clock_ms + IDLE_STEP_MS):
+            step_ms = max(step_ms, IDLE_STEP_MS)
         since = clock.counted_to
         if not registry.clock_needed:
             # Only the time budget of a forwarded write can end. So the clock rests while no follower's link is late.
-            since = max(since, self._began_at, self.core.replication.freshness.heard_until(self.core.peers()))
+            since = max(since, self._began_at, self.core.replication.staleness.heard_until(self.core.peers()))
         return since + step_ms / 1000
 
     def advance(self) -> None:

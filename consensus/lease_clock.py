@@ -12,7 +12,7 @@ The rules (times in milliseconds):
    expires early: it was stamped at most ``STAMP_ERROR_MS`` of counted time too low.
 
 How often the clock must step follows from the first rule: more often than every ``STEP_MAX_MS``, else it loses time
-(``REST_STEP_MS``). While a lease may expire within such a step, the steps are short (``Timing.lease_step_ms``). So a
+(``IDLE_STEP_MS``). While a lease may expire within such a step, the steps are short (``Timing.lease_step_ms``). So a
 lease expires at most a short step and two commits after its deadline, and a cluster in which none expires writes
 little.
 
@@ -39,7 +39,7 @@ from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 
 STEP_MAX_MS = 500
 
-REST_STEP_MS = 400
+IDLE_STEP_MS = 400
 """Longest interval between steps while the clock runs. It must stay below ``STEP_MAX_MS`` even if timers fire late."""
 
 

@@ -104,7 +104,7 @@ class MemberChanges:
         """True while a rejoined member is still a learner. A rolling restart must not stop the next voter yet."""
         if not self.admission.rejoined or self.timing.promotion_ms is None:
             return False
-        return self.core.node_id not in self.core.configurations_in_doubt()[0].voters
+        return self.core.node_id not in self.core.possible_configurations()[0].voters
 
     def advance(self) -> None:
         """Ask the leader about all open questions, and give up late ones."""
@@ -124,7 +124,7 @@ class MemberChanges:
             elif core.role == "leader":
                 question.asked = True
                 self.on_reply(self.decide(number, question.change))
-            elif core.leader_id is not None and (question.asked or core.elections.hears_leader):
+            elif core.leader_id is not None and (question.asked or core.elections.has_live_leader):
                 # While the leader is silent, a new question stays here, so that it can fail as not applied.
                 question.asked = True
                 self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, question.change))
@@ -239,7 +239,7 @@ class MemberChanges:
         return self.membership.address_of(node_id)
 
     def _answers(self, peer: str, now: float) -> bool:
-        return now - self.core.answered_at(peer) < self.timing.election_timeout_ms_min / 1000
+        return now - self.core.last_response_at(peer) < self.timing.election_timeout_ms_min / 1000
 
     def _keeps_up(self, peer: str, now: float) -> bool:
         core, seat = self.core, self.core.members.find(peer)
@@ -248,5 +248,5 @@ class MemberChanges:
             and seat.journal_id != b""
             and core.match_index(peer) > 0
             and core.journal.last_index - core.match_index(peer) <= BEHIND_MAX
-            and (now - core.answered_at(peer)) * 1000 < 2 * self.timing.heartbeat_ms
+            and (now - core.last_response_at(peer)) * 1000 < 2 * self.timing.heartbeat_ms
         )

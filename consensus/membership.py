@@ -23,7 +23,7 @@ from artemis.consensus.identities import Identities
 from artemis.consensus.members import MEMBERS, Address, ClusterIdentity, Members, Roster, Stage, encode
 from artemis.consensus.messages import Contact
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.reads import Confirmations
+from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import Links, Random
 
@@ -49,7 +49,7 @@ class Membership:
     identities: Identities
     rng: Random
     digests: StateDigests
-    confirmations: Confirmations
+    read_index: ReadIndexQueue
     addresses: Mapping[str, Address]
     """As in the settings of this node."""
     on_dropped: Callable[[str], None]
@@ -61,16 +61,16 @@ class Membership:
     def follow(self) -> None:
         """Another configuration is in force."""
         core = self.core
-        core.follow_log()
-        self.confirmations.follow(core.voters, core.quorum - 1)
-        self.digests.follow(core.peers(), core.voters)
+        core.apply_configuration()
+        self.read_index.set_members(core.voters, core.quorum - 1)
+        self.digests.set_members(core.peers(), core.voters)
         self.connect()
         for peer in sorted(self.outbox.links_up):
             self.on_connected(peer)
 
     def connect(self) -> None:
         """Have a link to each member that may count, and to no other. Call it when a configuration is committed."""
-        known = self.core.configurations_in_doubt()
+        known = self.core.possible_configurations()
         removed = frozenset(known[0].removed)
         wanted = {node_id: address for node_id, address in self._heard.items() if node_id not in removed}
         for seat in (seat for members in known for seat in members.seats):

@@ -17,7 +17,7 @@ from artemis.errors import DataDamaged
 
 
 class TimeProof(NamedTuple):
-    """Proof of the time at which a message was sent (``raft.freshness``). Times are microseconds."""
+    """Proof of the time at which a message was sent (``raft.staleness``). Times are microseconds."""
 
     stamp: int
     echo: int

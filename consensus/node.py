@@ -90,12 +90,12 @@ class RegistryNode:
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
         """Call ``listener`` with the applied index whenever it grows. It must not raise or block."""
-        self._engine.applying.listeners.append(listener)
+        self._engine.applier.listeners.append(listener)
 
     def on_entry(self, listener: Callable[[int, bytes | None], None]) -> None:
         """Call ``listener`` with index and bytes of each entry just before the registry gets it, and with None before a
         snapshot replaces the registry. It must not raise or block."""
-        self._engine.applying.copies.append(listener)
+        self._engine.applier.copies.append(listener)
 
     async def announce(self, member: Member, settings: Iterable[ClusterSetting] = ()) -> None:
         """Store this node's HTTP address and the settings of the cluster in the registry. Retry until that has worked.

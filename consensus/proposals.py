@@ -3,7 +3,7 @@
 1. ``Proposals.propose`` takes a command. ``Session`` numbers it and keeps it until its outcome is known.
 2. ``Proposals.hand_over`` gives it to the leader: to the ``Orderer`` of this node, or as a ``Forward`` message.
 3. The leader's ``Orderer`` gathers the proposals of all nodes into log entries (``leadership``).
-4. This node applies the entry (``applying``), and ``Proposals.on_applied`` gives the outcome to the caller.
+4. This node applies the entry (``applier``), and ``Proposals.on_applied`` gives the outcome to the caller.
 
 The state machine remembers the highest number applied per origin. A proposal that arrives after a later one would
 count as a duplicate and be lost. Three rules keep the order:
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from artemis.commands import FORMAT_OF, LOG_FORMAT, Command, Entry, Proposal, RequestId, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.durability import Outbox
-from artemis.consensus.lease_clock import REST_STEP_MS
+from artemis.consensus.lease_clock import IDLE_STEP_MS
 from artemis.consensus.messages import Forward
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import Bounds
@@ -34,7 +34,7 @@ from artemis.consensus.world import Clock
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.outcomes import Outcome, Refused
 
-CLOCK_BEHIND_MS = REST_STEP_MS + 50
+CLOCK_BEHIND_MS = IDLE_STEP_MS + 50
 """How far this node's lease clock may lag behind the one that judges a proposal's time budget: a step and a commit."""
 
 NOT_SENT = "no leader could be reached in time"
@@ -284,7 +284,7 @@ class Proposals:
         if self._is_behind() and self.clock() - self._started_at > BEHIND_SECONDS:
             reason = (
                 f"this node's state is more than {BEHIND_SECONDS} s old"
-                if self.core.elections.hears_leader
+                if self.core.elections.has_live_leader
                 else NOT_SENT
             )
             raise Unavailable(reason, definite=True)
@@ -300,7 +300,7 @@ class Proposals:
         core, leader, now = self.core, self.core.leader_id, self.clock()
         if leader is None or core.journal.synced_lsn < self._start_lsn:
             return  # a restart would reuse an incarnation that is not on disk
-        if not core.elections.hears_leader or self._is_behind():
+        if not core.elections.has_live_leader or self._is_behind():
             return  # its link may only look alive; proposals kept here can still fail as not applied
         if leader == core.node_id:
             batch = self.session.hand_over((core.term, leader, 0), now)

@@ -11,7 +11,7 @@ from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.snapshotting import Snapshotting
+from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import BEHIND_SECONDS, NO_LEADER, UNKNOWN_MS, UNKNOWN_US, NodeStatus, PeerStatus
 from artemis.consensus.timer import Timer
 from artemis.consensus.world import Clock
@@ -60,7 +60,7 @@ class Readiness:
     durability: Durability
     digests: StateDigests
     admission: Admission
-    snapshots: Snapshotting
+    snapshots: SnapshotManager
     changes: MemberChanges
     stopped: str | None = None
     """Why this node has stopped, or None."""
@@ -96,7 +96,7 @@ class Readiness:
             role=core.role,
             term=core.term,
             leader_id=core.leader_id,
-            known_leader=core.leader_id is not None and core.elections.hears_leader,
+            known_leader=core.leader_id is not None and core.elections.has_live_leader,
             commit_index=core.commit_index,
             applied_index=core.applied_index,
             last_log_index=core.journal.last_index,
@@ -167,7 +167,7 @@ class Readiness:
                 yield reason
         if not self._caught_up:
             yield "catching up: has not applied all committed entries yet"
-        if core.leader_id is None or not core.elections.hears_leader:
+        if core.leader_id is None or not core.elections.has_live_leader:
             yield NO_LEADER
             if (outnumbered := self._outnumbered()) is not None:
                 yield outnumbered

@@ -1,8 +1,8 @@
 """Linearizable reads by ReadIndex (Raft dissertation 6.4), and reads that wait for a revision.
 
-``Confirmations`` runs on the leader. It records the commit index and probes a quorum, whose replies prove that no later
-leader had committed anything when the probe was sent. ``ReadBarriers`` runs on every node. It obtains such a read index
-from the leader and waits until it is applied locally. ``Reads`` sends the messages for both.
+``ReadIndexQueue`` runs on the leader. It records the commit index and probes a quorum, whose replies prove that no
+later leader had committed anything when the probe was sent. ``ReadBarriers`` runs on every node. It obtains such a read
+index from the leader and waits until it is applied locally. ``Reads`` sends the messages for both.
 
 - Reads are batched into rounds. A round serves only reads that arrived before it started.
 - An unanswered request is resent with the same round number, and a reply to any copy counts. Starting a new round
@@ -31,41 +31,41 @@ from artemis.errors import ArtemisError, Unavailable
 Done = Callable[[ArtemisError | None], None]
 """Called once, with None when the read may proceed or with an error. Must not raise."""
 
-ROUNDS_AT_ONCE = 4
+ROUNDS_IN_FLIGHT_MAX = 4
 """With one round in flight, each read would wait for the previous round; with many, messages multiply."""
 
-ASK_AGAIN_SECONDS = 0.1
+RESEND_SECONDS = 0.1
 """Resend interval of probes and ReadIndex requests, in case a request or its reply was lost."""
 
-ASK_OTHERS_SECONDS = 0.005
+PROBE_ALL_AFTER_SECONDS = 0.005
 """How long to wait for the fastest quorum before probing all members."""
 
 
 @dataclass(slots=True)
-class _Confirmation:
+class _ProbeRound:
     index: int
-    again_at: float
+    resend_at: float
     callbacks: list[Callable[[int], None]]
-    answered: set[str]
+    replied: set[str]
 
 
-class Confirmations:
+class ReadIndexQueue:
     """The leader's pending ReadIndex requests. Each is confirmed by a quorum round that started after it."""
 
     def __init__(self, members: int) -> None:
         self._needed = members // 2  # replies needed besides the leader's own
         self._waiting: list[Callable[[int], None]] = []
-        self._rounds: dict[int, _Confirmation] = {}
+        self._rounds: dict[int, _ProbeRound] = {}
         self._last_round = 0
-        self._quickest: set[str] = set()
+        self._fastest: set[str] = set()
         """The members that confirmed the last round."""
-        self._asked_all_at = float("-inf")
+        self._probed_all_at = float("-inf")
 
-    def follow(self, voters: frozenset[str], needed: int) -> None:
+    def set_members(self, voters: frozenset[str], needed: int) -> None:
         """Apply a membership change. ``needed`` of ``voters`` form a quorum together with this node."""
         self._needed = needed
         for number, round_ in list(self._rounds.items()):
-            round_.answered &= voters
+            round_.replied &= voters
             self._finish_if_confirmed(number, round_)
 
     def clear(self) -> None:
@@ -78,13 +78,13 @@ class Confirmations:
     def idle(self) -> bool:
         return not (self._waiting or self._rounds)
 
-    def ask(self, callback: Callable[[int], None]) -> None:
+    def request(self, callback: Callable[[int], None]) -> None:
         """Queue a request. ``callback`` gets the read index once the next round is confirmed."""
         self._waiting.append(callback)
 
     def start(self, commit_index: int, now: float) -> int | None:
         """Start a round for all queued requests. Return its number if a probe must be sent."""
-        if not self._waiting or len(self._rounds) >= ROUNDS_AT_ONCE:
+        if not self._waiting or len(self._rounds) >= ROUNDS_IN_FLIGHT_MAX:
             return None
         callbacks, self._waiting = self._waiting, []
         if self._needed == 0:
@@ -92,39 +92,39 @@ class Confirmations:
                 callback(commit_index)
             return None
         self._last_round += 1
-        self._rounds[self._last_round] = _Confirmation(commit_index, now + ASK_AGAIN_SECONDS, callbacks, set())
+        self._rounds[self._last_round] = _ProbeRound(commit_index, now + RESEND_SECONDS, callbacks, set())
         return self._last_round
 
-    def ask_first(self, number: int, peers: Sequence[str], now: float) -> Sequence[str]:
+    def first_probe_targets(self, number: int, peers: Sequence[str], now: float) -> Sequence[str]:
         """Choose which peers to probe first in round ``number``. Periodically all are probed, to find the fastest
         quorum."""
-        if not self._quickest or now - self._asked_all_at >= ASK_AGAIN_SECONDS:
-            self._asked_all_at = now
+        if not self._fastest or now - self._probed_all_at >= RESEND_SECONDS:
+            self._probed_all_at = now
             return peers
-        self._rounds[number].again_at = now + ASK_OTHERS_SECONDS
-        return [peer for peer in peers if peer in self._quickest]
+        self._rounds[number].resend_at = now + PROBE_ALL_AFTER_SECONDS
+        return [peer for peer in peers if peer in self._fastest]
 
-    def on_answer(self, peer: str, number: int) -> None:
+    def on_probe_reply(self, peer: str, number: int) -> None:
         """Count the reply of the voter ``peer`` to round ``number``. The caller has checked the term."""
         round_ = self._rounds.get(number)
         if round_ is not None:
-            round_.answered.add(peer)
+            round_.replied.add(peer)
             self._finish_if_confirmed(number, round_)
 
-    def _finish_if_confirmed(self, number: int, round_: _Confirmation) -> None:
-        if len(round_.answered) >= self._needed:
+    def _finish_if_confirmed(self, number: int, round_: _ProbeRound) -> None:
+        if len(round_.replied) >= self._needed:
             del self._rounds[number]
-            self._quickest = round_.answered
+            self._fastest = round_.replied
             for callback in round_.callbacks:
                 callback(round_.index)
 
     def due_at(self) -> float:
         """Return the monotonic time at which a probe must be resent."""
-        return min([round_.again_at for round_ in self._rounds.values()], default=float("inf"))
+        return min([round_.resend_at for round_ in self._rounds.values()], default=float("inf"))
 
-    def ask_again(self, now: float) -> list[int]:
+    def due_for_resend(self, now: float) -> list[int]:
         """Return the rounds whose probe is due to be resent, and restart their timers."""
-        return _repeat(self._rounds, now)
+        return _take_due_rounds(self._rounds, now)
 
 
 @dataclass(slots=True)
@@ -134,9 +134,9 @@ class _Waiter:
 
 
 @dataclass(slots=True)
-class _Round:
+class _BarrierRound:
     waiters: list[_Waiter]
-    again_at: float
+    resend_at: float
     index: int | None = None
 
 
@@ -150,7 +150,7 @@ class ReadBarriers:
     def __init__(self, bound: int, base: int) -> None:
         self._bound = bound
         self._waiting: list[_Waiter] = []
-        self._rounds: dict[int, _Round] = {}
+        self._rounds: dict[int, _BarrierRound] = {}
         self._last_round = base
 
     def __len__(self) -> int:
@@ -168,10 +168,10 @@ class ReadBarriers:
 
     def start(self, now: float) -> int | None:
         """Start a round for all waiting reads. Returns its number, or None if none waits or enough are in flight."""
-        if not self._waiting or len(self._rounds) >= ROUNDS_AT_ONCE:
+        if not self._waiting or len(self._rounds) >= ROUNDS_IN_FLIGHT_MAX:
             return None
         self._last_round += 1
-        self._rounds[self._last_round] = _Round(self._waiting, now + ASK_AGAIN_SECONDS)
+        self._rounds[self._last_round] = _BarrierRound(self._waiting, now + RESEND_SECONDS)
         self._waiting = []
         return self._last_round
 
@@ -181,12 +181,14 @@ class ReadBarriers:
             return float("inf")
         lists = [self._waiting, *(round_.waiters for round_ in self._rounds.values())]
         expires = min([waiter.deadline for waiters in lists for waiter in waiters], default=float("inf"))
-        again = min([round_.again_at for round_ in self._rounds.values() if round_.index is None], default=float("inf"))
+        again = min(
+            [round_.resend_at for round_ in self._rounds.values() if round_.index is None], default=float("inf")
+        )
         return min(expires, again)
 
-    def ask_again(self, now: float) -> list[int]:
+    def due_for_resend(self, now: float) -> list[int]:
         """Return the rounds whose ReadIndex request is due to be resent, and restart their timers."""
-        return _repeat({n: round_ for n, round_ in self._rounds.items() if round_.index is None}, now)
+        return _take_due_rounds({n: round_ for n, round_ in self._rounds.items() if round_.index is None}, now)
 
     def on_index(self, number: int, index: int) -> None:
         """Record the read index that the leader confirmed for round ``number``."""
@@ -204,7 +206,7 @@ class ReadBarriers:
 
     def restart(self) -> None:
         """Requeue unconfirmed reads after a change of term, leader or connection."""
-        self._give_up(lambda round_: round_.index is None)
+        self._requeue(lambda round_: round_.index is None)
 
     def expire(self, now: float) -> None:
         """Fail reads whose deadline has passed, and drop rounds without reads."""
@@ -221,20 +223,20 @@ class ReadBarriers:
 
     def fail_all(self, reason: str) -> None:
         """Fail all waiting reads with ``reason``."""
-        self._give_up(lambda _round: True)
+        self._requeue(lambda _round: True)
         waiters, self._waiting = self._waiting, []
         for waiter in waiters:
             waiter.done(Unavailable(reason, definite=True))
 
-    def _give_up(self, late: Callable[[_Round], bool]) -> None:
+    def _requeue(self, late: Callable[[_BarrierRound], bool]) -> None:
         for number in [n for n, round_ in self._rounds.items() if late(round_)]:
             self._waiting.extend(self._rounds.pop(number).waiters)
 
 
-def _repeat(rounds: Mapping[int, _Confirmation] | Mapping[int, _Round], now: float) -> list[int]:
-    due = [number for number, round_ in rounds.items() if now >= round_.again_at]
+def _take_due_rounds(rounds: Mapping[int, _ProbeRound] | Mapping[int, _BarrierRound], now: float) -> list[int]:
+    due = [number for number, round_ in rounds.items() if now >= round_.resend_at]
     for number in due:
-        rounds[number].again_at = now + ASK_AGAIN_SECONDS
+        rounds[number].resend_at = now + RESEND_SECONDS
     return due
 
 
@@ -294,7 +296,7 @@ class Reads:
     """Raises ``Unavailable`` if this node must not serve requests."""
 
     def __post_init__(self) -> None:
-        self.confirmations = Confirmations(len(self.core.voters))
+        self.read_index = ReadIndexQueue(len(self.core.voters))
         self.barriers = ReadBarriers(self.bounds.waiting_reads, self.base)
         self.revisions = RevisionWaiters(self.bounds.waiting_reads)
 
@@ -332,40 +334,40 @@ class Reads:
 
     def advance(self) -> None:
         """Start a round for waiting reads, resend unanswered requests, and complete reads whose index is applied."""
-        if self.barriers.idle and self.confirmations.idle:
+        if self.barriers.idle and self.read_index.idle:
             return
         if self.core.leader_ready:
             self._probe()
         elif self.core.role == "follower":
-            self._ask_the_leader()
+            self._request_read_index()
         self.barriers.release(self.core.applied_index)
 
     def _probe(self) -> None:
         """Confirm leadership with a quorum, for the leader's own reads and those of its followers."""
-        barriers, confirmations, now = self.barriers, self.confirmations, self.clock()
+        barriers, read_index, now = self.barriers, self.read_index, self.clock()
         number = barriers.start(now)
         if number is not None:
-            confirmations.ask(lambda index: barriers.on_index(number, index))
-        for again in confirmations.ask_again(now):
+            read_index.request(lambda index: barriers.on_index(number, index))
+        for again in read_index.due_for_resend(now):
             self._send_probe(again, self.core.peers())
-        probe = confirmations.start(self.core.commit_index, now)
+        probe = read_index.start(self.core.commit_index, now)
         if probe is not None:
-            self._send_probe(probe, confirmations.ask_first(probe, self.core.peers(), now))
-            self.timer.set_by(confirmations.due_at())
+            self._send_probe(probe, read_index.first_probe_targets(probe, self.core.peers(), now))
+            self.timer.set_by(read_index.due_at())
 
     def _send_probe(self, number: int, peers: Sequence[str]) -> None:
         for peer in peers:
             self.outbox.send(peer, ReadProbe(self.core.term, number))
 
-    def _ask_the_leader(self) -> None:
+    def _request_read_index(self) -> None:
         leader = self.core.leader_id
         if leader is None or leader not in self.outbox.links_up:
             return
         now = self.clock()
-        rounds = self.barriers.ask_again(now)
+        rounds = self.barriers.due_for_resend(now)
         number = self.barriers.start(now)
         if number is not None:
             rounds.append(number)
-            self.timer.set_by(now + ASK_AGAIN_SECONDS)
+            self.timer.set_by(now + RESEND_SECONDS)
         for asked in rounds:
             self.outbox.send(leader, ReadIndexRequest(self.core.term, asked))

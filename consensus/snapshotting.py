@@ -49,7 +49,7 @@ class _Transfer:
 
 
 @dataclass(eq=False, repr=False)
-class Snapshotting:
+class SnapshotManager:
     """Takes snapshots of this node's state, sends them to followers, and installs those of a leader."""
 
     core: RaftCore
@@ -68,7 +68,7 @@ class Snapshotting:
     _transfers: dict[str, _Transfer] = field(default_factory=dict)
     _installing: tuple[int, int] | None = None
     _not_before: float = float("-inf")
-    _wanted: dict[str, tuple[int, bytes]] = field(default_factory=dict)
+    _pending_rejoins: dict[str, tuple[int, bytes]] = field(default_factory=dict)
     """Rejoining members that wait for a newer snapshot: (lowest index, journal id)."""
 
     @property
@@ -109,7 +109,7 @@ class Snapshotting:
         now = self.clock()
         grown = self.core.applied_index - self.index
         too_long = grown >= self.bounds.snapshot_log_entries
-        if (too_long or (self._log_too_big() and grown > 1) or self._wanted) and now >= self._not_before:
+        if (too_long or (self._log_too_big() and grown > 1) or self._pending_rejoins) and now >= self._not_before:
             self.take()
         for peer, transfer in self._transfers.items():
             if now - transfer.sent_at >= RESEND_SECONDS:
@@ -126,15 +126,15 @@ class Snapshotting:
         previous, last = self.core.journal[position - 1], self.core.journal[position]
         members = self.core.journal.configurations.since(index)[0]
         header = SnapshotHeader(self.store.cluster, index, last[2], previous, last, members)
-        self.store.write(header, snapshot.encode(self.state.registry.freeze()), self.queue, self._taken)
+        self.store.write(header, snapshot.encode(self.state.registry.freeze()), self.queue, self._on_written)
 
-    def _taken(self, result: SnapshotHeader | BaseException) -> None:
+    def _on_written(self, result: SnapshotHeader | BaseException) -> None:
         if isinstance(result, BaseException):
             log.error("snapshot not written, the log keeps growing: %s", result)
             self._not_before = self.clock() + RETRY_SECONDS
             return
         log.info("snapshot up to entry %d written", result.index)
-        for peer, (index, journal_id) in list(self._wanted.items()):
+        for peer, (index, journal_id) in list(self._pending_rejoins.items()):
             self.send_from(peer, index, journal_id)
         keep_from = result.index - 1 - self._trailing(result.index - 1)
         if not self._log_too_big():
@@ -179,17 +179,17 @@ class Snapshotting:
 
     def send_from(self, peer: str, index: int, journal_id: bytes) -> None:
         """Send the rejoining ``peer`` a snapshot that ends at ``index`` or later."""
-        self._end(peer)
+        self._end_transfer(peer)
         if self.index >= index:
-            self._wanted.pop(peer, None)
+            self._pending_rejoins.pop(peer, None)
             self._start(peer, _Transfer(self.store.reader(), rejoins=journal_id))
         else:
-            self._wanted[peer] = (index, journal_id)
+            self._pending_rejoins[peer] = (index, journal_id)
             self.take()
 
-    def serving_rejoin(self, peer: str, journal_id: bytes) -> bool:
+    def is_serving_rejoin(self, peer: str, journal_id: bytes) -> bool:
         """True if ``peer`` already gets a snapshot for this rejoin."""
-        wanted, transfer = self._wanted.get(peer), self._transfers.get(peer)
+        wanted, transfer = self._pending_rejoins.get(peer), self._transfers.get(peer)
         return (wanted is not None and wanted[1] == journal_id) or (
             transfer is not None and transfer.rejoins == journal_id
         )
@@ -200,7 +200,7 @@ class Snapshotting:
         if transfer is None or reply.index != transfer.reader.header.index:
             return
         if reply.next_offset >= transfer.reader.total:
-            self._end(peer)
+            self._end_transfer(peer)
             self.core.replication.on_snapshot_installed(peer, reply.index)
             return
         transfer.offset = reply.next_offset
@@ -208,16 +208,16 @@ class Snapshotting:
 
     def on_disconnected(self, peer: str) -> None:
         """Abort the transfer to ``peer``. A later transfer resumes after the chunks that the follower already has."""
-        self._wanted.pop(peer, None)
-        self._end(peer)
+        self._pending_rejoins.pop(peer, None)
+        self._end_transfer(peer)
 
     def stop_sending(self) -> None:
         """Abort all transfers, because the leadership ended."""
-        self._wanted.clear()
+        self._pending_rejoins.clear()
         for peer in list(self._transfers):
-            self._end(peer)
+            self._end_transfer(peer)
 
-    def _end(self, peer: str) -> None:
+    def _end_transfer(self, peer: str) -> None:
         transfer = self._transfers.pop(peer, None)
         if transfer is not None:
             self.core.replication.in_snapshot.discard(peer)
@@ -232,7 +232,7 @@ class Snapshotting:
                 return
             if isinstance(data, BaseException):
                 log.error("snapshot %d cannot be read: %s", header.index, data)
-                self._end(peer)
+                self._end_transfer(peer)
                 return
             term = self.core.term
             if transfer.rejoins is not None:
@@ -246,7 +246,7 @@ class Snapshotting:
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Store a chunk. Install the snapshot after the last one."""
-        if self._has(chunk.index, chunk.index_term):
+        if self._has_entry(chunk.index, chunk.index_term):
             # Installing an older snapshot would undo applied entries (hazard E4). A rejoining member may have installed
             # this one before it was restarted.
             self.on_installed(chunk.index)
@@ -267,13 +267,13 @@ class Snapshotting:
 
         def verified(result: tuple[SnapshotHeader, bytes] | BaseException) -> None:
             if isinstance(result, BaseException):
-                self._not_installed(peer, chunk, result)
+                self._reject_snapshot(peer, chunk, result)
                 return
             header, state = result
 
             def decoded(registry: Registry | BaseException) -> None:
                 if isinstance(registry, BaseException):
-                    self._not_installed(peer, chunk, registry)
+                    self._reject_snapshot(peer, chunk, registry)
                 else:
                     self._install(peer, chunk, header, registry)
 
@@ -283,17 +283,17 @@ class Snapshotting:
             reply = SnapshotReply(self.core.term, chunk.index, receiver.next_offset)
             self.outbox.send(peer, reply)
 
-    def _has(self, index: int, term: int) -> bool:
+    def _has_entry(self, index: int, term: int) -> bool:
         return index <= self.core.commit_index or self.core.journal.term_at(index) == term
 
-    def _not_installed(self, peer: str, chunk: SnapshotChunk, error: BaseException) -> None:
+    def _reject_snapshot(self, peer: str, chunk: SnapshotChunk, error: BaseException) -> None:
         log.error("snapshot %d from %s is not installed: %s", chunk.index, peer, error)
         self._installing = None
         self.outbox.send(peer, SnapshotReply(self.core.term, chunk.index, 0))
 
     def _install(self, peer: str, chunk: SnapshotChunk, header: SnapshotHeader, registry: Registry) -> None:
         self._installing = None
-        if not self._has(header.index, header.term):
+        if not self._has_entry(header.index, header.term):
             log.info("installed snapshot up to entry %d from %s", header.index, peer)
             self.core.journal.reset([header.previous, header.last], header.members)
             self.core.restore(header.index)

@@ -13,12 +13,12 @@ from artemis.consensus.world import Clock, Scheduler, TimerHandle
 LONG_STALL_SECONDS = 1.0
 """Longer than an election timeout. The other members may have elected a new leader meanwhile."""
 
-STALL_SHOWN_SECONDS = 2.0
+STALL_NOT_READY_SECONDS = 2.0
 """How long a node reports not ready after a long stall: long enough for a probe to see it, but short, because a
 suspended host stalls all its nodes at once."""
 
 
-class StallWatch:
+class StallDetector:
     """Remembers the last long stall of the event loop. Times are monotonic seconds."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class StallWatch:
 
     def reason(self, now: float) -> str | None:
         """Why the node is not ready, or None."""
-        if now - self._ended_at >= STALL_SHOWN_SECONDS:
+        if now - self._ended_at >= STALL_NOT_READY_SECONDS:
             return None
         return f"the event loop stood still for {self._seconds * 1000:.0f} ms, {now - self._ended_at:.0f} s ago"
 
@@ -43,7 +43,7 @@ class StallWatch:
 STALL_SECONDS = 0.1
 """A timer that fires later than this indicates that the process was paused."""
 
-LISTEN_SECONDS = 0.05
+STALL_GRACE_SECONDS = 0.05
 """How long a node drains its sockets after a stall before it checks deadlines. Otherwise it would depose a healthy
 leader because of its own pause, and fail writes whose acknowledgements have already arrived."""
 
@@ -63,9 +63,9 @@ class Timer:
         self, scheduler: Scheduler, clock: Clock, period: float, *, step: Callable[[], None], tick: Callable[[], None]
     ) -> None:
         """``step`` is called after ``wake``, ``tick`` at deadlines and every ``period`` while one is overdue."""
-        self.listens_until = float("-inf")
+        self.grace_until = float("-inf")
         """No deadline is checked before this time."""
-        self.stalls = StallWatch()
+        self.stalls = StallDetector()
         self.woken = False
         """True if a step is scheduled for this event loop iteration."""
         self.stopped = False
@@ -98,10 +98,10 @@ class Timer:
         now = self._clock()
         if now > self._due:
             if now - self._due > STALL_SECONDS:
-                self.listens_until = now + LISTEN_SECONDS
+                self.grace_until = now + STALL_GRACE_SECONDS
                 self.stalls.ended(now, now - self._due)
             self._due = now
-        return now < self.listens_until
+        return now < self.grace_until
 
     def deadline(self, timeout_ms: int) -> float:
         """Return the time ``timeout_ms`` from now, and tick then at the latest."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 _log = logging.getLogger(__name__)
 
-_ACCEPTS_PER_TURN = 16
+_ACCEPT_BATCH_SIZE = 16
 _RETRY_S = 1.0
 
 
@@ -38,7 +38,7 @@ class Acceptor:
         self._failed = failed
         self._wrap = wrap
         self._retry: asyncio.TimerHandle | None = None
-        self._joining: set[asyncio.Task[object]] = set()
+        self._attaching: set[asyncio.Task[object]] = set()
 
     def listen(self, backlog: int) -> None:
         """Start to accept connections."""
@@ -51,7 +51,7 @@ class Acceptor:
         self._loop.add_reader(self._listener, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(_ACCEPTS_PER_TURN):
+        for _ in range(_ACCEPT_BATCH_SIZE):
             try:
                 connection, address = self._listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -63,22 +63,22 @@ class Acceptor:
                 self._loop.remove_reader(self._listener)
                 self._retry = self._loop.call_later(_RETRY_S, self._watch)
                 return
-            self._join(self._new_protocol(f"{address[0]}:{address[1]}"), connection)
+            self._attach(self._new_protocol(f"{address[0]}:{address[1]}"), connection)
 
-    def _join(self, protocol: asyncio.BaseProtocol, connection: socket.socket) -> None:
+    def _attach(self, protocol: asyncio.BaseProtocol, connection: socket.socket) -> None:
         connection.setblocking(False)
         task: asyncio.Task[object] = self._loop.create_task(
             self._loop.connect_accepted_socket(lambda: self._wrap(protocol), connection)
         )
 
-        def joined(done: asyncio.Task[object]) -> None:
-            self._joining.discard(done)
+        def attached(done: asyncio.Task[object]) -> None:
+            self._attaching.discard(done)
             if done.cancelled() or done.exception() is not None:
                 connection.close()
                 self._failed(protocol)
 
-        self._joining.add(task)
-        task.add_done_callback(joined)
+        self._attaching.add(task)
+        task.add_done_callback(attached)
 
     def close(self) -> None:
         """Stop accepting. Connections that were just accepted still reach their protocols."""
@@ -89,4 +89,4 @@ class Acceptor:
 
     async def wait_closed(self) -> None:
         """Wait until all accepted sockets have reached their protocols."""
-        await asyncio.gather(*self._joining, return_exceptions=True)
+        await asyncio.gather(*self._attaching, return_exceptions=True)

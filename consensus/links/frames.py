@@ -28,35 +28,35 @@ CRC_TAG_BYTES = 4
 
 _LENGTH = struct.Struct(">I")
 _pack_length = _LENGTH.pack
-_pack_place = struct.Struct(">Q").pack
+_pack_sequence = struct.Struct(">Q").pack
 _pack_crc = _LENGTH.pack
 
 _JOINED_BYTES_MAX = 4096
 """Up to this size, one hash update of a joined copy is faster than two updates."""
 
 
-class Tagger:
+class FrameTagger:
     """Computes the tags of one connection's frames, in order. Each end has its own."""
 
-    __slots__ = ("_keyed", "place", "tag_bytes")
+    __slots__ = ("_keyed", "sequence", "tag_bytes")
 
     def __init__(self, key: bytes | None) -> None:
-        self.place = 0
+        self.sequence = 0
         self._keyed = None if key is None else hashlib.blake2b(digest_size=KEYED_TAG_BYTES, key=key)
         self.tag_bytes = CRC_TAG_BYTES if key is None else KEYED_TAG_BYTES
 
     def next_tag(self, payload: bytes) -> bytes:
         """The tag of the next frame."""
-        place = self.place
-        self.place = place + 1
+        sequence = self.sequence
+        self.sequence = sequence + 1
         if self._keyed is None:
             # The frame's number is the start value of the CRC, so a repeated frame has a wrong tag.
-            return _pack_crc(google_crc32c.extend(place & 0xFFFFFFFF, payload))
+            return _pack_crc(google_crc32c.extend(sequence & 0xFFFFFFFF, payload))
         hasher = self._keyed.copy()
         if len(payload) <= _JOINED_BYTES_MAX:
-            hasher.update(_pack_place(place) + payload)
+            hasher.update(_pack_sequence(sequence) + payload)
         else:
-            hasher.update(_pack_place(place))
+            hasher.update(_pack_sequence(sequence))
             hasher.update(payload)
         return hasher.digest()
 
@@ -67,7 +67,7 @@ class FrameWriter:
     __slots__ = ("_tagger", "overhead_bytes")
 
     def __init__(self, key: bytes | None) -> None:
-        self._tagger = Tagger(key)
+        self._tagger = FrameTagger(key)
         self.overhead_bytes = _LENGTH.size + self._tagger.tag_bytes
 
     def head(self, payload: bytes) -> bytes:
@@ -82,12 +82,12 @@ class FrameReader:
     grows only for a large frame at its start, whose length was checked, and then shrinks again.
     """
 
-    __slots__ = ("_buffer", "_end", "_head_bytes", "_start", "_tagger", "_usual_bytes")
+    __slots__ = ("_buffer", "_default_bytes", "_end", "_head_bytes", "_start", "_tagger")
 
     def __init__(self, key: bytes | None, *, buffer_bytes: int = 256 * 1024) -> None:
-        self._tagger = Tagger(key)
+        self._tagger = FrameTagger(key)
         self._head_bytes = _LENGTH.size + self._tagger.tag_bytes
-        self._usual_bytes = buffer_bytes
+        self._default_bytes = buffer_bytes
         self._buffer = bytearray(buffer_bytes)
         self._start = 0
         self._end = 0
@@ -95,7 +95,7 @@ class FrameReader:
     @property
     def frames(self) -> int:
         """Number of frames read so far."""
-        return self._tagger.place
+        return self._tagger.sequence
 
     @property
     def buffered_bytes(self) -> int:
@@ -106,8 +106,8 @@ class FrameReader:
         """The free part of the buffer. Never empty."""
         if self._start == self._end:
             self._start = self._end = 0
-            if len(self._buffer) > self._usual_bytes:
-                self._buffer = bytearray(self._usual_bytes)
+            if len(self._buffer) > self._default_bytes:
+                self._buffer = bytearray(self._default_bytes)
         elif self._end == len(self._buffer) or self._start > len(self._buffer) // 2:
             self._compact()
         return memoryview(self._buffer)[self._end :]
@@ -142,7 +142,7 @@ class FrameReader:
 
         All complete frames were read before, so this happens once per frame at most.
         """
-        needed = self._usual_bytes
+        needed = self._default_bytes
         if self.buffered_bytes >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, self._start)
             needed = max(needed, self._head_bytes + min(length, FRAME_BYTES_MAX))

@@ -17,7 +17,7 @@ class SafetyViolation(RuntimeError):
     """Two nodes contradict each other about committed data. The node stops, since continuing could lose writes."""
 
 
-class Log(Protocol):
+class ReadOnlyLog(Protocol):
     """The read-only view of the log that ``check`` needs."""
 
     @property
@@ -32,7 +32,7 @@ class Log(Protocol):
         """Term of an entry, or None if the log does not hold it."""
 
 
-class Reply(NamedTuple):
+class ReplyFields(NamedTuple):
     """The fields of ``messages.AppendReply`` except term and proof."""
 
     next_index: int
@@ -40,17 +40,17 @@ class Reply(NamedTuple):
     reset: bool
 
 
-class Verdict(NamedTuple):
+class AppendDecision(NamedTuple):
     """Which entries a follower appends, how far it commits, and what it replies."""
 
-    reply: Reply
+    reply: ReplyFields
     commit_index: int
     """The new commit index. Never beyond the verified entries: the rest of the log may differ (hazard A)."""
     entries: tuple[LogEntry, ...] = ()
     """Entries to append. The logs agree up to the entry before them."""
 
 
-def check(message: AppendEntries, log: Log, commit_index: int) -> Verdict:
+def check(message: AppendEntries, log: ReadOnlyLog, commit_index: int) -> AppendDecision:
     """Check one AppendEntries message against ``log``. Raises ``SafetyViolation`` if it contradicts committed
     entries."""
     prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
@@ -61,21 +61,23 @@ def check(message: AppendEntries, log: Log, commit_index: int) -> Verdict:
         # Entries before the first one are committed, so any leader of this term has the same.
         skip = min(log.first_index - prev_index, len(entries))
         if prev_index + skip < log.first_index:
-            return Verdict(Reply(log.first_index + 1, True, False), commit_index)
+            return AppendDecision(ReplyFields(log.first_index + 1, True, False), commit_index)
         prev_index, prev_term, entries = prev_index + skip, entries[skip - 1][2], entries[skip:]
     if prev_index > log.last_index:
-        return Verdict(Reply(log.last_index + 1, False, True), commit_index)
+        return AppendDecision(ReplyFields(log.last_index + 1, False, True), commit_index)
     if log.term_at(prev_index) != prev_term:
-        return Verdict(Reply(_first_of_conflict(log, prev_index, commit_index), False, True), commit_index)
+        return AppendDecision(
+            ReplyFields(_first_index_of_conflict(log, prev_index, commit_index), False, True), commit_index
+        )
     new = 0
     while new < len(entries) and log.term_at(entries[new][1]) == entries[new][2]:
         new += 1
     if new < len(entries) and entries[new][1] <= commit_index:
         raise SafetyViolation(f"the leader of term {message.term} would replace the committed entry {entries[new][1]}")
-    return Verdict(Reply(verified + 1, True, False), min(message.commit_index, verified), entries[new:])
+    return AppendDecision(ReplyFields(verified + 1, True, False), min(message.commit_index, verified), entries[new:])
 
 
-def _first_of_conflict(log: Log, index: int, commit_index: int) -> int:
+def _first_index_of_conflict(log: ReadOnlyLog, index: int, commit_index: int) -> int:
     """Return the first index of the conflicting term, from which the leader should resend. This skips a long divergent
     tail in one step instead of one entry per heartbeat (hazard N5; Raft paper, end of 5.3)."""
     if index <= commit_index:

@@ -26,10 +26,10 @@ from artemis.consensus.members import MEMBERS, Members, founding
 from artemis.consensus.messages import VoteGranted, VoteRequest
 from artemis.consensus.raft.append_check import SafetyViolation
 from artemis.consensus.raft.elections import Elections
-from artemis.consensus.raft.following import Following
-from artemis.consensus.raft.freshness import Freshness
+from artemis.consensus.raft.follower import Follower
 from artemis.consensus.raft.replication import Replication
-from artemis.consensus.raft.syncobj import Member, TypedSyncObj
+from artemis.consensus.raft.staleness import StalenessBound
+from artemis.consensus.raft.syncobj import PeerNode, TypedSyncObj
 from artemis.consensus.settings import Bounds, Timing
 from artemis.consensus.status import UNKNOWN_US, Role
 from artemis.consensus.storage.journal import Journal
@@ -55,7 +55,7 @@ class RaftCore(TypedSyncObj):
         clock: Clock,
         timing: Timing,
         bounds: Bounds,
-        freshness: Freshness,
+        staleness: StalenessBound,
         *,
         apply: Callable[[int, bytes], None],
         may_campaign: Callable[[], bool],
@@ -76,21 +76,21 @@ class RaftCore(TypedSyncObj):
         self._outbox = outbox
         self._clock = clock
         self._timing = timing
-        self._freshness = freshness
+        self._staleness = staleness
         self._apply = apply
         self._work = work
         self._may_campaign = may_campaign
         self._on_role = on_role
         self._send_snapshot = send_snapshot
         self._on_members_committed = on_members_committed
-        self._majority_until = float("-inf")  # a leader has a quorum at least until then
+        self._quorum_until = float("-inf")  # a leader has a quorum at least until then
         self._elected_alone = False
         self._apply_bytes = bounds.apply_bytes
         self.elections = Elections(self, journal, outbox, clock, timing)
-        self.following = Following(self, journal, outbox, clock, self.elections, freshness)
-        self.replication = Replication(self, journal, outbox, clock, freshness, self._vouched_us, timing, bounds)
+        self.follower = Follower(self, journal, outbox, clock, self.elections, staleness)
+        self.replication = Replication(self, journal, outbox, clock, staleness, self._leader_age_us, timing, bounds)
         super().__init__(node_id, journal, timing, bounds, self._outgoing)
-        self.follow_log()
+        self.apply_configuration()
 
     # -- state -------------------------------------------------------------------------------------------------------
 
@@ -108,17 +108,17 @@ class RaftCore(TypedSyncObj):
         remains valid.
         """
         now = self._clock()
-        return min(self._vouched_us(now), self._freshness.follower_age_us(now))
+        return min(self._leader_age_us(now), self._staleness.follower_age_us(now))
 
-    def _vouched_us(self, now: float) -> int:
+    def _leader_age_us(self, now: float) -> int:
         """Return the staleness bound that a leader reports to its followers."""
-        return self._freshness.leader_age_us(now) if self.leader_ready else UNKNOWN_US
+        return self._staleness.leader_age_us(now) if self.leader_ready else UNKNOWN_US
 
-    def _keep_proof(self) -> None:
+    def _retain_leader_bound(self) -> None:
         """Retain the leader's staleness bound as its leadership ends. Otherwise the bound would be unknown until the
         next leader's first round trip."""
         if self.leader_ready and not self.behind:
-            self._freshness.keep_proof()
+            self._staleness.retain_leader_bound()
 
     # -- driving -----------------------------------------------------------------------------------------------------
 
@@ -137,16 +137,16 @@ class RaftCore(TypedSyncObj):
         """Whether this node was added to the cluster after bootstrap."""
         return bool(self.journal.founders) and self.node_id not in self.journal.founders
 
-    def configurations_in_doubt(self) -> list[Members]:
+    def possible_configurations(self) -> list[Members]:
         """Return the last committed configuration and all later ones in the log."""
         return [members or self.founding for members in self.journal.configurations.since(self.commit_index)]
 
-    def follow_log(self) -> None:
+    def apply_configuration(self) -> None:
         """Apply the active configuration to the library, the staleness bound and replication."""
-        self.follow(self.members)
-        self._majority_until = float("-inf")
-        self._freshness.follow(self.voters - {self.node_id}, self.quorum - 1)
-        self.replication.follow(self.peers())
+        self.set_members(self.members)
+        self._quorum_until = float("-inf")
+        self._staleness.set_members(self.voters - {self.node_id}, self.quorum - 1)
+        self.replication.set_members(self.peers())
 
     def restore(self, index: int) -> None:
         """Continue after entry ``index``, which a snapshot covers.
@@ -170,7 +170,7 @@ class RaftCore(TypedSyncObj):
                 self._elected_alone = False
                 super()._SyncObj__onBecomeLeader()
             self.replication.rewind_closed_windows()
-            self._freshness.on_applied(self._SyncObj__raftLastApplied)
+            self._staleness.on_applied(self._SyncObj__raftLastApplied)
 
     @property
     def behind(self) -> bool:
@@ -191,12 +191,12 @@ class RaftCore(TypedSyncObj):
         second = self._SyncObj__startTime + self._SyncObj__numOneSecondDumps
         if self.role != "leader":
             return min(second, self._SyncObj__raftElectionDeadline) if self.has_vote else second
-        if now >= self._majority_until:
+        if now >= self._quorum_until:
             times = [at for node, at in self._SyncObj__lastResponseTime.items() if node.name in self.voters]
             answered = sorted(times, reverse=True)[: self.quorum - 1]
             fallback = self._timing.election_timeout_ms_min / 1000
-            self._majority_until = answered[-1] + fallback if answered else float("inf")
-        return min(second, self._SyncObj__newAppendEntriesTime, self._majority_until)
+            self._quorum_until = answered[-1] + fallback if answered else float("inf")
+        return min(second, self._SyncObj__newAppendEntriesTime, self._quorum_until)
 
     def append(self, payload: bytes, kind: bytes = REGULAR) -> int:
         """Append one entry as leader and return its index.
@@ -215,15 +215,15 @@ class RaftCore(TypedSyncObj):
 
     def on_connected(self, peer: str) -> None:
         self._SyncObj__onNodeConnected(self._nodes[peer])
-        self.replication.windows.forget(peer)
+        self.replication.inflights.forget(peer)
 
     def on_disconnected(self, peer: str) -> None:
         self._SyncObj__onNodeDisconnected(self._nodes[peer])
-        self.replication.windows.forget(peer)
+        self.replication.inflights.forget(peer)
 
     # -- messages out ------------------------------------------------------------------------------------------------
 
-    def _outgoing(self, node: Member, message: dict[str, Any]) -> None:
+    def _outgoing(self, node: PeerNode, message: dict[str, Any]) -> None:
         """Translate a message from the library and send it. Votes and acknowledgements wait for fsync."""
         peer = node.name
         match message["type"]:
@@ -232,7 +232,7 @@ class RaftCore(TypedSyncObj):
             case "append_entries":
                 self.replication.send(peer, message)
             case "next_node_idx":
-                self.following.answer(peer)
+                self.follower.send_reply(peer)
             case "request_vote":
                 request = VoteRequest(
                     message["term"], message["last_log_index"], message["last_log_term"], self.elections.transfer
@@ -291,14 +291,14 @@ class RaftCore(TypedSyncObj):
 
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         if term != self.term:
-            self._keep_proof()
-            self._freshness.forget_leadership()
+            self._retain_leader_bound()
+            self._staleness.on_new_term()
         super()._SyncObj__setCurrentTerm(term, voted_for)
 
     def _become(self, role: Role) -> None:
-        self._keep_proof()
+        self._retain_leader_bound()
         super()._become(role)
-        self._majority_until = float("-inf")
+        self._quorum_until = float("-inf")
         self.elections.on_role(role)
         self.replication.clear()
         self._on_role(role)

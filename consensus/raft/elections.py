@@ -43,7 +43,7 @@ class Elections:
         self._voters: tuple[int, set[str]] = (0, set())
 
     @property
-    def hears_leader(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Whether this node is the leader, or has heard from one within the minimum election timeout."""
         if self.raft.role == "leader":
             return True
@@ -112,7 +112,7 @@ class Elections:
         if peer in self._voters[1]:
             return
         self._voters[1].add(peer)
-        self.raft.take_vote(peer, message.term)
+        self.raft.step_vote(peer, message.term)
 
     # -- voting ------------------------------------------------------------------------------------------------------
 
@@ -122,7 +122,7 @@ class Elections:
             self.outbox.send(peer, TermHint(self.raft.term))
             return
         last = (self.journal.last_term, self.journal.last_index)
-        if self.hears_leader or (request.last_term, request.last_index) < last:
+        if self.has_live_leader or (request.last_term, request.last_index) < last:
             return
         # Give the sender time to win. Two nodes that start elections together split the votes.
         wait_until = self.clock() + self._prevote_seconds / 2
@@ -132,8 +132,8 @@ class Elections:
     def on_vote_request(self, peer: str, message: VoteRequest) -> None:
         """Pass a vote request to the library unless a leader is alive. Even its term is ignored then, or a returning
         node would depose the leader (hazard G2)."""
-        if message.transfer or not self.hears_leader:
-            self.raft.take_vote_request(peer, message.term, message.last_index, message.last_term)
+        if message.transfer or not self.has_live_leader:
+            self.raft.step_vote_request(peer, message.term, message.last_index, message.last_term)
 
     # -- terms and leaders -------------------------------------------------------------------------------------------
 
@@ -146,7 +146,7 @@ class Elections:
         """Adopt a peer's later term and become a follower."""
         if term > self.raft.term:
             self.raft.enter_term(term, None)
-            self.raft.follow_nobody()
+            self.raft.become_follower()
 
     def adopt_term(self, term: int, voted_for: str) -> None:
         """Enter ``term`` with the vote already cast.
@@ -159,4 +159,4 @@ class Elections:
 
     def step_down(self) -> None:
         """Stop leading. The others elect a leader after their timeout."""
-        self.raft.follow_nobody()
+        self.raft.become_follower()

@@ -14,14 +14,14 @@ from typing import Any
 from artemis.consensus.durability import Outbox
 from artemis.consensus.messages import AppendEntries, AppendReply, Heartbeat, TimeProof
 from artemis.consensus.raft.append_check import SafetyViolation
-from artemis.consensus.raft.freshness import Freshness
+from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.settings import Bounds, Timing
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.world import Clock
 
 
-class SendWindows:
+class Inflights:
     """Limits the unacknowledged bytes in flight to each follower.
 
     Without a limit, a returning follower would get the whole log at once. That overflows its connection's queue, which
@@ -59,7 +59,7 @@ class SendWindows:
         self._sent.pop(peer, None)
         self._sent_bytes.pop(peer, None)
 
-    def keep(self, peers: tuple[str, ...]) -> None:
+    def retain(self, peers: tuple[str, ...]) -> None:
         """Forget all followers except ``peers``."""
         for table in (self._sent, self._sent_bytes, self._held_from):
             for peer in [peer for peer in table if peer not in peers]:
@@ -84,39 +84,39 @@ class Replication:
     journal: Journal
     outbox: Outbox
     clock: Clock
-    freshness: Freshness
-    vouched_us: Callable[[float], int]
+    staleness: StalenessBound
+    leader_age_us: Callable[[float], int]
     """Returns the leader's staleness bound at a given time, in microseconds."""
     timing: Timing
     bounds: Bounds
-    _sign_sent_at: dict[str, float] = field(default_factory=dict)
+    _heartbeat_sent_at: dict[str, float] = field(default_factory=dict)
     _held_acks: dict[str, int] = field(default_factory=dict)
-    _announcing: bool = False
+    _broadcasting: bool = False
     in_snapshot: set[str] = field(default_factory=set)
     """Followers that are receiving a snapshot. They get heartbeats instead of entries."""
 
     def __post_init__(self) -> None:
         self._pause_seconds = self.timing.heartbeat_ms / 2000
-        self.windows = SendWindows(self.bounds.append_window_bytes)
+        self.inflights = Inflights(self.bounds.append_window_bytes)
 
     def clear(self) -> None:
         """Reset all per-leadership state, at a role change."""
         self._held_acks.clear()
-        self.windows.clear()
+        self.inflights.clear()
 
-    def follow(self, peers: tuple[str, ...]) -> None:
+    def set_members(self, peers: tuple[str, ...]) -> None:
         """Drop the state of followers that are no longer members."""
         for peer in [peer for peer in self._held_acks if peer not in peers]:
             del self._held_acks[peer]
-        self.windows.keep(peers)
+        self.inflights.retain(peers)
 
     # -- to followers ------------------------------------------------------------------------------------------------
 
     def broadcast(self) -> None:
         """Send new entries and the commit index now, not with the next heartbeat."""
-        self._announcing = True
+        self._broadcasting = True
         self.raft.send_append_entries()
-        self._announcing = False
+        self._broadcasting = False
         self.rewind_closed_windows()
 
     def send(self, peer: str, message: dict[str, Any]) -> None:
@@ -124,46 +124,46 @@ class Replication:
         full, gets a heartbeat or probe instead."""
         term, commit_index, entries = message["term"], message["commit_index"], tuple(message["entries"])
         if peer in self.in_snapshot:
-            self._sign_of_life(peer, Heartbeat(term, self._proof(peer)))
-        elif not entries or self.windows.admit(
+            self._send_heartbeat(peer, Heartbeat(term, self._proof(peer)))
+        elif not entries or self.inflights.admit(
             peer, entries[0][1], entries[-1][1], sum(len(entry[0]) for entry in entries)
         ):
             prev_index, prev_term = message["prevLogIdx"], message["prevLogTerm"]
             # A reply to each new commit index would double the messages of a single write.
-            quiet = self._announcing and not entries
+            quiet = self._broadcasting and not entries
             proof = self._proof(peer)
             self.outbox.send(peer, AppendEntries(term, commit_index, prev_index, prev_term, entries, proof, quiet))
         else:
-            self._ask_where(peer, term, commit_index)
+            self._send_probe(peer, term, commit_index)
 
-    def _ask_where(self, peer: str, term: int, commit_index: int) -> None:
+    def _send_probe(self, peer: str, term: int, commit_index: int) -> None:
         """Send an empty AppendEntries anchored at the last batch in flight.
 
         Its reply reopens the window if earlier replies were lost, which happens when only the follower's connection to
         the leader breaks.
         """
-        asked = self.windows.last_sent(peer)
-        entry_term = self.journal.term_at(asked)
+        anchor = self.inflights.last_sent(peer)
+        entry_term = self.journal.term_at(anchor)
         if entry_term is None:
-            self._sign_of_life(peer, Heartbeat(term, self._proof(peer)))
+            self._send_heartbeat(peer, Heartbeat(term, self._proof(peer)))
         else:
-            self._sign_of_life(peer, AppendEntries(term, commit_index, asked, entry_term, (), self._proof(peer)))
+            self._send_heartbeat(peer, AppendEntries(term, commit_index, anchor, entry_term, (), self._proof(peer)))
 
-    def _sign_of_life(self, peer: str, message: AppendEntries | Heartbeat) -> None:
+    def _send_heartbeat(self, peer: str, message: AppendEntries | Heartbeat) -> None:
         """Send a heartbeat or probe, at most twice per heartbeat period: the library triggers one for every batch that
         is held back."""
         now = self.clock()
-        if now - self._sign_sent_at.get(peer, float("-inf")) >= self._pause_seconds:
-            self._sign_sent_at[peer] = now
+        if now - self._heartbeat_sent_at.get(peer, float("-inf")) >= self._pause_seconds:
+            self._heartbeat_sent_at[peer] = now
             self.outbox.send(peer, message)
 
     def _proof(self, peer: str) -> TimeProof:
         now = self.clock()
-        return self.freshness.proof(peer, now, self.vouched_us(now))
+        return self.staleness.proof(peer, now, self.leader_age_us(now))
 
     def rewind_closed_windows(self) -> None:
         """Let the library send the held batches again, from the first one."""
-        for peer, index in self.windows.take_held().items():
+        for peer, index in self.inflights.take_held().items():
             if self.raft.role == "leader":
                 self.raft.set_next_index(peer, min(self.raft.next_index(peer), index))
 
@@ -175,15 +175,15 @@ class Replication:
         raft = self.raft
         if raft.role != "leader" or message.term != raft.term:
             return
-        self.freshness.on_reply(peer, message.proof, self.clock(), votes=peer in raft.voters)
+        self.staleness.on_reply(peer, message.proof, self.clock(), votes=peer in raft.voters)
         if message.reset:
             # The lowest of several resets wins. With batches in flight a follower replies 5, 6, 6; the last one alone
             # would send from 6 for ever (hazard N7). Entries that are known to match are not sent again.
             next_index = max(raft.match_index(peer) + 1, min(raft.next_index(peer), message.next_index))
-            self.windows.forget(peer)
-            raft.take_append_reply(peer, next_index, success=False, reset=peer not in self.in_snapshot)
+            self.inflights.forget(peer)
+            raft.step_append_reply(peer, next_index, success=False, reset=peer not in self.in_snapshot)
         elif not message.success:
-            raft.take_append_reply(peer, message.next_index, success=False, reset=False)
+            raft.step_append_reply(peer, message.next_index, success=False, reset=False)
         else:
             self._on_acknowledged(peer, message.next_index - 1)
 
@@ -197,10 +197,10 @@ class Replication:
             self._held_acks[peer] = index
         counted = min(index, self.journal.synced_index)
         next_before = self.raft.next_index(peer)
-        self.raft.take_append_reply(peer, counted + 1, success=True, reset=False)
+        self.raft.step_append_reply(peer, counted + 1, success=True, reset=False)
         # The library moves the next index back although more entries are in flight (hazard C).
         self.raft.set_next_index(peer, max(next_before, counted + 1))
-        self.windows.acknowledge(peer, index)
+        self.inflights.acknowledge(peer, index)
 
     def on_synced(self) -> None:
         """Count the acknowledgements that were waiting for the leader's own fsync."""
@@ -217,10 +217,10 @@ class Replication:
 
     def on_contact(self, peer: str) -> None:
         """Record a response from ``peer`` in this term, for the leader's quorum check."""
-        self.raft.answered(peer, self.clock())
+        self.raft.record_response(peer, self.clock())
 
     def forget_match(self, peer: str) -> None:
         """Reset the match index of ``peer``, which has lost its data. Committed entries stay committed."""
         self.raft.set_match_index(peer, 0)
         self._held_acks.pop(peer, None)
-        self.windows.forget(peer)
+        self.inflights.forget(peer)

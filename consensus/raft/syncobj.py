@@ -76,7 +76,7 @@ def activate(clock: Clock, rng: Random) -> None:
 class CallbackTransport(Transport):  # type: ignore[misc]  # PySyncObj is untyped
     """Replaces PySyncObj's transport with a synchronous call to ``outgoing``."""
 
-    def __init__(self, outgoing: Callable[[Member, dict[str, Any]], None]) -> None:
+    def __init__(self, outgoing: Callable[[PeerNode, dict[str, Any]], None]) -> None:
         super().__init__(None, None, [])
         self._outgoing = outgoing
 
@@ -136,7 +136,7 @@ _syncobj.createJournal = _create_journal
 _ROLES: Mapping[int, Role] = {0: "follower", 1: "candidate", 2: "leader"}
 
 
-class Member(Node):  # type: ignore[misc]  # PySyncObj is untyped
+class PeerNode(Node):  # type: ignore[misc]  # PySyncObj is untyped
     """A peer as the library sees it. There is one object per peer, so it compares by identity: the library's comparison
     and hashing by name took a tenth of the time per message."""
 
@@ -149,38 +149,38 @@ class Member(Node):  # type: ignore[misc]  # PySyncObj is untyped
     __hash__ = object.__hash__
 
 
-class Nodes(tuple[Member, ...]):
+class NodeList(tuple[PeerNode, ...]):
     """Replaces PySyncObj's sets of peers. The fixed order keeps simulations deterministic."""
 
-    def __or__(self, other: Nodes) -> Nodes:
-        return Nodes((*self, *other))
+    def __or__(self, other: NodeList) -> NodeList:
+        return NodeList((*self, *other))
 
 
-class _NodeByName(dict[str, Member]):
+class _NodeByName(dict[str, PeerNode]):
     """Creates peer objects on demand, even for non-members: the leader may be a member that this node's log does not
     list yet."""
 
-    def __missing__(self, name: str) -> Member:
-        node = self[name] = Member(name)
+    def __missing__(self, name: str) -> PeerNode:
+        node = self[name] = PeerNode(name)
         return node
 
 
 class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     """One node's Raft state, without guards. All calls come from one thread."""
 
-    _SyncObj__lastResponseTime: dict[Member, float]
+    _SyncObj__lastResponseTime: dict[PeerNode, float]
     _SyncObj__newAppendEntriesTime: float
     _SyncObj__noopIDx: int
     _SyncObj__numOneSecondDumps: int
-    _SyncObj__otherNodes: Nodes
+    _SyncObj__otherNodes: NodeList
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftCurrentTerm: int
     _SyncObj__raftElectionDeadline: float
     _SyncObj__raftLastApplied: int
-    _SyncObj__raftLeader: Member | None
-    _SyncObj__raftMatchIndex: dict[Member, int]
-    _SyncObj__raftNextIndex: dict[Member, int]
-    _SyncObj__readonlyNodes: Nodes
+    _SyncObj__raftLeader: PeerNode | None
+    _SyncObj__raftMatchIndex: dict[PeerNode, int]
+    _SyncObj__raftNextIndex: dict[PeerNode, int]
+    _SyncObj__readonlyNodes: NodeList
     _SyncObj__startTime: float
 
     def __init__(
@@ -189,7 +189,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         journal: Journal,
         timing: Timing,
         bounds: Bounds,
-        outgoing: Callable[[Member, dict[str, Any]], None],
+        outgoing: Callable[[PeerNode, dict[str, Any]], None],
     ) -> None:
         """Recover term, vote and log from ``journal``. ``outgoing`` gets every message that the library sends.
 
@@ -216,7 +216,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             raftMaxTimeout=timing.election_timeout_ms_max / 1000,
             raftMinTimeout=timing.election_timeout_ms_min / 1000,
         )
-        super().__init__(Member(node_id), [], conf, transport=CallbackTransport(outgoing))
+        super().__init__(PeerNode(node_id), [], conf, transport=CallbackTransport(outgoing))
         check_instance(self)
         self._poller = NoPoller()
         self._SyncObj__serializer = NoSerializer()
@@ -280,17 +280,17 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
     def set_next_index(self, peer: str, index: int) -> None:
         self._SyncObj__raftNextIndex[self._nodes[peer]] = index
 
-    def answered(self, peer: str, at: float) -> None:
+    def record_response(self, peer: str, at: float) -> None:
         """Record, as leader, that ``peer`` responded at the monotonic time ``at``."""
         self._SyncObj__lastResponseTime[self._nodes[peer]] = at
 
-    def answered_at(self, peer: str) -> float:
+    def last_response_at(self, peer: str) -> float:
         """Return, as leader, the monotonic time of the last response from ``peer``."""
         return self._SyncObj__lastResponseTime.get(self._nodes[peer], float("-inf"))
 
     # -- changes -----------------------------------------------------------------------------------------------------
 
-    def follow(self, members: Members) -> None:
+    def set_members(self, members: Members) -> None:
         """Switch the library to the configuration ``members``.
 
         The library counts ``otherNodes`` and this node towards quorums. It also replicates to ``readonlyNodes`` without
@@ -300,8 +300,8 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self.quorum = len(self.voters) // 2 + 1
         before, self._peers = self._peers, tuple(seat.node_id for seat in members.seats if seat.node_id != self.node_id)
         others = [self._nodes[peer] for peer in self._peers]
-        self._SyncObj__otherNodes = Nodes(node for node in others if node.name in self.voters)
-        self._SyncObj__readonlyNodes = Nodes(node for node in others if node.name not in self.voters)
+        self._SyncObj__otherNodes = NodeList(node for node in others if node.name in self.voters)
+        self._SyncObj__readonlyNodes = NodeList(node for node in others if node.name not in self.voters)
         for peer in set(before) - set(self._peers):
             for table in (self._SyncObj__raftNextIndex, self._SyncObj__raftMatchIndex, self._SyncObj__lastResponseTime):
                 table.pop(self._nodes[peer], None)
@@ -309,13 +309,13 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             for peer in set(self._peers) - set(before):
                 self.set_next_index(peer, self._SyncObj__getCurrentLogIndex() + 1)
                 self.set_match_index(peer, 0)
-                self.answered(peer, float("-inf"))
+                self.record_response(peer, float("-inf"))
 
     def enter_term(self, term: int, voted_for: str | None) -> None:
         """Set term and vote, and store them in the journal."""
         self._SyncObj__setCurrentTerm(term, voted_for)
 
-    def follow_nobody(self) -> None:
+    def become_follower(self) -> None:
         """Become a follower with no known leader."""
         self._SyncObj__raftLeader = None
         self._SyncObj__setState(0)
@@ -336,11 +336,11 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
 
     # -- messages in -------------------------------------------------------------------------------------------------
 
-    def take_append_entries(
+    def step_append_entries(
         self, peer: str, term: int, commit_index: int, prev: tuple[int, int | None], entries: tuple[LogEntry, ...]
     ) -> None:
         """Handle an append_entries message. ``prev`` is (index, term) of the entry before ``entries``."""
-        self._take(
+        self._step(
             peer,
             {
                 "type": "append_entries",
@@ -352,19 +352,19 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
             },
         )
 
-    def take_append_reply(self, peer: str, next_index: int, *, success: bool, reset: bool) -> None:
+    def step_append_reply(self, peer: str, next_index: int, *, success: bool, reset: bool) -> None:
         """Pass a follower's AppendEntries response to the library."""
-        self._take(peer, {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": reset})
+        self._step(peer, {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": reset})
 
-    def take_vote_request(self, peer: str, term: int, last_index: int, last_term: int) -> None:
-        self._take(
+    def step_vote_request(self, peer: str, term: int, last_index: int, last_term: int) -> None:
+        self._step(
             peer, {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
         )
 
-    def take_vote(self, peer: str, term: int) -> None:
-        self._take(peer, {"type": "response_vote", "term": term})
+    def step_vote(self, peer: str, term: int) -> None:
+        self._step(peer, {"type": "response_vote", "term": term})
 
-    def _take(self, peer: str, message: dict[str, Any]) -> None:
+    def _step(self, peer: str, message: dict[str, Any]) -> None:
         self._SyncObj__onMessageReceived(self._nodes[peer], message)
 
     def send_append_entries(self) -> None:

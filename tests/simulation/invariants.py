@@ -217,7 +217,7 @@ class Invariants:
 
     # applying
 
-    def applying(self, engine: ObservedEngine, index: int, payload: bytes) -> None:
+    def applier(self, engine: ObservedEngine, index: int, payload: bytes) -> None:
         name, node = engine.node_id, self._nodes[engine.node_id]
         if index != node.applied_index + 1:
             self._violate(name, f"applies entry {index} after {node.applied_index}")
@@ -373,14 +373,14 @@ class ObservedEngine(Engine):
     def observe(self, watch: Invariants) -> None:
         self.watch = watch
         self.observed = True
-        send, apply, replace = self.outbox.send, self.applying.apply, self.applying.replace
+        send, apply, replace = self.outbox.send, self.applier.apply, self.applier.replace
 
         def watched_send(peer: str, message: Message) -> None:
             watch.sent(self, peer, message)
             send(peer, message)
 
         def watched_apply(index: int, payload: bytes) -> None:
-            watch.applying(self, index, payload)
+            watch.applier(self, index, payload)
             apply(index, payload)
             watch.applied(self, index)
 
@@ -389,7 +389,7 @@ class ObservedEngine(Engine):
             watch.installed(self, index)
 
         self.outbox.send = watched_send
-        self.applying.apply = watched_apply  # type: ignore[method-assign]
+        self.applier.apply = watched_apply  # type: ignore[method-assign]
         self.snapshots.replace_state = watched_replace
 
     def _on_role(self, role: Role) -> None:

@@ -106,7 +106,7 @@ class LeaseTails:
     def _watch(self, machine: Machine) -> None:
         engine = machine.engine
         assert engine is not None
-        engine.applying.listeners.append(lambda index: self._applied(engine, index))
+        engine.applier.listeners.append(lambda index: self._applied(engine, index))
 
     def _applied(self, engine: ObservedEngine, index: int) -> None:
         if index <= self._seen_index:

@@ -16,7 +16,7 @@ from artemis.consensus.messages import Message, SnapshotChunk, SnapshotReply, St
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
 from artemis.consensus.settings import Bounds
-from artemis.consensus.snapshotting import Snapshotting
+from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.storage import journal, records, recovery, segments
 from artemis.consensus.storage.disk import FileDisk
 from artemis.consensus.storage.journal import Journal
@@ -174,32 +174,32 @@ def let_two_processes_share_a_directory(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "D6",
-    "snapshotting.Snapshotting._taken",
+    "snapshotting.SnapshotManager._on_written",
     Seeds(faults("kill-in-disk-job", "snapshot", bounds=OFTEN, every=0.2), "refuses to start", known=2),
 )
 def drop_the_log_before_its_snapshot_is_written(patch: pytest.MonkeyPatch) -> None:
-    guarded = Snapshotting.take
+    guarded = SnapshotManager.take
 
-    def eager(self: Snapshotting) -> None:
+    def eager(self: SnapshotManager) -> None:
         guarded(self)
         keep_from = self.core.applied_index - 1
         if self.store.writing and keep_from > self.core.journal.first_index:
             self.core.drop_prefix(keep_from)
 
-    patch.setattr(Snapshotting, "take", eager)
+    patch.setattr(SnapshotManager, "take", eager)
 
 
-@mutant("D6", "snapshotting.Snapshotting.recover", Seeds(faults("kill", "snapshot", bounds=OFTEN), LOST))
+@mutant("D6", "snapshotting.SnapshotManager.recover", Seeds(faults("kill", "snapshot", bounds=OFTEN), LOST))
 def drop_the_log_behind_the_snapshot_at_start(patch: pytest.MonkeyPatch) -> None:
-    guarded = Snapshotting.recover
+    guarded = SnapshotManager.recover
 
-    def resetting(self: Snapshotting) -> None:
+    def resetting(self: SnapshotManager) -> None:
         guarded(self)
         header = self.store.latest
         if header is not None:
             self.core.journal.reset([header.previous, header.last])
 
-    patch.setattr(Snapshotting, "recover", resetting)
+    patch.setattr(SnapshotManager, "recover", resetting)
 
 
 @mutant(
@@ -221,27 +221,27 @@ def rename_a_snapshot_without_syncing_its_directory(patch: pytest.MonkeyPatch) -
 
 @mutant(
     "E4",
-    "snapshotting.Snapshotting._has",
+    "snapshotting.SnapshotManager._has_entry",
     Named(SNAPSHOTTING + "an_older_snapshot_over_a_newer_state_is_answered_and_not_installed"),
 )
 def install_an_older_snapshot(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Snapshotting, "_has", lambda self, index, term: False)
+    patch.setattr(SnapshotManager, "_has_entry", lambda self, index, term: False)
 
 
 @mutant(
     "E",
-    "snapshotting.Snapshotting._install",
+    "snapshotting.SnapshotManager._install",
     Named(SNAPSHOTTING + "a_crash_at_any_disk_operation_of_an_install_is_survived"),
 )
 def acknowledge_a_snapshot_before_it_is_installed(patch: pytest.MonkeyPatch) -> None:
-    guarded = Snapshotting.on_chunk
+    guarded = SnapshotManager.on_chunk
 
-    def hasty(self: Snapshotting, peer: str, chunk: SnapshotChunk) -> None:
+    def hasty(self: SnapshotManager, peer: str, chunk: SnapshotChunk) -> None:
         if chunk.offset + len(chunk.data) >= chunk.total:
             self.outbox.send(peer, SnapshotReply(self.core.term, chunk.index, chunk.total))
         guarded(self, peer, chunk)
 
-    patch.setattr(Snapshotting, "on_chunk", hasty)
+    patch.setattr(SnapshotManager, "on_chunk", hasty)
 
 
 @mutant("P2", "snapshot.encode", Named("unit/test_snapshot.py::test_every_part_comes_back"))

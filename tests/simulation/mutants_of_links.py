@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from artemis.consensus.links import frames, handshake
-from artemis.consensus.links.frames import Tagger
+from artemis.consensus.links.frames import FrameTagger
 from artemis.consensus.links.handshake import Identity
 from tests.simulation.mutant import Named, mutant
 
@@ -44,17 +44,17 @@ def believe_any_tag(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(frames, "hmac", SimpleNamespace(compare_digest=lambda a, b: True))
 
 
-@mutant("K", "frames.Tagger.next_tag", Named(FRAMES + "repeated_missing_and_swapped_frames_are_refused", REFUSED))
+@mutant("K", "frames.FrameTagger.next_tag", Named(FRAMES + "repeated_missing_and_swapped_frames_are_refused", REFUSED))
 def tag_a_frame_without_its_place(patch: pytest.MonkeyPatch) -> None:
-    real = Tagger.next_tag
+    real = FrameTagger.next_tag
 
-    def placeless(self: Tagger, payload: bytes) -> bytes:
-        place, self.place = self.place, 0
+    def placeless(self: FrameTagger, payload: bytes) -> bytes:
+        sequence, self.sequence = self.sequence, 0
         tag = real(self, payload)
-        self.place = place + 1
+        self.sequence = sequence + 1
         return tag
 
-    patch.setattr(Tagger, "next_tag", placeless)
+    patch.setattr(FrameTagger, "next_tag", placeless)
 
 
 @mutant("K", "frames.FrameReader.next", Named(FRAMES + "a_length_out_of_bounds_is_refused_before_anything_is_buffered"))

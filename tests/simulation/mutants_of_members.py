@@ -14,7 +14,7 @@ from artemis.consensus.messages import VoteGranted
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.syncobj import TypedSyncObj
-from artemis.consensus.reads import Confirmations
+from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.storage.journal import Journal
 from tests.simulation.mutant import Named, mutant
 
@@ -74,7 +74,7 @@ def forget_an_uncommitted_configuration_at_a_restart(patch: pytest.MonkeyPatch) 
 
 @mutant(
     "I",
-    "snapshotting.Snapshotting.take",
+    "snapshotting.SnapshotManager.take",
     Named(MEMBERS + "the_configuration_survives_a_restart_from_the_log_and_from_a_snapshot"),
 )
 def leave_the_members_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
@@ -82,29 +82,29 @@ def leave_the_members_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Configurations, "since", lambda self, index: [None, *known(self, index)[1:]])
 
 
-@mutant("I", "syncobj.TypedSyncObj.follow", Named(MEMBERS + "a_member_without_a_vote_counts_for_nothing"))
+@mutant("I", "syncobj.TypedSyncObj.set_members", Named(MEMBERS + "a_member_without_a_vote_counts_for_nothing"))
 def give_a_vote_at_once(patch: pytest.MonkeyPatch) -> None:
-    follow = TypedSyncObj.follow
+    follow = TypedSyncObj.set_members
 
     def voting(self: TypedSyncObj, members: Members) -> None:
         seats = [type(seat)(seat.node_id, True, seat.address, seat.journal_id) for seat in members.seats]
         follow(self, Members(tuple(seats), members.removed))
 
-    patch.setattr(TypedSyncObj, "follow", voting)
+    patch.setattr(TypedSyncObj, "set_members", voting)
 
 
 @mutant("I", "elections.Elections.on_vote_granted", Named(MEMBERS + "a_vote_of_a_member_without_one_elects_nobody"))
 def count_votes_of_members_without_one(patch: pytest.MonkeyPatch) -> None:
     def unguarded(self: Elections, peer: str, message: VoteGranted) -> None:
         if message.term == self.raft.term:
-            self.raft.take_vote(peer, message.term)
+            self.raft.step_vote(peer, message.term)
 
     patch.setattr(Elections, "on_vote_granted", unguarded)
 
 
-@mutant("I", "reads.Confirmations.follow", Named(MEMBERS + "a_read_needs_a_majority_of_the_present_members"))
+@mutant("I", "reads.ReadIndexQueue.set_members", Named(MEMBERS + "a_read_needs_a_majority_of_the_present_members"))
 def confirm_reads_by_the_majority_of_the_founders(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Confirmations, "follow", lambda self, voters, needed: None)
+    patch.setattr(ReadIndexQueue, "set_members", lambda self, voters, needed: None)
 
 
 @mutant("I", "core.RaftCore.due_at", Named(MEMBERS + "a_member_without_a_vote_counts_for_nothing"))
@@ -159,11 +159,11 @@ def look_only_for_members_that_the_log_names(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P8",
-    "digests.StateDigests.follow",
+    "digests.StateDigests.set_members",
     Named(DIGESTS + "members_without_a_vote_do_not_decide_which_state_is_right"),
 )
 def let_all_members_judge_states(patch: pytest.MonkeyPatch) -> None:
-    follow = StateDigests.follow
+    follow = StateDigests.set_members
     patch.setattr(
-        StateDigests, "follow", lambda self, peers, _voters: follow(self, peers, frozenset((self.node_id, *peers)))
+        StateDigests, "set_members", lambda self, peers, _voters: follow(self, peers, frozenset((self.node_id, *peers)))
     )

@@ -20,10 +20,10 @@ from artemis.consensus.messages import (
     VoteRequest,
 )
 from artemis.consensus.raft import append_check, core, syncobj
-from artemis.consensus.raft.append_check import Reply, Verdict
+from artemis.consensus.raft.append_check import AppendDecision, ReplyFields
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
-from artemis.consensus.raft.following import Following
+from artemis.consensus.raft.follower import Follower
 from artemis.consensus.raft.replication import Replication
 from artemis.consensus.storage.journal import Journal
 from tests.simulation.mutant import Named, Seeds, faults, mutant
@@ -53,10 +53,10 @@ def _without_gate(patch: pytest.MonkeyPatch, *kinds: type) -> None:
 def truncate_what_matches(patch: pytest.MonkeyPatch) -> None:
     guarded = append_check.check
 
-    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> Verdict:
-        verdict = guarded(message, log, commit_index)
+    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
+        decision = guarded(message, log, commit_index)
         matches = message.prev_index >= log.first_index and log.term_at(message.prev_index) == message.prev_term
-        return verdict._replace(entries=message.entries) if matches else verdict
+        return decision._replace(entries=message.entries) if matches else decision
 
     patch.setattr(append_check, "check", unguarded)
 
@@ -69,9 +69,9 @@ def truncate_what_matches(patch: pytest.MonkeyPatch) -> None:
 def commit_beyond_the_verified_end(patch: pytest.MonkeyPatch) -> None:
     guarded = append_check.check
 
-    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> Verdict:
-        verdict = guarded(message, log, commit_index)
-        return verdict._replace(commit_index=message.commit_index) if verdict.reply.success else verdict
+    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
+        decision = guarded(message, log, commit_index)
+        return decision._replace(commit_index=message.commit_index) if decision.reply.success else decision
 
     patch.setattr(append_check, "check", unguarded)
 
@@ -84,9 +84,9 @@ def commit_beyond_the_verified_end(patch: pytest.MonkeyPatch) -> None:
 def commit_on_a_message_that_does_not_fit(patch: pytest.MonkeyPatch) -> None:
     guarded = append_check.check
 
-    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> Verdict:
-        verdict = guarded(message, log, commit_index)
-        return verdict if verdict.reply.success else verdict._replace(commit_index=message.commit_index)
+    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
+        decision = guarded(message, log, commit_index)
+        return decision if decision.reply.success else decision._replace(commit_index=message.commit_index)
 
     patch.setattr(append_check, "check", unguarded)
 
@@ -104,22 +104,22 @@ def commit_what_was_not_verified(patch: pytest.MonkeyPatch) -> None:
     """Both of the above: what the library does."""
     guarded = append_check.check
 
-    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> Verdict:
+    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
         return guarded(message, log, commit_index)._replace(commit_index=message.commit_index)
 
     patch.setattr(append_check, "check", unguarded)
 
 
 @mutant(
-    "A", "following.Following.on_leader_contact", Named(CORE + "a_message_that_verifies_nothing_moves_no_commit_index")
+    "A", "follower.Follower.on_leader_contact", Named(CORE + "a_message_that_verifies_nothing_moves_no_commit_index")
 )
 def commit_at_a_heartbeat(patch: pytest.MonkeyPatch) -> None:
-    def unguarded(self: Following, peer: str, term: int) -> None:
+    def unguarded(self: Follower, peer: str, term: int) -> None:
         if self._accept_leader(peer, term):
-            nothing = Reply(self.journal.last_index + 1, success=False, reset=False)
-            self._feed(peer, term, Verdict(nothing, self.journal.last_index))
+            nothing = ReplyFields(self.journal.last_index + 1, success=False, reset=False)
+            self._feed(peer, term, AppendDecision(nothing, self.journal.last_index))
 
-    patch.setattr(Following, "on_leader_contact", unguarded)
+    patch.setattr(Follower, "on_leader_contact", unguarded)
 
 
 @mutant(
@@ -130,18 +130,18 @@ def commit_at_a_heartbeat(patch: pytest.MonkeyPatch) -> None:
 def acknowledge_the_own_end(patch: pytest.MonkeyPatch) -> None:
     guarded = append_check.check
 
-    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> Verdict:
-        verdict = guarded(message, log, commit_index)
-        if not verdict.reply.success or verdict.entries:
-            return verdict
-        return verdict._replace(reply=verdict.reply._replace(next_index=log.last_index + 1))
+    def unguarded(message: AppendEntries, log: Journal, commit_index: int) -> AppendDecision:
+        decision = guarded(message, log, commit_index)
+        if not decision.reply.success or decision.entries:
+            return decision
+        return decision._replace(reply=decision.reply._replace(next_index=log.last_index + 1))
 
     patch.setattr(append_check, "check", unguarded)
 
 
-@mutant("N5", "append_check._first_of_conflict", Named(CORE + "a_divergent_tail_is_left_behind_in_one_step"))
+@mutant("N5", "append_check._first_index_of_conflict", Named(CORE + "a_divergent_tail_is_left_behind_in_one_step"))
 def step_back_one_entry_at_a_time(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(append_check, "_first_of_conflict", lambda log, index, commit_index: index)
+    patch.setattr(append_check, "_first_index_of_conflict", lambda log, index, commit_index: index)
 
 
 # what waits for the disk
@@ -181,7 +181,7 @@ def campaign_before_the_own_vote_is_on_disk(patch: pytest.MonkeyPatch) -> None:
 )
 def count_the_leader_before_its_disk(patch: pytest.MonkeyPatch) -> None:
     def unguarded(self: Replication, peer: str, index: int) -> None:
-        self.raft.take_append_reply(peer, index + 1, success=True, reset=False)
+        self.raft.step_append_reply(peer, index + 1, success=True, reset=False)
 
     patch.setattr(Replication, "_on_acknowledged", unguarded)
 

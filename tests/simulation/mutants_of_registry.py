@@ -164,29 +164,29 @@ def hide_that_changes_were_dropped(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P8",
-    "digests.StateDigests._judge",
+    "digests.StateDigests._compare",
     Named("simulation/test_digests.py::test_a_node_with_a_damaged_state_is_quarantined_and_the_others_go_on"),
 )
 def compare_no_digests(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StateDigests, "_judge", lambda self, index, own, of_entry: None)
+    patch.setattr(StateDigests, "_compare", lambda self, index, own, of_entry: None)
 
 
 @mutant(
     "P8",
-    "digests.StateDigests._read_again",
+    "digests.StateDigests._advance_scrub",
     Named("simulation/test_digests.py::test_a_node_with_a_damaged_state_is_quarantined_and_the_others_go_on"),
 )
 def never_read_the_records_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StateDigests, "_read_again", lambda self, now: None)
+    patch.setattr(StateDigests, "_advance_scrub", lambda self, now: None)
 
 
-@mutant("P8", "digests.StateDigests._judge", Named("unit/test_digests.py::test_of_five_three_must_agree"))
+@mutant("P8", "digests.StateDigests._compare", Named("unit/test_digests.py::test_of_five_three_must_agree"))
 def believe_the_first_two(patch: pytest.MonkeyPatch) -> None:
     guarded = StateDigests.__init__
 
     def credulous(self: StateDigests, *args: Any) -> None:
         guarded(self, *args)
-        self._majority = 2
+        self._quorum = 2
 
     patch.setattr(StateDigests, "__init__", credulous)
 

@@ -15,8 +15,8 @@ from artemis.consensus.leadership import Leadership
 from artemis.consensus.messages import Forward, Message, ReadProbeReply, TimeProof
 from artemis.consensus.proposals import Session
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.raft.freshness import Freshness
-from artemis.consensus.reads import Confirmations, ReadBarriers
+from artemis.consensus.raft.staleness import StalenessBound
+from artemis.consensus.reads import ReadBarriers, ReadIndexQueue
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
 STALE = "is older than|lacks|is gone before|after #"
@@ -24,14 +24,14 @@ STALE = "is older than|lacks|is gone before|after #"
 # reads
 
 
-@mutant("G4", "reads.Confirmations", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=17))
+@mutant("G4", "reads.ReadIndexQueue", Seeds(faults("isolate", "pause", length=2.0, think=0.05), STALE, known=17))
 def read_without_a_quorum(patch: pytest.MonkeyPatch) -> None:
-    def confirm_at_once(self: Confirmations, commit_index: int, now: float) -> None:
+    def confirm_at_once(self: ReadIndexQueue, commit_index: int, now: float) -> None:
         callbacks, self._waiting = self._waiting, []
         for callback in callbacks:
             callback(commit_index)
 
-    patch.setattr(Confirmations, "start", confirm_at_once)
+    patch.setattr(ReadIndexQueue, "start", confirm_at_once)
 
 
 @mutant("G4", "core.RaftCore.leader_ready", Seeds(faults("kill", every=1.0, latency_max=0.05), STALE, known=3))
@@ -78,39 +78,39 @@ def read_before_the_index_is_applied(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "G4",
-    "freshness.Freshness.on_append",
-    Named("unit/test_freshness.py::test_heartbeats_read_after_a_pause_do_not_look_fresh"),
+    "staleness.StalenessBound.on_append",
+    Named("unit/test_staleness.py::test_heartbeats_read_after_a_pause_do_not_look_fresh"),
 )
 def count_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
-    guarded = Freshness.on_append
+    guarded = StalenessBound.on_append
 
-    def arrival(self: Freshness, leader: str, proof: TimeProof, commit_index: int, now: float) -> None:
+    def arrival(self: StalenessBound, leader: str, proof: TimeProof, commit_index: int, now: float) -> None:
         guarded(self, leader, proof._replace(echo=self._stamp(now)), commit_index, now)
 
-    patch.setattr(Freshness, "on_append", arrival)
+    patch.setattr(StalenessBound, "on_append", arrival)
 
 
 @mutant(
     "G4",
-    "freshness.Freshness.on_reply",
-    Named("unit/test_freshness.py::test_acknowledgements_read_after_a_pause_do_not_make_a_leader_fresh"),
+    "staleness.StalenessBound.on_reply",
+    Named("unit/test_staleness.py::test_acknowledgements_read_after_a_pause_do_not_make_a_leader_fresh"),
 )
 def count_a_leaders_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
-    guarded = Freshness.on_reply
+    guarded = StalenessBound.on_reply
 
-    def arrival(self: Freshness, peer: str, proof: TimeProof, now: float) -> None:
+    def arrival(self: StalenessBound, peer: str, proof: TimeProof, now: float) -> None:
         guarded(self, peer, proof._replace(echo=self._stamp(now)), now)
 
-    patch.setattr(Freshness, "on_reply", arrival)
+    patch.setattr(StalenessBound, "on_reply", arrival)
 
 
 @mutant(
     "G4",
-    "core.RaftCore._vouched_us",
+    "core.RaftCore._leader_age_us",
     Named("simulation/test_worst_moments.py::test_a_new_leader_does_not_vouch_for_what_it_has_not_applied"),
 )
 def vouch_before_being_ready(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "_vouched_us", lambda self, now: self._freshness.leader_age_us(now))
+    patch.setattr(RaftCore, "_leader_age_us", lambda self, now: self._staleness.leader_age_us(now))
 
 
 @mutant(
@@ -200,8 +200,8 @@ def keep_leading_after_a_long_stall(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P7",
-    "freshness.Freshness.heard_until",
+    "staleness.StalenessBound.heard_until",
     Named("simulation/test_worst_moments.py::test_a_forward_that_the_network_held_back_has_no_effect"),
 )
 def rest_the_clock_while_a_link_is_late(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Freshness, "heard_until", lambda self, peers: float("inf"))
+    patch.setattr(StalenessBound, "heard_until", lambda self, peers: float("inf"))

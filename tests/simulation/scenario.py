@@ -196,7 +196,7 @@ class Run:
         if engine is None or not engine.core.leader_ready:
             return False
         known = engine.core.members
-        self.cluster.end_stranded(engine.core.configurations_in_doubt()[0].removed)
+        self.cluster.end_stranded(engine.core.possible_configurations()[0].removed)
         waiting = {each.node_id for each in self.cluster.engines() if not each.admission.done}
         wanted = [name for name in self.cluster.members if name in waiting or name not in known.removed]
         unknown = [name for name in wanted if known.find(name) is None]

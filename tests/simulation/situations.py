@@ -101,7 +101,7 @@ class WatchfulEngine(ObservedEngine):
 
     def observe(self, watch: Invariants) -> None:
         super().observe(watch)
-        journal, windows = self.journal, self.core.replication.windows
+        journal, windows = self.journal, self.core.replication.inflights
         self._restarted = not journal.recovery.created
         if journal.recovery.cut_bytes:
             self._meet("torn end cut at start")
@@ -111,7 +111,7 @@ class WatchfulEngine(ObservedEngine):
             self.timer.after_stall,
             self.outbox.drop,
         )
-        send, apply = self.outbox.send, self.applying.apply
+        send, apply = self.outbox.send, self.applier.apply
         change, truncate = self.membership.append, journal.configurations.truncate
 
         def watched_admit(peer: str, first_index: int, last_index: int, size: int) -> bool:
@@ -138,9 +138,9 @@ class WatchfulEngine(ObservedEngine):
                 self._meet("proposal re-sent after a link reset")
 
         def watched_stall() -> bool:
-            before = self.timer.listens_until
+            before = self.timer.grace_until
             listens = after_stall()
-            if self.timer.listens_until != before:
+            if self.timer.grace_until != before:
                 self._meet("stall noticed, sockets read first")
             return listens
 
@@ -179,7 +179,7 @@ class WatchfulEngine(ObservedEngine):
         self.timer.after_stall = watched_stall  # type: ignore[method-assign]
         self.outbox.drop = watched_disk  # type: ignore[method-assign]
         self.outbox.send = watched_send
-        self.applying.apply = watched_apply  # type: ignore[method-assign]
+        self.applier.apply = watched_apply  # type: ignore[method-assign]
         windows.admit = watched_admit  # type: ignore[method-assign]
         journal.deleteEntriesTo = watched_drop  # type: ignore[method-assign]
         self.core.replication.on_synced = watched_synced  # type: ignore[method-assign]
@@ -208,10 +208,10 @@ class WatchfulEngine(ObservedEngine):
                 if term != core.term or core.role != "leader":
                     self._meet("forward for another leadership dropped")
             case PreVoteRequest(term=term):
-                if core.elections.hears_leader and term >= core.term:
+                if core.elections.has_live_leader and term >= core.term:
                     self._meet("pre-vote refused because a leader is heard")
             case VoteRequest(term=term, transfer=transfer):
-                if core.elections.hears_leader and not transfer:
+                if core.elections.has_live_leader and not transfer:
                     self._meet("vote refused because a leader is heard")
                 elif term == core.term and self._restarted and self.journal.getVotedForNodeId() is not None:
                     self._meet("second vote of a term refused after a restart")
@@ -221,7 +221,7 @@ class WatchfulEngine(ObservedEngine):
             case TimeoutNow(term=term):
                 self._told_in_term = term
             case SnapshotChunk(index=index, index_term=term):
-                if self.snapshots._has(index, term):
+                if self.snapshots._has_entry(index, term):
                     self._meet("snapshot not newer than the state")
             case _:
                 pass

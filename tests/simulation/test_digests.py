@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from artemis.commands import Register
-from artemis.consensus.digests import DOUBT_SECONDS
+from artemis.consensus.digests import MISMATCH_GRACE_SECONDS
 from artemis.consensus.engine import Engine
 from artemis.errors import ArtemisError, Unavailable
 from tests.simulation import damage
@@ -110,7 +110,8 @@ def test_while_nobody_can_tell_who_is_wrong_nobody_who_differs_serves_until_the_
     assert other is not None
     both = (damaged, other)
     assert cluster.world.run_until_true(
-        lambda: all(engine.digests.reason() is not None for engine in both), within=FOUND_WITHIN + DOUBT_SECONDS
+        lambda: all(engine.digests.reason() is not None for engine in both),
+        within=FOUND_WITHIN + MISMATCH_GRACE_SECONDS,
     )
     assert all("no majority decides" in str(engine.digests.reason()) for engine in both)
     assert all(not engine.readiness.status().ready and len(refusals(engine)) == 3 for engine in both)

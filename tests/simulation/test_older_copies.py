@@ -72,7 +72,7 @@ def test_a_restarted_member_keeps_what_was_committed() -> None:
     core = engine_of(cluster, "n2").core
     first = AppendEntries(core.term + 1, 1, 1, 1, ((b"\x01", 2, core.term + 1),), TimeProof(0, 0, 0))
     with pytest.raises(SafetyViolation, match="the committed entry"):
-        core.following.on_append_entries("n3", first)
+        core.follower.on_append_entries("n3", first)
 
 
 def test_an_older_copy_is_stopped_by_a_running_cluster() -> None:

@@ -47,7 +47,7 @@ def test_nobody_ever_sees_a_part_of_a_request() -> None:
             by_request = [list(group) for _, group in itertools.groupby(names, key=lambda name: name.split("-")[0])]
             sizes.update(len(group) for group in by_request)
 
-        engine.applying.listeners.append(look)
+        engine.applier.listeners.append(look)
 
     cluster.on_booted.append(watch)
     cluster.start_all()

@@ -8,7 +8,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.artemis.status.probes import is_ready
 from artemis.consensus.readiness import BEHIND_SECONDS, STUCK_SECONDS
 from artemis.consensus.status import NodeStatus
-from artemis.consensus.timer import STALL_SHOWN_SECONDS
+from artemis.consensus.timer import STALL_NOT_READY_SECONDS
 from artemis.errors import Unavailable
 from tests.simulation.clients import FOREVER_MS, register
 from tests.simulation.directed import converge, engine_of, followers_of, leader_of, settled_cluster, write
@@ -115,7 +115,9 @@ def test_a_node_that_stood_still_says_so_for_a_while() -> None:
     assert cluster.world.run_until_true(
         lambda: any("event loop stood still" in reason for reason in engine.readiness.status().reasons), within=1
     )
-    assert cluster.world.run_until_true(lambda: not engine.readiness.status().reasons, within=STALL_SHOWN_SECONDS + 1)
+    assert cluster.world.run_until_true(
+        lambda: not engine.readiness.status().reasons, within=STALL_NOT_READY_SECONDS + 1
+    )
 
 
 def test_a_cut_off_leader_says_so_within_an_election_timeout() -> None:

@@ -21,7 +21,7 @@ from artemis.consensus.messages import (
 )
 from artemis.consensus.raft import syncobj
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.raft.freshness import Freshness
+from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.settings import Bounds, Timing
 from artemis.consensus.status import Role
 from artemis.consensus.storage.journal import Journal
@@ -66,7 +66,7 @@ class Member:
             self.now,
             Timing(),
             bounds or Bounds(),
-            Freshness(len(members) // 2, 1, 0.0),
+            StalenessBound(len(members) // 2, 1, 0.0),
             apply=lambda index, payload: self.applied.append((index, payload)),
             work=lambda: self.work,
             may_campaign=lambda: True,
@@ -103,7 +103,7 @@ class Member:
     def follow(self, term: int, prev: tuple[int, int], entries: list[tuple[int, int]], commit: int = 1) -> None:
         """n2 leads ``term`` and sends ``entries`` as (index, term)."""
         log = tuple(command(index, of) for index, of in entries)
-        self.core.following.on_append_entries("n2", AppendEntries(term, commit, prev[0], prev[1], log, NO_PROOF))
+        self.core.follower.on_append_entries("n2", AppendEntries(term, commit, prev[0], prev[1], log, NO_PROOF))
 
     def lead(self) -> int:
         """Win an election; returns the term."""

@@ -72,7 +72,7 @@ LAYERS = {
         "node",
         "engine",
         "readiness",
-        "dispatch applying",
+        "dispatch applier",
         "member_changes joins",
         "leadership membership",
         "admission snapshotting reads proposals",

@@ -60,7 +60,7 @@ def test_a_message_that_verifies_nothing_moves_no_commit_index() -> None:
     """Hazard A: the library adopts the leader's commit index from snapshot messages."""
     member = Member()
     member.follow(1, (1, 0), [(2, 1), (3, 1)])
-    member.core.following.on_heartbeat("n2", Heartbeat(2, NO_PROOF))
+    member.core.follower.on_heartbeat("n2", Heartbeat(2, NO_PROOF))
     assert member.core.commit_index == 1
     assert member.core.term == 2
 
@@ -112,7 +112,7 @@ def test_a_deposed_leader_is_told_the_term() -> None:
     """Hazard G3: the library drops its messages without a word."""
     member = Member()
     member.follow(5, (1, 0), [])
-    member.core.following.on_append_entries("n3", AppendEntries(4, 1, 1, 0, (), NO_PROOF))
+    member.core.follower.on_append_entries("n3", AppendEntries(4, 1, 1, 0, (), NO_PROOF))
     assert ("n3", TermHint(5)) in member.take_sent()
     assert member.core.leader_id == "n2"
 
@@ -125,13 +125,13 @@ def test_entries_out_of_order_stop_the_node() -> None:
 def test_foreign_command_types_stop_the_node() -> None:
     """Hazards I5, K: the library unpickles them, and changes the membership although that is switched off."""
     member = Member()
-    member.core.following.on_append_entries("n2", AppendEntries(1, 2, 1, 0, ((b"\x02x", 2, 1),), NO_PROOF))
+    member.core.follower.on_append_entries("n2", AppendEntries(1, 2, 1, 0, ((b"\x02x", 2, 1),), NO_PROOF))
     with pytest.raises(SafetyViolation, match="foreign command type 02"):
         member.core.tick()
 
 
 def test_a_no_op_is_applied_as_nothing() -> None:
     member = Member()
-    member.core.following.on_append_entries("n2", AppendEntries(1, 2, 1, 0, ((NO_OP, 2, 1),), NO_PROOF))
+    member.core.follower.on_append_entries("n2", AppendEntries(1, 2, 1, 0, ((NO_OP, 2, 1),), NO_PROOF))
     member.core.tick()
     assert member.applied == [(2, b"")]

@@ -8,10 +8,10 @@ from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import (
     CHECKPOINTS_KEPT,
-    DOUBT_SECONDS,
     IDLE_REPORT_SECONDS,
+    MISMATCH_GRACE_SECONDS,
     SERVING_SECONDS,
-    Reread,
+    MemoryScrub,
     StateDigests,
 )
 from artemis.consensus.messages import Message, StateDigest
@@ -144,7 +144,7 @@ def test_without_a_majority_a_difference_counts_after_a_while_and_until_it_is_de
     told = node.checkpoint()
     node.hears("n2", told, same=False)
     assert node.digests.reason() is None
-    node.time += DOUBT_SECONDS
+    node.time += MISMATCH_GRACE_SECONDS
     assert "no majority decides" in str(node.digests.reason())
     node.hears("n3", told)
     assert node.digests.reason() is None
@@ -152,7 +152,7 @@ def test_without_a_majority_a_difference_counts_after_a_while_and_until_it_is_de
     # A member that is known to be wrong raises no doubt any more, also while the third one is away.
     again = node.checkpoint()
     node.hears("n2", again, same=False)
-    node.time += DOUBT_SECONDS
+    node.time += MISMATCH_GRACE_SECONDS
     assert node.digests.reason() is None
 
 
@@ -168,7 +168,7 @@ def test_a_digest_of_another_format_is_not_compared() -> None:
     told = node.checkpoint()
     for peer in ("n2", "n3"):
         node.hears(peer, told, same=False, format=LOG_FORMAT + 1)
-    node.time += DOUBT_SECONDS
+    node.time += MISMATCH_GRACE_SECONDS
     assert node.digests.reason() is None
 
 
@@ -211,13 +211,13 @@ def test_a_pass_over_the_records_finds_the_one_that_changed_where_it_lies(at_onc
     replica = Replica()
     for number in range(20):
         replica.register(instance(f"s{number % 3}", f"i{number}"))
-    well = Reread(replica.registry)
+    well = MemoryScrub(replica.registry)
     # What is written during the pass is of the next one.
     replica.register(instance("s0", "new"))
     while not well.finished:
         assert well.advance(at_once) is None
     next(iter(replica.registry.services())).records[0].encoded = encode_instance(instance("s0", "other"))
-    damaged = Reread(replica.registry)
+    damaged = MemoryScrub(replica.registry)
     found = [damaged.advance(at_once) for _ in range(21) if not damaged.finished]
     assert found[-1] is not None
     assert not any(found[:-1])
@@ -225,7 +225,7 @@ def test_a_pass_over_the_records_finds_the_one_that_changed_where_it_lies(at_onc
 
 def test_members_without_a_vote_do_not_decide_which_state_is_right() -> None:
     node = Node("n2", "n3", "n4", "n5")
-    node.digests.follow(("n2", "n3", "n4", "n5"), frozenset(("n1", "n2", "n3")))
+    node.digests.set_members(("n2", "n3", "n4", "n5"), frozenset(("n1", "n2", "n3")))
     told = node.checkpoint()
     for peer in ("n3", "n4", "n5"):
         node.hears(peer, told, same=False)

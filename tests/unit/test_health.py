@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from artemis.consensus.readiness import STUCK_SECONDS, ApplyWatch
-from artemis.consensus.timer import LONG_STALL_SECONDS, STALL_SHOWN_SECONDS, StallWatch
+from artemis.consensus.timer import LONG_STALL_SECONDS, STALL_NOT_READY_SECONDS, StallDetector
 
 
 def looked(watch: ApplyWatch, begin: float, seconds: float, committed: int, applied: int) -> float:
@@ -43,10 +43,10 @@ def test_a_time_in_which_nobody_looked_does_not_count() -> None:
 
 
 def test_a_long_stall_is_told_for_a_while_and_a_short_one_not() -> None:
-    watch = StallWatch()
+    watch = StallDetector()
     assert watch.reason(0.0) is None
     watch.ended(100.0, LONG_STALL_SECONDS * 0.9)
     assert watch.reason(100.0) is None
     watch.ended(200.0, 1.234)
     assert watch.reason(201.0) == "the event loop stood still for 1234 ms, 1 s ago"
-    assert watch.reason(200.0 + STALL_SHOWN_SECONDS) is None
+    assert watch.reason(200.0 + STALL_NOT_READY_SECONDS) is None

@@ -4,56 +4,56 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.consensus.reads import ASK_AGAIN_SECONDS, ROUNDS_AT_ONCE, Confirmations, ReadBarriers
+from artemis.consensus.reads import RESEND_SECONDS, ROUNDS_IN_FLIGHT_MAX, ReadBarriers, ReadIndexQueue
 from artemis.errors import ArtemisError, Unavailable
 
 
 def test_a_majority_confirms_and_the_index_is_that_of_the_start() -> None:
-    confirmations, got = Confirmations(5), list[int]()
-    confirmations.ask(got.append)
-    number = confirmations.start(10, now=0.0)
+    read_index, got = ReadIndexQueue(5), list[int]()
+    read_index.request(got.append)
+    number = read_index.start(10, now=0.0)
     assert number is not None
-    confirmations.on_answer("n2", number)
-    confirmations.on_answer("n2", number)
+    read_index.on_probe_reply("n2", number)
+    read_index.on_probe_reply("n2", number)
     assert got == [], "one member counts once"
-    confirmations.on_answer("n3", number)
+    read_index.on_probe_reply("n3", number)
     assert got == [10]
-    confirmations.on_answer("n4", number)
+    read_index.on_probe_reply("n4", number)
     assert got == [10]
 
 
 def test_a_question_after_the_start_waits_for_the_next_round() -> None:
-    confirmations, got = Confirmations(3), list[int]()
-    confirmations.ask(got.append)
-    first = confirmations.start(10, now=0.0)
-    confirmations.ask(lambda index: got.append(index + 1000))
+    read_index, got = ReadIndexQueue(3), list[int]()
+    read_index.request(got.append)
+    first = read_index.start(10, now=0.0)
+    read_index.request(lambda index: got.append(index + 1000))
     assert first is not None
-    confirmations.on_answer("n2", first)
+    read_index.on_probe_reply("n2", first)
     assert got == [10]
-    second = confirmations.start(11, now=0.1)
+    second = read_index.start(11, now=0.1)
     assert second is not None
-    confirmations.on_answer("n2", second)
+    read_index.on_probe_reply("n2", second)
     assert got == [10, 1011]
 
 
 def test_a_lone_member_confirms_itself() -> None:
-    confirmations, got = Confirmations(1), list[int]()
-    confirmations.ask(got.append)
-    assert confirmations.start(3, now=0.0) is None
+    read_index, got = ReadIndexQueue(1), list[int]()
+    read_index.request(got.append)
+    assert read_index.start(3, now=0.0) is None
     assert got == [3]
 
 
 def test_a_question_is_repeated_and_any_answer_to_it_counts() -> None:
-    confirmations, got = Confirmations(3), list[int]()
-    confirmations.ask(got.append)
-    number = confirmations.start(1, now=0.0)
+    read_index, got = ReadIndexQueue(3), list[int]()
+    read_index.request(got.append)
+    number = read_index.start(1, now=0.0)
     assert number is not None
-    assert confirmations.ask_again(ASK_AGAIN_SECONDS / 2) == []
-    assert confirmations.ask_again(ASK_AGAIN_SECONDS) == [number]
-    assert confirmations.ask_again(ASK_AGAIN_SECONDS) == [], "just asked"
-    confirmations.on_answer("n2", number)
+    assert read_index.due_for_resend(RESEND_SECONDS / 2) == []
+    assert read_index.due_for_resend(RESEND_SECONDS) == [number]
+    assert read_index.due_for_resend(RESEND_SECONDS) == [], "just asked"
+    read_index.on_probe_reply("n2", number)
     assert got == [1]
-    assert confirmations.ask_again(9.0) == [], "answered"
+    assert read_index.due_for_resend(9.0) == [], "answered"
 
 
 def test_a_read_question_is_repeated_until_the_leader_answers_it() -> None:
@@ -61,9 +61,9 @@ def test_a_read_question_is_repeated_until_the_leader_answers_it() -> None:
     reads.join(10.0, done.append)
     number = reads.start(0.0)
     assert number is not None
-    assert reads.ask_again(ASK_AGAIN_SECONDS) == [number]
+    assert reads.due_for_resend(RESEND_SECONDS) == [number]
     reads.on_index(number, 7)
-    assert reads.ask_again(1.0) == [], "it only waits for entry 7 now"
+    assert reads.due_for_resend(1.0) == [], "it only waits for entry 7 now"
     reads.release(7)
     assert done == [None]
 
@@ -82,12 +82,12 @@ def test_an_answer_to_an_earlier_life_of_the_node_counts_for_nothing() -> None:
 
 def test_rounds_whose_reads_all_gave_up_make_room() -> None:
     reads, done = ReadBarriers(10, 0), list[ArtemisError | None]()
-    for _ in range(ROUNDS_AT_ONCE):
+    for _ in range(ROUNDS_IN_FLIGHT_MAX):
         reads.join(1.0, done.append)
         assert reads.start(0.0) is not None
     reads.expire(1.0)
-    assert len(done) == ROUNDS_AT_ONCE
-    assert reads.ask_again(2.0) == []
+    assert len(done) == ROUNDS_IN_FLIGHT_MAX
+    assert reads.due_for_resend(2.0) == []
     reads.join(3.0, done.append)
     assert reads.start(2.0) is not None
 
@@ -137,7 +137,7 @@ def test_a_read_whose_time_is_up_is_refused_definitely() -> None:
 
 def test_rounds_and_waiters_are_bounded() -> None:
     reads, done = ReadBarriers(1, 0), list[ArtemisError | None]()
-    for _ in range(ROUNDS_AT_ONCE):
+    for _ in range(ROUNDS_IN_FLIGHT_MAX):
         reads.join(1.0, done.append)
         assert reads.start(0.0) is not None
     reads.join(1.0, done.append)

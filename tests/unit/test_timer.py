@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis.consensus.timer import LATE_SECONDS, LISTEN_SECONDS, PERIODS_MAX, STALL_SECONDS, Timer
+from artemis.consensus.timer import LATE_SECONDS, PERIODS_MAX, STALL_GRACE_SECONDS, STALL_SECONDS, Timer
 
 PERIOD = 0.02
 
@@ -124,9 +124,9 @@ def test_a_tick_that_is_much_too_late_means_that_the_process_was_stopped(late: f
     loop.timer.set(100.05)
     loop.now = 100.05 + LATE_SECONDS + late
     assert loop.timer.after_stall() is listens
-    loop.now += LISTEN_SECONDS * 0.9
+    loop.now += STALL_GRACE_SECONDS * 0.9
     assert loop.timer.after_stall() is listens
-    loop.now += LISTEN_SECONDS * 0.2
+    loop.now += STALL_GRACE_SECONDS * 0.2
     assert not loop.timer.after_stall(), "it listens for a moment only"
 
 

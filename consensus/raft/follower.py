@@ -11,18 +11,18 @@ from dataclasses import dataclass
 from artemis.consensus.durability import Outbox
 from artemis.consensus.messages import AppendEntries, AppendReply, Heartbeat, TermHint
 from artemis.consensus.raft import append_check
-from artemis.consensus.raft.append_check import Reply, SafetyViolation, Verdict
+from artemis.consensus.raft.append_check import AppendDecision, ReplyFields, SafetyViolation
 from artemis.consensus.raft.elections import Elections
-from artemis.consensus.raft.freshness import Freshness
+from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.world import Clock
 
-NO_REPLY = Reply(1, success=False, reset=False)
+NO_REPLY = ReplyFields(1, success=False, reset=False)
 
 
 @dataclass(eq=False, repr=False)
-class Following:
+class Follower:
     """Handles AppendEntries and heartbeats from the leader."""
 
     raft: TypedSyncObj
@@ -30,31 +30,31 @@ class Following:
     outbox: Outbox
     clock: Clock
     elections: Elections
-    freshness: Freshness
-    _reply: Reply = NO_REPLY  # replaces the library's next reply
-    _silent: bool = False  # the leader asked for no reply
+    staleness: StalenessBound
+    _reply: ReplyFields = NO_REPLY  # replaces the library's next reply
+    _suppress_reply: bool = False  # the leader asked for no reply
 
     def on_append_entries(self, peer: str, message: AppendEntries) -> None:
         """Append the entries that ``append_check`` allows, and reply."""
         if self._accept_leader(peer, message.term):
-            verdict = append_check.check(message, self.journal, self.raft.commit_index)
-            self._silent = message.quiet and verdict.reply.success
-            self._feed(peer, message.term, verdict)
-            self._silent = False
-            self.freshness.on_append(peer, message.proof, message.commit_index, self.clock())
-            self.freshness.on_applied(self.raft.applied_index)
+            decision = append_check.check(message, self.journal, self.raft.commit_index)
+            self._suppress_reply = message.quiet and decision.reply.success
+            self._feed(peer, message.term, decision)
+            self._suppress_reply = False
+            self.staleness.on_append(peer, message.proof, message.commit_index, self.clock())
+            self.staleness.on_applied(self.raft.applied_index)
 
     def on_heartbeat(self, peer: str, message: Heartbeat) -> None:
         """Handle the heartbeat that a leader sends instead of entries, for example during a snapshot transfer."""
         self.on_leader_contact(peer, message.term)
         if message.term == self.raft.term:
-            self.freshness.on_contact(peer, message.proof)
+            self.staleness.on_contact(peer, message.proof)
 
     def on_leader_contact(self, peer: str, term: int) -> None:
         """Reset the election timer. The commit index must not change, because no entry was verified (hazard A)."""
         if self._accept_leader(peer, term):
-            nothing = Reply(self.journal.last_index + 1, success=False, reset=False)
-            self._feed(peer, term, Verdict(nothing, self.raft.commit_index))
+            nothing = ReplyFields(self.journal.last_index + 1, success=False, reset=False)
+            self._feed(peer, term, AppendDecision(nothing, self.raft.commit_index))
 
     def _accept_leader(self, peer: str, term: int) -> bool:
         if term < self.raft.term:
@@ -66,16 +66,16 @@ class Following:
         self.elections.on_leader_contact()
         return True
 
-    def _feed(self, peer: str, term: int, verdict: Verdict) -> None:
-        """Give the library a synthetic message that appends exactly ``verdict.entries``. With no entries it is anchored
-        at the end of the log, where it truncates nothing."""
-        log, entries = self.journal, verdict.entries
+    def _feed(self, peer: str, term: int, decision: AppendDecision) -> None:
+        """Give the library a synthetic message that appends exactly ``decision.entries``. With no entries it is
+        anchored at the end of the log, where it truncates nothing."""
+        log, entries = self.journal, decision.entries
         anchor = entries[0][1] - 1 if entries else log.last_index
-        self._reply = verdict.reply
-        self.raft.take_append_entries(peer, term, verdict.commit_index, (anchor, log.term_at(anchor)), entries)
+        self._reply = decision.reply
+        self.raft.step_append_entries(peer, term, decision.commit_index, (anchor, log.term_at(anchor)), entries)
 
-    def answer(self, peer: str) -> None:
+    def send_reply(self, peer: str) -> None:
         """Send our reply in place of the one that the library has just produced."""
-        if not self._silent:
-            proof = self.freshness.proof(peer, self.clock())
+        if not self._suppress_reply:
+            proof = self.staleness.proof(peer, self.clock())
             self.outbox.send_when_durable(peer, AppendReply(self.raft.term, *self._reply, proof))

@@ -1,15 +1,15 @@
-"""The proven age of the applied state (``artemis.consensus.raft.freshness``): never smaller than the truth."""
+"""The proven age of the applied state (``artemis.consensus.raft.staleness``): never smaller than the truth."""
 
 from __future__ import annotations
 
 from artemis.consensus.messages import TimeProof
-from artemis.consensus.raft.freshness import Freshness
+from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.status import UNKNOWN_US
 
 
-def pair() -> tuple[Freshness, Freshness]:
+def pair() -> tuple[StalenessBound, StalenessBound]:
     """A leader of three whose clock runs 1,000 s ahead, and one follower."""
-    return Freshness(1, base=10**12, now=1_000.0), Freshness(1, base=5 * 10**9, now=0.0)
+    return StalenessBound(1, base=10**12, now=1_000.0), StalenessBound(1, base=5 * 10**9, now=0.0)
 
 
 def test_an_age_is_known_after_one_round_trip_and_counts_from_its_start() -> None:
@@ -55,14 +55,14 @@ def test_an_unapplied_commit_keeps_the_age_growing() -> None:
 
 
 def test_an_echo_of_an_earlier_life_proves_nothing() -> None:
-    follower = Freshness(1, base=777, now=0.0)
+    follower = StalenessBound(1, base=777, now=0.0)
     follower.on_append("l", TimeProof(1, 10**15, 0), 7, now=0.5)
     follower.on_applied(7)
     assert follower.follower_age_us(0.5) == UNKNOWN_US
 
 
 def test_a_leader_needs_a_majority_of_five() -> None:
-    leader = Freshness(2, base=0, now=0.0)
+    leader = StalenessBound(2, base=0, now=0.0)
     leader.on_reply("a", TimeProof(1, leader.proof("a", 0.5).stamp, 0), now=0.6)
     assert leader.leader_age_us(0.6) == UNKNOWN_US
     leader.on_reply("b", TimeProof(1, leader.proof("b", 0.2).stamp, 0), now=0.6)
@@ -71,22 +71,22 @@ def test_a_leader_needs_a_majority_of_five() -> None:
 
 def test_what_a_majority_confirmed_of_a_leader_stays_true_when_it_leads_no_more() -> None:
     """A leader is cut off: its state was current when a majority last answered, and it goes on serving stale reads."""
-    leader = Freshness(1, base=0, now=0.0)
+    leader = StalenessBound(1, base=0, now=0.0)
     leader.on_reply("a", TimeProof(1, leader.proof("a", 0.5).stamp, 0), now=0.6)
-    leader.keep_proof()
+    leader.retain_leader_bound()
     assert leader.follower_age_us(2.0) == 1_500_000
-    leader.forget_leadership()
+    leader.on_new_term()
     assert leader.follower_age_us(3.0) == 2_500_000
-    leader.keep_proof()
+    leader.retain_leader_bound()
     assert leader.follower_age_us(3.0) == 2_500_000, "nothing was confirmed in the new term"
 
 
 def test_a_leader_that_no_majority_confirmed_has_nothing_to_keep() -> None:
-    leader = Freshness(2, base=0, now=0.0)
+    leader = StalenessBound(2, base=0, now=0.0)
     leader.on_reply("a", TimeProof(1, leader.proof("a", 0.5).stamp, 0), now=0.6)
-    leader.keep_proof()
+    leader.retain_leader_bound()
     assert leader.follower_age_us(2.0) == UNKNOWN_US
 
 
 def test_a_lone_member_is_its_own_majority() -> None:
-    assert Freshness(0, base=0, now=0.0).leader_age_us(5.0) == 0
+    assert StalenessBound(0, base=0, now=0.0).leader_age_us(5.0) == 0

@@ -19,12 +19,12 @@ from artemis.consensus.messages import TimeProof
 from artemis.consensus.status import UNKNOWN_US
 
 
-class Freshness:
+class StalenessBound:
     """Tracks one node's staleness bound. Times are monotonic seconds."""
 
-    def __init__(self, majority_of_others: int, base: int, now: float) -> None:
-        """``majority_of_others`` is the quorum size minus one. ``base`` must be random."""
-        self._needed = majority_of_others
+    def __init__(self, replies_needed: int, base: int, now: float) -> None:
+        """``replies_needed`` is the quorum size minus one. ``base`` must be random."""
+        self._needed = replies_needed
         self._base = base
         self._started = now
         self._stamps: dict[str, int] = {}
@@ -34,7 +34,7 @@ class Freshness:
         self._leader_proof: int | None = None
         self._current: int | None = None
 
-    def follow(self, voters: frozenset[str], needed: int) -> None:
+    def set_members(self, voters: frozenset[str], needed: int) -> None:
         """Apply a membership change. ``voters`` are the other voters, of which ``needed`` form a quorum with this
         node."""
         self._needed = needed
@@ -47,7 +47,7 @@ class Freshness:
     def on_reply(self, peer: str, proof: TimeProof, now: float, *, votes: bool = True) -> None:
         """Record, as leader, a reply from ``peer`` in this term. ``votes`` is False for a learner."""
         self._stamps[peer] = proof.stamp
-        if self._mine(proof.echo, now):
+        if self._is_own_stamp(proof.echo, now):
             self._echoes[peer] = proof.echo
             if votes:
                 self._confirmed[peer] = max(self._confirmed.get(peer, 0), proof.echo)
@@ -61,7 +61,7 @@ class Freshness:
     def on_append(self, leader: str, proof: TimeProof, commit_index: int, now: float) -> None:
         """Record, as follower, an AppendEntries message and its commit index."""
         self._stamps[leader] = proof.stamp
-        if self._mine(proof.echo, now):
+        if self._is_own_stamp(proof.echo, now):
             self._leader_commit = max(self._leader_commit, commit_index)
             self._leader_proof = max(self._leader_proof or 0, proof.echo - proof.age_us)
 
@@ -87,14 +87,14 @@ class Freshness:
         """Return the staleness bound that was derived from a leader's messages, or ``UNKNOWN_US``."""
         return UNKNOWN_US if self._current is None else min(UNKNOWN_US, self._stamp(now) - self._current)
 
-    def keep_proof(self) -> None:
+    def retain_leader_bound(self) -> None:
         """Retain the leader's bound as its leadership ends. All entries known to be committed must have been
         applied."""
         confirmed = sorted(self._confirmed.values(), reverse=True)
         if 0 < self._needed <= len(confirmed):
             self._current = max(self._current or 0, confirmed[self._needed - 1])
 
-    def forget_leadership(self) -> None:
+    def on_new_term(self) -> None:
         """Start a new term. The bound on the applied state stays valid; all stamps and echoes are discarded."""
         self._stamps.clear()
         self._confirmed.clear()
@@ -105,5 +105,5 @@ class Freshness:
     def _stamp(self, now: float) -> int:
         return self._base + int((now - self._started) * 1e6) + 1
 
-    def _mine(self, echo: int, now: float) -> bool:
+    def _is_own_stamp(self, echo: int, now: float) -> bool:
         return self._base < echo <= self._stamp(now)

@@ -15,7 +15,7 @@ from artemis.registry import Registry
 
 
 @dataclass(eq=False, repr=False)
-class Applying:
+class Applier:
     """Applies each committed entry to the registry and delivers the outcomes to waiting callers."""
 
     state: AppliedState
@@ -39,7 +39,7 @@ class Applying:
             self.proposals.on_applied(entry, self.state.apply(index, entry, now))
         self.digests.on_applied()
         self.proposals.orderer.on_applied(index, now)
-        self._tell(index)
+        self._notify(index)
 
     def replace(self, registry: Registry, index: int) -> None:
         """Replace the state by ``registry``, which a snapshot holds for entry ``index``."""
@@ -48,9 +48,9 @@ class Applying:
         self.state.replace(registry, self.clock())
         self.digests.on_replaced()
         self.proposals.on_replaced()
-        self._tell(index)
+        self._notify(index)
 
-    def _tell(self, index: int) -> None:
+    def _notify(self, index: int) -> None:
         self.reads.revisions.release(self.state.registry.revision)
         for listener in self.listeners:
             listener(index)
