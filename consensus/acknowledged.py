@@ -28,7 +28,7 @@ from artemis.consensus.durability import Outbox
 from artemis.consensus.messages import RejoinIndex, StateDigest
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.storage.recovery import REPLACE
-from artemis.consensus.storage.segments import write_aside
+from artemis.consensus.storage.segments import write_atomically
 from artemis.consensus.world import Clock, Disk, DiskQueue
 from artemis.errors import DataDamaged
 
@@ -161,7 +161,7 @@ class Acknowledged:
     def _write(self, indexes: dict[str, int]) -> None:
         if TEMPORARY in self.disk.names():  # of an attempt that failed
             self.disk.remove(TEMPORARY)
-        write_aside(self.disk, FILE, encode(self.core.journal.journal_id, indexes), TEMPORARY)
+        write_atomically(self.disk, FILE, encode(self.core.journal.journal_id, indexes), TEMPORARY)
 
     def _ask_core(self) -> None:
         core = self.core

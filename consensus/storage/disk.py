@@ -165,7 +165,7 @@ class ThreadDiskQueue:
                 result = job()
             except BaseException as exc:  # noqa: BLE001 - a task boundary: the engine's thread gets the exception
                 result = exc
-            self._tell(lambda: done(result))
+            self._deliver(lambda: done(result))
 
         self._jobs.put(run)
 
@@ -180,7 +180,7 @@ class ThreadDiskQueue:
         while (run := self._jobs.get()) is not None:
             run()
 
-    def _tell(self, completion: Callable[[], None]) -> None:
+    def _deliver(self, completion: Callable[[], None]) -> None:
         if self._closed:
             return
         try:

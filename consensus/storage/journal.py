@@ -41,10 +41,10 @@ _NO_INDEX: Final = 1 << 64
 _START_RANDOM_BITS: Final = 20
 
 
-def _start_above(number: int, drawn: bytes) -> Start:
+def _next_start(number: int, random_bytes: bytes) -> Start:
     """Return an incarnation above ``number`` with a random part. An earlier start whose data was lost must not have had
     the same incarnation: its outcomes would answer other proposals."""
-    return Start(number + 1 + int.from_bytes(drawn[:4], "big"))
+    return Start(number + 1 + int.from_bytes(random_bytes[:4], "big"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,32 +60,32 @@ class Recovery:
 class Journal:
     """The log, term and vote of one node. All calls come from the engine's thread. ``open`` and ``close`` block."""
 
-    def __init__(self, disk: Disk, recovered: recovery.Recovered, writer: SegmentWriter) -> None:
-        tracker = recovered.tracker
+    def __init__(self, disk: Disk, recovered: recovery.RecoveredLog, writer: SegmentWriter) -> None:
+        state = recovered.state
         self._disk = disk
         self._writer = writer
         self._entries = recovered.entries
         self.entry_bytes = _command_bytes(recovered.entries)
         """Size of all commands in memory."""
-        self._next_index = tracker.next_index
-        self._term = tracker.term
-        self._voted_for = tracker.voted_for
+        self._next_index = state.next_index
+        self._term = state.term
+        self._voted_for = state.voted_for
         self._dropped: list[LogEntry] = []
         self._pending: list[Record] = []
         self._pending_low = _NO_INDEX
         self._in_flight_low = _NO_INDEX
         self._queue: DiskQueue | None = None
-        self._quiet = True
-        self._claimed = True
-        self.incarnation = tracker.incarnation
-        self.journal_id = tracker.journal_id
-        self.founders = dict(tracker.founders)
+        self._idle = True
+        self._marked = True
+        self.incarnation = state.incarnation
+        self.journal_id = state.journal_id
+        self.founders = dict(state.founders)
         """The journal id of each member at the founding. Empty until this member is admitted (``admission``)."""
         self.configurations = Configurations()
         for command, index, _term in self._entries:
             if command[:1] == MEMBERS:
                 self.configurations.append(index, command)
-        self.recovery = Recovery(recovered.cut_bytes, len(tracker.segments), recovered.created)
+        self.recovery = Recovery(recovered.cut_bytes, len(state.segments), recovered.created)
         self.lsn = 0
         self.synced_lsn = 0
         self.syncing = False
@@ -111,17 +111,17 @@ class Journal:
         """
         disk.lock()
         try:
-            drawn = rng.getrandbits(128).to_bytes(16, "big")
+            random_bytes = rng.getrandbits(128).to_bytes(16, "big")
             recovered = recovery.recover(
-                disk, cluster=cluster, node_id=node_id, new_journal_id=drawn, precheck=precheck
+                disk, cluster=cluster, node_id=node_id, new_journal_id=random_bytes, precheck=precheck
             )
-            writer = SegmentWriter(disk, recovered.tracker, segment_bytes)
+            writer = SegmentWriter(disk, recovered.state, segment_bytes)
             # Above every earlier start, also when the wall clock was set back.
-            start = _start_above(max(recovered.tracker.incarnation, wall_ms << _START_RANDOM_BITS), drawn)
+            start = _next_start(max(recovered.state.incarnation, wall_ms << _START_RANDOM_BITS), random_bytes)
             # This sync includes bytes that a killed process had written but not synced.
             writer.append((start,))
-            writer.claim()
-            writer.drop_dead_segments()
+            writer.write_mark()
+            writer.drop_obsolete_segments()
             return cls(disk, recovered, writer)
         except BaseException:
             disk.unlock()
@@ -158,7 +158,7 @@ class Journal:
         self.entry_bytes -= _command_bytes(self._entries[entryFrom:])
         del self._entries[entryFrom:]
         self._next_index = index
-        self._remember(Truncate(index), low=index)
+        self._enqueue(Truncate(index), low=index)
         self.configurations.truncate(index)
 
     def deleteEntriesTo(self, entryTo: int) -> None:
@@ -177,7 +177,7 @@ class Journal:
         else:
             self.entry_bytes = _command_bytes(self._entries)
         self._dropped += dropped
-        self._remember(Base(self._entries[0][1]), low=_NO_INDEX)
+        self._enqueue(Base(self._entries[0][1]), low=_NO_INDEX)
 
     @overload
     def __getitem__(self, item: int) -> LogEntry: ...
@@ -212,7 +212,7 @@ class Journal:
                 f"vote for {votedForNodeId!r} in term {term} after one for {self._voted_for!r} in {self._term}"
             )
         self._term, self._voted_for = term, votedForNodeId
-        self._remember(Vote(term, votedForNodeId), low=_NO_INDEX)
+        self._enqueue(Vote(term, votedForNodeId), low=_NO_INDEX)
 
     def getCurrentTerm(self) -> int:
         """The current term."""
@@ -225,11 +225,11 @@ class Journal:
     def onOneSecondTimer(self) -> None:
         """Write a mark after the last batch if nothing happened since the last call."""
         del self._dropped[-FREE_ENTRIES_MAX:]
-        idle = self._quiet and not self._pending and not self.syncing
-        self._quiet = True
-        if idle and self._queue is not None and self.failure is None and not self._claimed:
-            self._claimed = True
-            self._queue.submit(self._writer.claim, self._kept_house)
+        idle = self._idle and not self._pending and not self.syncing
+        self._idle = True
+        if idle and self._queue is not None and self.failure is None and not self._marked:
+            self._marked = True
+            self._queue.submit(self._writer.write_mark, self._on_maintenance_done)
 
     # -- for the engine ----------------------------------------------------------------------------------------------
 
@@ -268,13 +268,13 @@ class Journal:
         self._entries = list(entries)
         self.entry_bytes = _command_bytes(entries)
         self._next_index = entries[-1][1] + 1 if entries else 0
-        self._remember(Reset(tuple(entries)), low=0)
+        self._enqueue(Reset(tuple(entries)), low=0)
         self.configurations.restart(self.last_index, members, keep_later=False)
 
     @property
     def disk_bytes(self) -> int:
         """Size of all files of the journal."""
-        return sum([segment.size for segment in self._writer.tracker.segments])
+        return sum([segment.size for segment in self._writer.state.segments])
 
     @property
     def synced_index(self) -> int:
@@ -289,14 +289,14 @@ class Journal:
 
     def number_start(self, above: int) -> None:
         """Give this start a new incarnation above ``above`` and above the current one."""
-        start = _start_above(max(above, self.incarnation), self.journal_id)
+        start = _next_start(max(above, self.incarnation), self.journal_id)
         self.incarnation = start.incarnation
-        self._remember(start, low=_NO_INDEX)
+        self._enqueue(start, low=_NO_INDEX)
 
     def admit(self, founders: dict[str, bytes]) -> None:
         """Store that this member takes part (``admission``)."""
         self.founders = dict(founders)
-        self._remember(Admit(tuple(sorted(founders.items()))), low=_NO_INDEX)
+        self._enqueue(Admit(tuple(sorted(founders.items()))), low=_NO_INDEX)
 
     def begin_sync(self, queue: DiskQueue, done: Callable[[OSError | None], None]) -> None:
         """Write all pending records as one job of ``queue``. ``done`` gets None, or the error.
@@ -310,7 +310,7 @@ class Journal:
         self._in_flight_low = min(self._in_flight_low, self._pending_low)
         self._pending_low = _NO_INDEX
         self.syncing = True
-        self._quiet = self._claimed = False
+        self._idle = self._marked = False
         self._queue = queue
         queue.submit(partial(self._writer.append, batch), partial(self._synced, self.lsn, done))
 
@@ -324,10 +324,10 @@ class Journal:
         self._pending = []
         self._in_flight_low, self._pending_low = min(self._in_flight_low, self._pending_low), _NO_INDEX
         self.syncing = True
-        tracker, old = self._writer.tracker, self._writer
-        target = recovery.Target(
-            cluster=tracker.cluster,
-            node_id=tracker.node_id,
+        state, old = self._writer.state, self._writer
+        target = recovery.RebuildTarget(
+            cluster=state.cluster,
+            node_id=state.node_id,
             journal_id=self.journal_id,
             entries=list(self._entries),
             term=self._term,
@@ -369,7 +369,7 @@ class Journal:
         finally:
             self._disk.unlock()
 
-    def _remember(self, record: Record, low: int) -> None:
+    def _enqueue(self, record: Record, low: int) -> None:
         self._pending.append(record)
         self._pending_low = min(self._pending_low, low)
         self.lsn += 1
@@ -384,10 +384,10 @@ class Journal:
         self._in_flight_low = _NO_INDEX
         del self._dropped[-FREE_ENTRIES_MAX:]
         if result and self._queue is not None:
-            self._queue.submit(self._writer.drop_dead_segments, self._kept_house)
+            self._queue.submit(self._writer.drop_obsolete_segments, self._on_maintenance_done)
         done(None)
 
-    def _kept_house(self, result: BaseException | None) -> None:
+    def _on_maintenance_done(self, result: BaseException | None) -> None:
         if isinstance(result, BaseException):
             self._fail(result)
 

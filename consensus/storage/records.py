@@ -43,8 +43,8 @@ _HEADER, _ENTRY, _TRUNCATE, _VOTE, _BASE, _RESET, _START, _MARK, _ADMIT = range(
 
 _FRAME = struct.Struct("<IBI")
 _ENTRY_FRAME = struct.Struct("<IBIQQ")
-_PLACE = struct.Struct("<QIB")
-_ENTRY_PLACE = struct.Struct("<QIBQQ")
+_POSITION = struct.Struct("<QIB")
+_ENTRY_POSITION = struct.Struct("<QIBQQ")
 _INDEX_TERM = struct.Struct("<QQ")
 _NUMBER = struct.Struct("<Q")
 _VERSION = struct.Struct("<H")
@@ -129,7 +129,7 @@ MARK: Final = Mark()
 
 
 @dataclass(frozen=True, slots=True)
-class Bad:
+class DecodeFailure:
     """Why the bytes at some offset are no record."""
 
     reason: str
@@ -144,7 +144,7 @@ _header_decoder = msgspec.msgpack.Decoder(SegmentHeader)
 _encoder = msgspec.msgpack.Encoder()
 
 
-def place_seed(journal_id: bytes, segment: int) -> int:
+def checksum_seed(journal_id: bytes, segment: int) -> int:
     """Start value of the checksums in one segment of one journal."""
     return _crc32c(0, journal_id + _NUMBER.pack(segment))
 
@@ -155,20 +155,20 @@ def encode_header(header: SegmentHeader, version: int = FORMAT_VERSION) -> bytes
     return _frame(_HEADER, payload, seed=0, offset=0)
 
 
-def decode_header(data: bytes) -> tuple[SegmentHeader, int] | Bad:
+def decode_header(data: bytes) -> tuple[SegmentHeader, int] | DecodeFailure:
     """The header at the start of a segment's bytes, and where the records behind it begin."""
     framed = _unframe(data, 0, 0)
-    if isinstance(framed, Bad):
+    if isinstance(framed, DecodeFailure):
         return framed
     kind, payload, end = framed
     if kind != _HEADER or payload[:8] != _MAGIC:
-        return Bad("this is not an Artemis journal")
+        return DecodeFailure("this is not an Artemis journal")
     if not is_known_segment_version(version := version_of(data)):
-        return Bad(f"its format is {version}, this version reads formats up to {LOG_FORMAT}", intact=True)
+        return DecodeFailure(f"its format is {version}, this version reads formats up to {LOG_FORMAT}", intact=True)
     try:
         return _header_decoder.decode(payload[10:]), end
     except (msgspec.DecodeError, ValueError) as exc:
-        return Bad(f"header: {exc}", intact=True)
+        return DecodeFailure(f"header: {exc}", intact=True)
 
 
 def version_of(data: bytes) -> int:
@@ -183,7 +183,7 @@ def encode(records: Iterable[Record], seed: int, offset: int) -> bytes:
         if type(record) is tuple:  # entries are nearly all of it: no calls, no copies
             command, index, term = record
             size = 16 + len(command)
-            checksum = _crc32c(_crc32c(seed, _ENTRY_PLACE.pack(offset, size, _ENTRY, index, term)), command)
+            checksum = _crc32c(_crc32c(seed, _ENTRY_POSITION.pack(offset, size, _ENTRY, index, term)), command)
             parts.append(_ENTRY_FRAME.pack(size, _ENTRY, checksum, index, term))
             parts.append(command)
             offset += 9 + size
@@ -194,10 +194,10 @@ def encode(records: Iterable[Record], seed: int, offset: int) -> bytes:
     return b"".join(parts)
 
 
-def decode(data: bytes, seed: int, offset: int) -> tuple[Record, int] | Bad:
+def decode(data: bytes, seed: int, offset: int) -> tuple[Record, int] | DecodeFailure:
     """The record at ``offset`` of a segment's bytes and the offset behind it, or why there is none."""
     framed = _unframe(data, seed, offset)
-    if isinstance(framed, Bad):
+    if isinstance(framed, DecodeFailure):
         return framed
     kind, payload, end = framed
     try:
@@ -206,14 +206,14 @@ def decode(data: bytes, seed: int, offset: int) -> tuple[Record, int] | Bad:
             return (payload[16:], index, term), end
         return _decode_control(kind, payload), end
     except (struct.error, msgspec.DecodeError, ValueError) as exc:
-        return Bad(f"record of kind {kind}: {exc}", intact=True)
+        return DecodeFailure(f"record of kind {kind}: {exc}", intact=True)
 
 
 def find_mark(data: bytes, seed: int, offset: int) -> int | None:
     """Where the first valid mark at or behind ``offset`` is, whatever else is there."""
     at = data.find(_MARK_START, offset)
     while at >= 0:
-        if not isinstance(_unframe(data, seed, at), Bad):
+        if not isinstance(_unframe(data, seed, at), DecodeFailure):
             return at
         at = data.find(_MARK_START, at + 1)
     return None
@@ -221,23 +221,23 @@ def find_mark(data: bytes, seed: int, offset: int) -> int | None:
 
 def _frame(kind: int, payload: bytes, seed: int, offset: int) -> bytes:
     size = len(payload)
-    checksum = _crc32c(_crc32c(seed, _PLACE.pack(offset, size, kind)), payload)
+    checksum = _crc32c(_crc32c(seed, _POSITION.pack(offset, size, kind)), payload)
     return _FRAME.pack(size, kind, checksum) + payload
 
 
-def _unframe(data: bytes, seed: int, offset: int) -> tuple[int, bytes, int] | Bad:
+def _unframe(data: bytes, seed: int, offset: int) -> tuple[int, bytes, int] | DecodeFailure:
     start = offset + 9
     if start > len(data):
-        return Bad("the file ends inside a record")
+        return DecodeFailure("the file ends inside a record")
     size, kind, checksum = _FRAME.unpack_from(data, offset)
     end = start + size
     if size > RECORD_BYTES_MAX:
-        return Bad(f"record length {size} is larger than {RECORD_BYTES_MAX} bytes")
+        return DecodeFailure(f"record length {size} is larger than {RECORD_BYTES_MAX} bytes")
     if end > len(data):
-        return Bad("the file ends inside a record")
+        return DecodeFailure("the file ends inside a record")
     payload = data[start:end]
-    if _crc32c(_crc32c(seed, _PLACE.pack(offset, size, kind)), payload) != checksum:
-        return Bad("the checksum does not match")
+    if _crc32c(_crc32c(seed, _POSITION.pack(offset, size, kind)), payload) != checksum:
+        return DecodeFailure("the checksum does not match")
     return kind, payload, end
 
 

@@ -20,8 +20,8 @@ from artemis.consensus.storage import records
 from artemis.consensus.storage.formats import UnsupportedFormat
 from artemis.consensus.storage.records import (
     Admit,
-    Bad,
     Base,
+    DecodeFailure,
     Mark,
     Record,
     Reset,
@@ -32,12 +32,12 @@ from artemis.consensus.storage.records import (
 )
 from artemis.consensus.storage.segments import (
     TEMPORARY,
+    JournalState,
     Segment,
     SegmentWriter,
-    Tracker,
     create_segment,
     segment_name,
-    write_aside,
+    write_atomically,
 )
 from artemis.consensus.world import Disk
 from artemis.errors import DataDamaged, InvalidInput
@@ -56,10 +56,10 @@ Precheck: TypeAlias = Callable[[Disk, list[LogEntry]], None]
 
 
 @dataclass(slots=True)
-class Recovered:
+class RecoveredLog:
     """The log as the files hold it."""
 
-    tracker: Tracker
+    state: JournalState
     entries: list[LogEntry]
     cut_bytes: int
     created: bool
@@ -67,17 +67,17 @@ class Recovered:
 
 def recover(
     disk: Disk, *, cluster: str, node_id: str, new_journal_id: bytes, precheck: Precheck | None = None
-) -> Recovered:
+) -> RecoveredLog:
     """Read all segments and cut a torn end. Raises ``DataDamaged``, ``InvalidInput`` or ``OSError``."""
     names = disk.names()
     numbers = sorted(int(found[1]) for name in names if (found := _NAME.fullmatch(name)))
     if not numbers:
-        _refuse_snapshot_alone(names)
+        _refuse_snapshot_without_journal(names)
         _clean_up(disk, names)
-        tracker = Tracker(cluster, node_id, new_journal_id)
-        tracker.segments.append(create_segment(disk, tracker.header(1, 0)))
-        return Recovered(tracker, [], 0, created=True)
-    run = _behind_last_gap(numbers)
+        state = JournalState(cluster, node_id, new_journal_id)
+        state.segments.append(create_segment(disk, state.header(1, 0)))
+        return RecoveredLog(state, [], 0, created=True)
+    run = _after_last_gap(numbers)
     replay = _Replay(disk, run[-1])
     for number in run:
         replay.segment(number, cluster, node_id)
@@ -87,10 +87,10 @@ def recover(
     _clean_up(disk, names)
     # Rewritten, not only cut: after a failed sync the kernel may hold bytes that no later sync writes. A restarted node
     # would count on them, acknowledge later entries, and lose both in a power cut.
-    write_aside(disk, segment_name(run[-1]), replay.newest_bytes)
+    write_atomically(disk, segment_name(run[-1]), replay.newest_bytes)
     for number in numbers[: len(numbers) - len(run)]:
         disk.remove(segment_name(number))
-    return Recovered(replay.tracker, replay.entries, replay.cut_bytes, created=False)
+    return RecoveredLog(replay.state, replay.entries, replay.cut_bytes, created=False)
 
 
 def _clean_up(disk: Disk, names: list[str]) -> None:
@@ -102,14 +102,14 @@ def _clean_up(disk: Disk, names: list[str]) -> None:
     disk.sync_directory()
 
 
-def _behind_last_gap(numbers: list[int]) -> list[int]:
+def _after_last_gap(numbers: list[int]) -> list[int]:
     start = len(numbers) - 1
     while start and numbers[start - 1] == numbers[start] - 1:
         start -= 1
     return numbers[start:]
 
 
-def _refuse_snapshot_alone(names: list[str]) -> None:
+def _refuse_snapshot_without_journal(names: list[str]) -> None:
     """A snapshot without a journal is damage. A lone node would continue from it and lose all later entries."""
     for name in names:
         if _SNAPSHOT.fullmatch(name):
@@ -125,7 +125,7 @@ class _Replay:
         self._disk = disk
         self._newest = newest
         self._first = 0
-        self.tracker = Tracker("", "", b"")
+        self.state = JournalState("", "", b"")
         self.entries: list[LogEntry] = []
         self.cut_bytes = 0
         self.newest_bytes = b""
@@ -135,7 +135,7 @@ class _Replay:
         name = segment_name(number)
         data = self._disk.read(name)
         decoded = records.decode_header(data)
-        if isinstance(decoded, Bad):
+        if isinstance(decoded, DecodeFailure):
             raise UnsupportedFormat(name, decoded.reason) if decoded.intact else damaged(name, 0, decoded.reason)
         header, offset = decoded
         if header.segment != number:
@@ -147,13 +147,13 @@ class _Replay:
         if header.node_id != node_id:
             raise InvalidInput("node_id", f"the data directory belongs to node {header.node_id!r}, not {node_id!r}")
         self._enter(name, header)
-        self.tracker.version = records.version_of(data)
+        self.state.version = records.version_of(data)
         segment = Segment(number, len(data))
-        self.tracker.segments.append(segment)
-        seed = records.place_seed(header.journal_id, number)
+        self.state.segments.append(segment)
+        seed = records.checksum_seed(header.journal_id, number)
         while offset < len(data):
             record = records.decode(data, seed, offset)
-            if isinstance(record, Bad):
+            if isinstance(record, DecodeFailure):
                 self._cut_or_refuse(name, data, seed, offset, record)
                 segment.size = offset
                 break
@@ -163,17 +163,17 @@ class _Replay:
 
     def finish(self) -> None:
         """Check that no entry is missing after the base."""
-        if self._first != self.tracker.base_index:
+        if self._first != self.state.base_index:
             raise damaged(
-                segment_name(self.tracker.segments[0].number),
+                segment_name(self.state.segments[0].number),
                 0,
-                f"entries {self.tracker.base_index} to {self._first - 1} are missing: an older segment is gone",
+                f"entries {self.state.base_index} to {self._first - 1} are missing: an older segment is gone",
             )
 
     def _enter(self, name: str, header: SegmentHeader) -> None:
-        before = self.tracker
+        before = self.state
         if not before.segments:
-            self.tracker = Tracker(
+            self.state = JournalState(
                 cluster=header.cluster,
                 node_id=header.node_id,
                 journal_id=header.journal_id,
@@ -188,32 +188,32 @@ class _Replay:
         elif header != before.header(before.segments[-1].number + 1, before.segments[-1].size):
             raise damaged(name, 0, "the segment does not continue the one before it, whose end is missing or changed")
 
-    def _cut_or_refuse(self, name: str, data: bytes, seed: int, offset: int, bad: Bad) -> None:
-        if bad.intact:
-            raise UnsupportedFormat(f"{name} at byte {offset}", bad.reason)
+    def _cut_or_refuse(self, name: str, data: bytes, seed: int, offset: int, failure: DecodeFailure) -> None:
+        if failure.intact:
+            raise UnsupportedFormat(f"{name} at byte {offset}", failure.reason)
         if segment_name(self._newest) != name:
-            raise damaged(name, offset, bad.reason + ", and newer segments follow")
+            raise damaged(name, offset, failure.reason + ", and newer segments follow")
         mark = records.find_mark(data, seed, offset)
         if mark is not None:
-            raise damaged(name, offset, f"{bad.reason}, but the mark at {mark} says it was synced")
+            raise damaged(name, offset, f"{failure.reason}, but the mark at {mark} says it was synced")
         self.cut_bytes = len(data) - offset
 
     def _apply(self, name: str, offset: int, record: Record) -> None:
         if type(record) is tuple:
-            if self.tracker.next_index not in (0, record[1]):
-                raise damaged(name, offset, f"entry {record[1]} where {self.tracker.next_index} must be")
-            if not self.entries and not self.tracker.next_index:
+            if self.state.next_index not in (0, record[1]):
+                raise damaged(name, offset, f"entry {record[1]} where {self.state.next_index} must be")
+            if not self.entries and not self.state.next_index:
                 self._first = record[1]
             self.entries.append(record)
         else:
             self._apply_control(name, offset, record)
-        self.tracker.follow((record,))
+        self.state.apply((record,))
 
     def _apply_control(self, name: str, offset: int, record: Record) -> None:
         match record:
             case Truncate(index) | Base(index):
-                if not self.tracker.base_index <= index <= self.tracker.next_index:
-                    raise damaged(name, offset, f"{record} outside the log that ends before {self.tracker.next_index}")
+                if not self.state.base_index <= index <= self.state.next_index:
+                    raise damaged(name, offset, f"{record} outside the log that ends before {self.state.next_index}")
                 keep = max(0, index - self._first)
                 if isinstance(record, Truncate):
                     del self.entries[keep:]
@@ -239,7 +239,7 @@ def damaged(name: str, offset: int, reason: str) -> DataDamaged:
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RebuildTarget:
     """The journal in memory, which the disk should hold."""
 
     cluster: str
@@ -252,24 +252,24 @@ class Target:
     founders: tuple[tuple[str, bytes], ...]
 
 
-def rebuild(disk: Disk, target: Target, segment_bytes: int) -> SegmentWriter:
+def rebuild(disk: Disk, target: RebuildTarget, segment_bytes: int) -> SegmentWriter:
     """Make the disk hold ``target``. Raises ``OSError`` if the disk still fails, ``DataDamaged`` if data is lost."""
     found = recover(disk, cluster=target.cluster, node_id=target.node_id, new_journal_id=target.journal_id)
-    writer = SegmentWriter(disk, found.tracker, segment_bytes)
+    writer = SegmentWriter(disk, found.state, segment_bytes)
     try:
-        writer.append(missing(found.tracker, found.entries, target))
+        writer.append(missing_records(found.state, found.entries, target))
         return writer
     except BaseException:
         writer.close()
         raise
 
 
-def missing(tracker: Tracker, on_disk: list[LogEntry], target: Target) -> list[Record]:
+def missing_records(state: JournalState, on_disk: list[LogEntry], target: RebuildTarget) -> list[Record]:
     """Return the records that turn the log on disk into ``target``."""
     records: list[Record] = [Start(target.incarnation)]
-    if (tracker.term, tracker.voted_for) != (target.term, target.voted_for):
+    if (state.term, state.voted_for) != (target.term, target.voted_for):
         records.append(Vote(target.term, target.voted_for))
-    if tracker.founders != target.founders:
+    if state.founders != target.founders:
         records.append(Admit(target.founders))
     return records + _missing_entries(on_disk, target.entries)
 

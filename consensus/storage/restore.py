@@ -56,8 +56,8 @@ def read_survivor(disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_m
         if journal.first_index > index + 1:
             raise DataDamaged(f"entries {index + 1} to {journal.first_index - 1} are missing")
         # A log that does not meet the snapshot is older: the process ended before it deleted that.
-        goes_on = not index or journal.term_at(index) == header.term
-        for command, at, _term in journal[:] if goes_on else ():
+        is_contiguous = not index or journal.term_at(index) == header.term
+        for command, at, _term in journal[:] if is_contiguous else ():
             if at > index and command[:1] == REGULAR and command[1:]:
                 registry.apply(at, decode_entry(command[1:]))
         return registry

@@ -30,12 +30,12 @@ class Segment:
 
     number: int
     size: int
-    top: int = 0
+    max_index: int = 0
     """The highest index that the log may still need from this file, or 0."""
 
 
 @dataclass(slots=True)
-class Tracker:
+class JournalState:
     """The journal's state after some record, without the commands."""
 
     cluster: str
@@ -51,32 +51,32 @@ class Tracker:
     """Version of the newest segment. It never decreases."""
     segments: list[Segment] = field(default_factory=list)
 
-    def follow(self, batch: Sequence[Record]) -> None:
+    def apply(self, batch: Sequence[Record]) -> None:
         """Update the state with records that follow."""
         newest = self.segments[-1]
         for record in batch:
             if type(record) is tuple:
-                newest.top = max(newest.top, record[1])
+                newest.max_index = max(newest.max_index, record[1])
                 self.next_index = record[1] + 1
                 if not self.base_index:
                     self.base_index = record[1]
             else:
-                self._follow_control(record)
+                self._apply_control(record)
 
-    def _follow_control(self, record: Record) -> None:
+    def _apply_control(self, record: Record) -> None:
         match record:
             case Truncate(index):
                 self.next_index = index
                 for segment in self.segments:
-                    segment.top = min(segment.top, index - 1)
+                    segment.max_index = min(segment.max_index, index - 1)
             case Base(index):
                 self.base_index = index
             case Reset(entries):
                 self.base_index = entries[0][1] if entries else 0
                 self.next_index = entries[-1][1] + 1 if entries else 0
                 for segment in self.segments:
-                    segment.top = 0
-                self.segments[-1].top = max(0, self.next_index - 1)
+                    segment.max_index = 0
+                self.segments[-1].max_index = max(0, self.next_index - 1)
             case Vote(term, voted_for):
                 self.term, self.voted_for = term, voted_for
             case Start(incarnation):
@@ -86,12 +86,12 @@ class Tracker:
             case _:
                 pass  # a mark changes nothing
 
-    def dead_segments(self) -> int:
+    def obsolete_segments(self) -> int:
         """How many of the oldest segments can be deleted. Never counts the newest."""
-        dead = 0
-        while dead < len(self.segments) - 1 and self.segments[dead].top < max(1, self.base_index):
-            dead += 1
-        return dead
+        count = 0
+        while count < len(self.segments) - 1 and self.segments[count].max_index < max(1, self.base_index):
+            count += 1
+        return count
 
     def header(self, segment: int, previous_bytes: int) -> SegmentHeader:
         """The header of a segment that starts with this state."""
@@ -117,14 +117,14 @@ class SegmentWriter:
     then succeed without them.
     """
 
-    def __init__(self, disk: Disk, tracker: Tracker, segment_bytes: int) -> None:
+    def __init__(self, disk: Disk, state: JournalState, segment_bytes: int) -> None:
         self._disk = disk
-        self.tracker = tracker
+        self.state = state
         """The journal's state after the last written record."""
         self.segment_bytes = segment_bytes
         """Size at which the next segment starts."""
-        self._file: AppendFile = disk.append(segment_name(tracker.segments[-1].number))
-        self._seed = records.place_seed(tracker.journal_id, tracker.segments[-1].number)
+        self._file: AppendFile = disk.append(segment_name(state.segments[-1].number))
+        self._seed = records.checksum_seed(state.journal_id, state.segments[-1].number)
         self._failure: BaseException | None = None
         self._mark_due = False
 
@@ -133,32 +133,32 @@ class SegmentWriter:
 
         A new writer's first batch has no mark before it, because recovered bytes may not be on disk.
         """
-        with self._guard():
-            version = max(self.tracker.version, _version_for(batch))
-            if version > self.tracker.version or self.tracker.segments[-1].size >= self.segment_bytes:
+        with self._poison_on_error():
+            version = max(self.state.version, _version_for(batch))
+            if version > self.state.version or self.state.segments[-1].size >= self.segment_bytes:
                 self._rotate(version)
             self._write((records.MARK, *batch) if self._mark_due else batch)
-            self.tracker.follow(batch)
+            self.state.apply(batch)
             self._file.sync()
             self._mark_due = True
-            return self.tracker.dead_segments()
+            return self.state.obsolete_segments()
 
-    def claim(self) -> None:
+    def write_mark(self) -> None:
         """Write a mark after the last batch, and sync it."""
-        with self._guard():
+        with self._poison_on_error():
             if self._mark_due:
                 self._write((records.MARK,))
                 self._file.sync()
                 self._mark_due = False
 
-    def drop_dead_segments(self) -> None:
+    def drop_obsolete_segments(self) -> None:
         """Delete segments that the log does not need."""
-        with self._guard():
-            dead = self.tracker.dead_segments()
-            for segment in self.tracker.segments[:dead]:
+        with self._poison_on_error():
+            count = self.state.obsolete_segments()
+            for segment in self.state.segments[:count]:
                 self._disk.remove(segment_name(segment.number))
-            del self.tracker.segments[:dead]
-            if dead:
+            del self.state.segments[:count]
+            if count:
                 self._disk.sync_directory()
 
     def abandon(self) -> None:
@@ -170,12 +170,12 @@ class SegmentWriter:
         """Write a last mark if nothing failed, and close the file."""
         try:
             if self._failure is None:
-                self.claim()
+                self.write_mark()
         finally:
             self._file.close()
 
     @contextmanager
-    def _guard(self) -> Iterator[None]:
+    def _poison_on_error(self) -> Iterator[None]:
         if self._failure is not None:
             raise OSError(errno.EIO, f"journal unusable since an earlier failure: {self._failure}")
         try:
@@ -185,7 +185,7 @@ class SegmentWriter:
             raise
 
     def _write(self, batch: Sequence[Record]) -> None:
-        segment = self.tracker.segments[-1]
+        segment = self.state.segments[-1]
         data = records.encode(batch, self._seed, segment.size)
         self._file.write(data)
         segment.size += len(data)
@@ -194,11 +194,11 @@ class SegmentWriter:
         # The new header confirms the full size of the old segment, which may not be synced after a start.
         self._file.sync()
         self._file.close()
-        old = self.tracker.segments[-1]
-        new = create_segment(self._disk, self.tracker.header(old.number + 1, old.size), version)
-        self.tracker.version = version
-        self.tracker.segments.append(new)
-        self._seed = records.place_seed(self.tracker.journal_id, new.number)
+        old = self.state.segments[-1]
+        new = create_segment(self._disk, self.state.header(old.number + 1, old.size), version)
+        self.state.version = version
+        self.state.segments.append(new)
+        self._seed = records.checksum_seed(self.state.journal_id, new.number)
         self._file = self._disk.append(segment_name(new.number))
         self._mark_due = False  # the header has the meaning of a mark
 
@@ -217,11 +217,11 @@ def _version_for(batch: Sequence[Record]) -> int:
 def create_segment(disk: Disk, header: SegmentHeader, version: int = records.FORMAT_VERSION) -> Segment:
     """Create a segment with only a header, durably."""
     data = records.encode_header(header, version)
-    write_aside(disk, segment_name(header.segment), data)
+    write_atomically(disk, segment_name(header.segment), data)
     return Segment(header.segment, len(data))
 
 
-def write_aside(disk: Disk, name: str, data: bytes, temporary: str = TEMPORARY) -> None:
+def write_atomically(disk: Disk, name: str, data: bytes, temporary: str = TEMPORARY) -> None:
     """Replace the contents of ``name`` by ``data``, atomically and durably. ``temporary`` must not exist."""
     file = disk.append(temporary)
     try:

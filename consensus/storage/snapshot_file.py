@@ -69,7 +69,7 @@ class _Fields(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 _decoder = msgspec.msgpack.Decoder(_Fields)
 
 
-class Sealer:
+class SnapshotFramer:
     """Produces header and trailer while the state is written in pieces."""
 
     def __init__(self, header: SnapshotHeader) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import formats, snapshot_file
 from artemis.consensus.storage.recovery import REPLACE
-from artemis.consensus.storage.snapshot_file import Sealer, SnapshotHeader
+from artemis.consensus.storage.snapshot_file import SnapshotFramer, SnapshotHeader
 from artemis.consensus.storage.snapshot_writer import WRITING, SnapshotReceiver, SnapshotWriter
 from artemis.consensus.world import Disk, DiskQueue
 from artemis.errors import DataDamaged, InvalidInput
@@ -91,7 +91,7 @@ class SnapshotStore:
         snapshots = sorted(name for name in names if _NAME.fullmatch(name))
         latest, total = None, 0
         if snapshots:
-            latest = _own(disk, snapshots[-1], cluster, keep_state=False)[0]
+            latest = _load_verified(disk, snapshots[-1], cluster, keep_state=False)[0]
             total = disk.size(snapshots[-1])
         for name in (*snapshots[:-1], *(name for name in names if _TEMPORARY.fullmatch(name))):
             disk.remove(name)
@@ -100,13 +100,13 @@ class SnapshotStore:
     @classmethod
     def create(cls, disk: Disk, header: SnapshotHeader, chunks: Iterable[bytes]) -> None:
         """Write the first snapshot of a directory. Blocks."""
-        sealer, file = Sealer(header), disk.append(WRITING)
+        framer, file = SnapshotFramer(header), disk.append(WRITING)
         try:
-            file.write(sealer.start)
+            file.write(framer.start)
             for chunk in chunks:
-                sealer.add(chunk)
+                framer.add(chunk)
                 file.write(chunk)
-            file.write(sealer.end())
+            file.write(framer.end())
             file.sync()
         finally:
             file.close()
@@ -115,7 +115,7 @@ class SnapshotStore:
 
     def load(self) -> tuple[SnapshotHeader, bytes]:
         """Read the newest snapshot and check it again. Raises ``LookupError`` if there is none."""
-        return _own(self._disk, _file_name(self._latest_or_raise()), self.cluster, keep_state=True)
+        return _load_verified(self._disk, _file_name(self._latest_or_raise()), self.cluster, keep_state=True)
 
     @property
     def writing(self) -> bool:
@@ -247,7 +247,7 @@ def _verified(disk: Disk, name: str, cluster: str, *, keep_state: bool) -> tuple
     return header, state
 
 
-def _own(disk: Disk, name: str, cluster: str, *, keep_state: bool) -> tuple[SnapshotHeader, bytes]:
+def _load_verified(disk: Disk, name: str, cluster: str, *, keep_state: bool) -> tuple[SnapshotHeader, bytes]:
     try:
         header, state = _verified(disk, name, cluster, keep_state=keep_state)
         if name != _file_name(header):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from artemis.consensus.storage.snapshot_file import Sealer, SnapshotHeader
+from artemis.consensus.storage.snapshot_file import SnapshotFramer, SnapshotHeader
 from artemis.consensus.world import AppendFile, Disk, DiskQueue
 from artemis.errors import DataDamaged
 
@@ -73,13 +73,13 @@ class SnapshotWriter:
         self._publish = publish
         self._finished = finished
         """Gets the size of the file, None if there is a newer snapshot, or the error."""
-        self._sealer = Sealer(header)
+        self._framer = SnapshotFramer(header)
         self._file = _TemporaryFile(disk, WRITING)
         self._size = 0
 
     def begin(self) -> None:
         """Start writing."""
-        self._queue.submit(lambda: self._write(self._sealer.start), self._written)
+        self._queue.submit(lambda: self._write(self._framer.start), self._written)
 
     def _written(self, result: BaseException | None) -> None:
         if result is not None:
@@ -96,11 +96,11 @@ class SnapshotWriter:
         self._size += len(data)
 
     def _write_chunk(self, chunk: bytes) -> None:
-        self._sealer.add(chunk)
+        self._framer.add(chunk)
         self._write(chunk)
 
     def _end(self) -> int | None:
-        self._write(self._sealer.end())
+        self._write(self._framer.end())
         self._file.seal()
         return self._size if self._publish(WRITING, self._header) else None
 
@@ -135,7 +135,7 @@ class SnapshotReceiver:
         self.next_offset = 0
         """Offset of the next chunk. Everything before it is written or queued."""
         self.failed = False
-        self.done: Callable[[Received | BaseException], None] = _nobody
+        self.done: Callable[[Received | BaseException], None] = _unexpected_completion
         self._verify = verify
         self.finishing = False
         self._file = _TemporaryFile(disk, name)
@@ -193,7 +193,7 @@ class SnapshotReceiver:
         """Accept nothing more, and delete the file."""
         if not self.failed:
             self.failed = True
-            self.queue.submit(self._file.discard, _dropped)
+            self.queue.submit(self._file.discard, _raise_if_failed)
 
     def _write(self, data: bytes) -> None:
         if self.failed:  # set by the engine's thread; a stale value costs one useless write
@@ -201,10 +201,10 @@ class SnapshotReceiver:
         self._file.write(data)
 
 
-def _dropped(result: BaseException | None) -> None:
+def _raise_if_failed(result: BaseException | None) -> None:
     if result is not None:
         raise result
 
 
-def _nobody(_result: Received | BaseException) -> None:
+def _unexpected_completion(_result: Received | BaseException) -> None:
     raise RuntimeError("nobody waits for this snapshot")

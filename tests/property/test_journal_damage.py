@@ -67,7 +67,7 @@ def test_every_prefix_gives_the_state_of_the_records_that_are_whole() -> None:
     (name,) = disk.names()
     content = disk.read(name)
     header = records.decode_header(content)
-    assert not isinstance(header, records.Bad)
+    assert not isinstance(header, records.DecodeFailure)
     previous = 0
     for size in range(len(content) + 1):
         cut = disk.copy()
@@ -125,9 +125,9 @@ def test_every_flipped_bit_is_refused_or_cuts_only_what_no_mark_covers(segment_b
 def _last_mark(disk: SimDisk, name: str) -> int:
     content = disk.read(name)
     decoded = records.decode_header(content)
-    assert not isinstance(decoded, records.Bad)
+    assert not isinstance(decoded, records.DecodeFailure)
     header, last = decoded
-    seed = records.place_seed(header.journal_id, header.segment)
+    seed = records.checksum_seed(header.journal_id, header.segment)
     at = records.find_mark(content, seed, 0)
     while at is not None:
         last = at

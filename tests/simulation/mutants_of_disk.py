@@ -20,7 +20,7 @@ from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.storage import journal, records, recovery, segments
 from artemis.consensus.storage.disk import FileDisk
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.storage.records import Bad, Record, Start, Vote
+from artemis.consensus.storage.records import DecodeFailure, Record, Start, Vote
 from artemis.consensus.storage.segments import SegmentWriter
 from artemis.consensus.storage.snapshot_store import SnapshotStore
 from artemis.consensus.world import Disk, DiskQueue
@@ -48,13 +48,13 @@ def never_sync(patch: pytest.MonkeyPatch) -> None:
     "D4", "journal.Journal.setCurrentTerm", Seeds(faults("kill"), "had told others of term|after voting for", known=6)
 )
 def do_not_write_votes(patch: pytest.MonkeyPatch) -> None:
-    guarded = Journal._remember
+    guarded = Journal._enqueue
 
     def forgetful(self: Journal, record: Record, low: int) -> None:
         if not isinstance(record, Vote):
             guarded(self, record, low)
 
-    patch.setattr(Journal, "_remember", forgetful)
+    patch.setattr(Journal, "_enqueue", forgetful)
 
 
 @mutant("D3", "recovery.recover", Named(DAMAGE + "what_is_written_after_a_cut_is_all_that_is_read_later"))
@@ -79,12 +79,14 @@ def cut_a_damaged_middle(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("D3", "records.decode", Named("unit/test_records.py::test_no_flipped_bit_and_no_shorter_prefix_decodes"))
 def believe_any_checksum(patch: pytest.MonkeyPatch) -> None:
-    def trusting(data: bytes, seed: int, offset: int) -> tuple[int, bytes, int] | Bad:
+    def trusting(data: bytes, seed: int, offset: int) -> tuple[int, bytes, int] | DecodeFailure:
         if offset + 9 > len(data):
-            return Bad("the file ends inside a record")
+            return DecodeFailure("the file ends inside a record")
         size, kind, _ = records._FRAME.unpack_from(data, offset)
         end = offset + 9 + size
-        return (kind, data[offset + 9 : end], end) if end <= len(data) else Bad("the file ends inside a record")
+        return (
+            (kind, data[offset + 9 : end], end) if end <= len(data) else DecodeFailure("the file ends inside a record")
+        )
 
     patch.setattr(records, "_unframe", trusting)
 
@@ -98,7 +100,7 @@ def believe_any_checksum(patch: pytest.MonkeyPatch) -> None:
     ),
 )
 def trust_what_reads_back_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
-    guarded = segments.write_aside
+    guarded = segments.write_atomically
 
     def cutting(disk: Disk, name: str, data: bytes) -> None:
         if name in disk.names():
@@ -106,7 +108,7 @@ def trust_what_reads_back_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None
         else:
             guarded(disk, name, data)
 
-    patch.setattr(recovery, "write_aside", cutting)
+    patch.setattr(recovery, "write_atomically", cutting)
 
 
 @mutant(
@@ -144,8 +146,8 @@ def delete_segments_before_the_base_is_on_disk(patch: pytest.MonkeyPatch) -> Non
     guarded = SegmentWriter.append
 
     def eager(self: Any, batch: list[Record]) -> Any:
-        self.tracker.follow([record for record in batch if type(record) is not tuple])
-        self.drop_dead_segments()
+        self.state.apply([record for record in batch if type(record) is not tuple])
+        self.drop_obsolete_segments()
         return guarded(self, batch)
 
     patch.setattr(SegmentWriter, "append", eager)
@@ -349,11 +351,11 @@ def tell_what_is_not_on_disk(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P2",
-    "journal._start_above",
+    "journal._next_start",
     Named("unit/test_journal.py::test_starts_on_a_disk_and_on_the_one_that_replaced_it_have_other_numbers"),
 )
 def number_starts_without_chance(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(journal, "_start_above", lambda number, drawn: Start(number + 1))
+    patch.setattr(journal, "_next_start", lambda number, drawn: Start(number + 1))
 
 
 @mutant("I", "core.RaftCore.founding", Named(ADMISSION + "other_settings_do_not_change_the_members"))

@@ -101,8 +101,8 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     for record in [*journal, records.MARK]:
         yield "journal", records.FORMAT_VERSION, type(record).__name__, records.encode([record], 7, 0)
     entries = [(b"\x00abc", index, 2) for index in (4, 5)]
-    sealer = snapshot_file.Sealer(snapshot_file.SnapshotHeader("lab", 5, 2, entries[0], entries[1]))
-    yield "file", snapshot_file.FORMAT_VERSION, "SnapshotHeader", sealer.start
+    framer = snapshot_file.SnapshotFramer(snapshot_file.SnapshotHeader("lab", 5, 2, entries[0], entries[1]))
+    yield "file", snapshot_file.FORMAT_VERSION, "SnapshotHeader", framer.start
     indexes = acknowledged.encode(bytes(16), {"n2": 70_000})
     yield "acknowledged", acknowledged.FORMAT_VERSION, "indexes", indexes
 

@@ -353,8 +353,8 @@ def test_a_shortened_old_segment_is_refused() -> None:
 
 def _seed(disk: SimDisk, name: str) -> int:
     header = records.decode_header(disk.read(name))
-    assert not isinstance(header, records.Bad)
-    return records.place_seed(header[0].journal_id, header[0].segment)
+    assert not isinstance(header, records.DecodeFailure)
+    return records.checksum_seed(header[0].journal_id, header[0].segment)
 
 
 def test_bytes_behind_a_cut_do_not_come_back() -> None:

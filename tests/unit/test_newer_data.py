@@ -83,7 +83,7 @@ def unknown_last_record(directory):
     write_log(directory, NO_OP, entry())
     data = segments(directory)[-1].read_bytes()
     header, _ = records.decode_header(data)
-    record = records._frame(99, b"vote", records.place_seed(header.journal_id, header.segment), len(data))
+    record = records._frame(99, b"vote", records.checksum_seed(header.journal_id, header.segment), len(data))
     segments(directory)[-1].write_bytes(data + record)
 
 

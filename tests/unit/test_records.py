@@ -5,9 +5,19 @@ from __future__ import annotations
 import pytest
 
 from artemis.consensus.storage import records
-from artemis.consensus.storage.records import MARK, Bad, Base, Record, Reset, SegmentHeader, Start, Truncate, Vote
+from artemis.consensus.storage.records import (
+    MARK,
+    Base,
+    DecodeFailure,
+    Record,
+    Reset,
+    SegmentHeader,
+    Start,
+    Truncate,
+    Vote,
+)
 
-SEED = records.place_seed(b"j" * 16, 1)
+SEED = records.checksum_seed(b"j" * 16, 1)
 
 EVERY_KIND: list[Record] = [
     (b"", 1, 0),
@@ -40,11 +50,11 @@ HEADER = SegmentHeader(
 def test_a_record_is_valid_only_at_its_own_place() -> None:
     data = records.encode([(b"command", 1, 1)], SEED, 100)
     assert records.decode(bytes(100) + data, SEED, 100) == ((b"command", 1, 1), 100 + len(data))
-    assert isinstance(records.decode(bytes(101) + data, SEED, 101), Bad)
-    other_segment = records.place_seed(b"j" * 16, 2)
-    other_journal = records.place_seed(b"k" * 16, 1)
+    assert isinstance(records.decode(bytes(101) + data, SEED, 101), DecodeFailure)
+    other_segment = records.checksum_seed(b"j" * 16, 2)
+    other_journal = records.checksum_seed(b"k" * 16, 1)
     for seed in (other_segment, other_journal):
-        assert isinstance(records.decode(bytes(100) + data, seed, 100), Bad)
+        assert isinstance(records.decode(bytes(100) + data, seed, 100), DecodeFailure)
 
 
 @pytest.mark.parametrize("record", EVERY_KIND, ids=repr)
@@ -53,14 +63,14 @@ def test_no_flipped_bit_and_no_shorter_prefix_decodes(record: Record) -> None:
     for bit in range(8 * len(data)):
         flipped = bytearray(data)
         flipped[bit // 8] ^= 1 << bit % 8
-        assert isinstance(records.decode(bytes(flipped), SEED, 0), Bad)
+        assert isinstance(records.decode(bytes(flipped), SEED, 0), DecodeFailure)
     for size in range(len(data)):
-        assert isinstance(records.decode(data[:size], SEED, 0), Bad)
+        assert isinstance(records.decode(data[:size], SEED, 0), DecodeFailure)
 
 
 def test_a_length_beyond_the_limit_is_refused_without_reading_on() -> None:
     decoded = records.decode(b"\xff\xff\xff\xff\x02" + bytes(64), SEED, 0)
-    assert isinstance(decoded, Bad)
+    assert isinstance(decoded, DecodeFailure)
     assert "4294967295" in decoded.reason
 
 
@@ -76,11 +86,11 @@ def test_a_mark_is_found_behind_garbage_but_not_inside_a_command() -> None:
 
 def test_a_header_of_another_format_version_says_so() -> None:
     decoded = records.decode_header(records.encode_header(HEADER, 99))
-    assert isinstance(decoded, Bad)
+    assert isinstance(decoded, DecodeFailure)
     assert "its format is 99" in decoded.reason
 
 
 def test_a_record_is_no_header() -> None:
     decoded = records.decode_header(records.encode([(b"command", 1, 1)], 0, 0))
-    assert isinstance(decoded, Bad)
+    assert isinstance(decoded, DecodeFailure)
     assert "not an Artemis journal" in decoded.reason
