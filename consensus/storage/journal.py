@@ -1,13 +1,14 @@
-"""The Raft log of one node: term, vote and entries, in memory and on disk.
+"""The write-ahead log of one node: term, vote and Raft entries, in memory and on disk.
 
-PySyncObj expects every call to be durable at once. Here a call changes the memory and records what changed.
-``begin_sync`` then writes all records as one batch with one fdatasync, outside the event loop. A message that promises
-something waits until ``synced_lsn`` has reached the ``lsn`` of its promise (``durability``). So a crash loses only what
-no other node was told.
+PySyncObj expects every call to be durable at once. Here a call only changes memory and queues a record. ``begin_sync``
+then writes all queued records with one fdatasync, outside the event loop (group commit). Each record increments the log
+sequence number, ``lsn``. A vote or acknowledgement is held back until ``synced_lsn`` has reached its ``lsn``
+(``durability``), so a crash loses only what no other node has been told.
 
 Limits: the journal stores no commit index, because one that is ahead of the log would let a node commit alone. It does
 not notice that its newest segment was deleted by hand; ``acknowledged`` does. The last batch is confirmed by the next
-one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn end and is cut.
+one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn write and is
+truncated.
 """
 
 from __future__ import annotations
@@ -42,8 +43,11 @@ _START_RANDOM_BITS: Final = 20
 
 
 def _next_start(number: int, random_bytes: bytes) -> Start:
-    """Return an incarnation above ``number`` with a random part. An earlier start whose data was lost must not have had
-    the same incarnation: its outcomes would answer other proposals."""
+    """Return a ``Start`` record with an incarnation above ``number``.
+
+    The random part keeps it distinct from an earlier start whose data was lost. With equal incarnations, that start's
+    outcomes would be taken for those of new proposals.
+    """
     return Start(number + 1 + int.from_bytes(random_bytes[:4], "big"))
 
 
@@ -52,7 +56,7 @@ class Recovery:
     """What ``Journal.open`` found on disk."""
 
     cut_bytes: int
-    """Size of a torn end, which was never acknowledged."""
+    """Size of the torn write that was truncated. It was never acknowledged."""
     segments: int
     created: bool
 
@@ -71,7 +75,9 @@ class Journal:
         self._term = state.term
         self._voted_for = state.voted_for
         self._dropped: list[LogEntry] = []
+        """Compacted entries, kept so that they are freed in small steps (``FREE_ENTRIES_MAX``)."""
         self._pending: list[Record] = []
+        # The lowest log index changed by queued records and by the running sync. Everything below is durable.
         self._pending_low = _NO_INDEX
         self._in_flight_low = _NO_INDEX
         self._queue: DiskQueue | None = None
@@ -80,17 +86,19 @@ class Journal:
         self.incarnation = state.incarnation
         self.journal_id = state.journal_id
         self.founders = dict(state.founders)
-        """The journal id of each member at the founding. Empty until this member is admitted (``admission``)."""
+        """The journal id of each member at bootstrap. Empty until this member is admitted (``admission``)."""
         self.configurations = Configurations()
         for command, index, _term in self._entries:
             if command[:1] == MEMBERS:
                 self.configurations.append(index, command)
         self.recovery = Recovery(recovered.cut_bytes, len(state.segments), recovered.created)
         self.lsn = 0
+        """Log sequence number: how many records this process has queued."""
         self.synced_lsn = 0
+        """The ``lsn`` up to which all records are durable."""
         self.syncing = False
         self.failure: OSError | None = None
-        """Why nothing can be stored now, or None. Only ``repair`` clears it."""
+        """The disk error that prevents further writes, or None. Only ``repair`` clears it."""
 
     @classmethod
     def open(
@@ -107,7 +115,7 @@ class Journal:
         """Lock the directory, recover its data, and store a new incarnation.
 
         Raises ``DataDamaged``, ``InvalidInput`` (data of another node or cluster) or ``OSError`` (used by another
-        process, or the disk fails). The lock is then released.
+        process, or the disk fails). The lock is then released. ``precheck`` may refuse the data before it is changed.
         """
         disk.lock()
         try:
@@ -172,7 +180,7 @@ class Journal:
             return
         dropped = self._entries[:entryTo]
         del self._entries[:entryTo]
-        if len(dropped) < len(self._entries):
+        if len(dropped) < len(self._entries):  # sum up whichever part is shorter
             self.entry_bytes -= _command_bytes(dropped)
         else:
             self.entry_bytes = _command_bytes(self._entries)
@@ -200,7 +208,7 @@ class Journal:
         """Do nothing: the commit index is volatile in Raft, and stock PySyncObj stores wrong ones (hazards D7, H)."""
 
     def getRaftCommitIndex(self) -> int:
-        """The first entry, which is certainly committed."""
+        """Return the index of the first entry, which is certainly committed."""
         return self.first_index or 1
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
@@ -215,15 +223,15 @@ class Journal:
         self._enqueue(Vote(term, votedForNodeId), low=_NO_INDEX)
 
     def getCurrentTerm(self) -> int:
-        """The current term."""
+        """Return the current term."""
         return self._term
 
     def getVotedForNodeId(self) -> str | None:
-        """The vote in the current term, or None."""
+        """Return the candidate that this node voted for in the current term, or None."""
         return self._voted_for
 
     def onOneSecondTimer(self) -> None:
-        """Write a mark after the last batch if nothing happened since the last call."""
+        """Write a mark after the last batch if the journal has been idle since the previous call."""
         del self._dropped[-FREE_ENTRIES_MAX:]
         idle = self._idle and not self._pending and not self.syncing
         self._idle = True
@@ -278,7 +286,7 @@ class Journal:
 
     @property
     def synced_index(self) -> int:
-        """The last entry up to which disk and memory agree, or 0."""
+        """Index of the last entry that is durable, or 0."""
         last, low = self.last_index, min(self._pending_low, self._in_flight_low)
         return last if last < low else max(0, low - 1)
 
@@ -294,7 +302,7 @@ class Journal:
         self._enqueue(start, low=_NO_INDEX)
 
     def admit(self, founders: dict[str, bytes]) -> None:
-        """Store that this member takes part (``admission``)."""
+        """Record that this member is admitted to the cluster, and may vote and acknowledge."""
         self.founders = dict(founders)
         self._enqueue(Admit(tuple(sorted(founders.items()))), low=_NO_INDEX)
 

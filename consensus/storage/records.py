@@ -1,18 +1,19 @@
-"""Records of the journal: their bytes, and how a torn end is told from a damaged middle.
+"""Encoding of journal records, and the rules that tell a torn write from corruption.
 
-A segment file is a row of records, each ``payload bytes (u32) | kind (u8) | CRC32C (u32) | payload``, little-endian.
+A segment file is a sequence of records, each ``payload length (u32) | kind (u8) | CRC32C (u32) | payload``,
+little-endian.
 
-Rule 1: the checksum covers the *place* too (journal, segment, offset in the file). Bytes that are whole but not where
-they were written (a block of an older segment showing up after a power cut, a copy of journal bytes inside some
-command) are not records.
+Rule 1: the checksum also covers the record's position (journal id, segment number, file offset). Intact bytes in the
+wrong place are therefore not a record: a stale block that reappears after a power cut, or journal bytes that a client
+stored inside a command.
 
-Rule 2: a ``Mark`` is written only after a sync of everything in front of it has returned. So bytes that do not decode
-are a torn end exactly if no valid mark stands behind them. If one does, what is damaged was durable, perhaps
-acknowledged, and must not be cut:
+Rule 2: a ``Mark`` is written only after an fsync of everything before it has returned. Undecodable bytes are a torn
+write if, and only if, no valid mark follows them. Otherwise they were durable, may have been acknowledged, and must
+not be truncated:
 
     [entry 7] sync -> acknowledged   [mark] [entry 8] power cut, entry 8 half written
-     ^ one flipped bit here: the mark behind it says "this was on disk": refuse to start
-                                      ^ a flipped bit or half a record here: nobody was told, cut
+     ^ a flipped bit here: the mark proves that it was on disk, so refuse to start
+                                      ^ a flipped bit or half a record here: never acknowledged, so truncate
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage.formats import FIRST_SEGMENT_VERSION, is_known_segment_version
 
 RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Largest payload. A longer length field is damage, known without reading on."""
+"""Largest payload. A larger length field is corrupt, which is known without reading further."""
 
 COMMAND_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Largest command of one entry: a ``Reset`` carries two of them, and a link frame none larger than 8 MiB."""
+"""Largest command of one entry. Two must fit into a ``Reset`` record; peers send none above 8 MiB."""
 
 FORMAT_VERSION: Final = FIRST_SEGMENT_VERSION
 """Version of the record layout. Segments with higher versions have the same layout and newer entries (``formats``)."""
@@ -54,35 +55,35 @@ _crc32c: Callable[[int, bytes], int] = google_crc32c.extend
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """First record of a segment: all that older segments say besides entries, so that they can be deleted."""
+    """First record of a segment. Repeats all state except the entries, so that older segments can be deleted."""
 
     cluster: str
     node_id: str
     journal_id: bytes
     segment: int
     previous_bytes: int
-    """Size of the segment before, all of it synced before this one was made. 0 for the first."""
+    """Size of the previous segment, which was fully synced before this one was created. 0 for the first segment."""
     term: int
     voted_for: str | None
     incarnation: int
     base_index: int
-    """Entries below are dropped. 0: the log is empty and starts with whatever entry comes next."""
+    """Index of the first entry that is not compacted. 0 for an empty log, which may start at any index."""
     next_index: int
-    """The index the next appended entry has; 0 as above."""
+    """Index of the next entry to append. 0 for an empty log."""
     founders: tuple[tuple[str, bytes], ...]
-    """As in ``Admit``; empty: not admitted."""
+    """The ``founders`` of the last ``Admit`` record. Empty until this member is admitted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Truncate:
-    """Entries from ``index`` on are gone."""
+    """Deletes the entries from ``index`` on, which conflict with the leader's log."""
 
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """The current term, and the vote in it."""
+    """Stores Raft's ``currentTerm`` and ``votedFor``."""
 
     term: int
     voted_for: str | None
@@ -90,30 +91,30 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """Entries below ``index`` are gone: a durable snapshot covers them."""
+    """Compacts the log: deletes the entries below ``index``, which a durable snapshot covers."""
 
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """The log is exactly these entries. One record, so that no crash leaves a log of one or none of them."""
+    """Replaces the whole log by these entries. A single record, so that the replacement is atomic in a crash."""
 
     entries: tuple[LogEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The incarnation of a start of this node."""
+    """Stores the incarnation number that identifies one start of this node."""
 
     incarnation: int
 
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """This member takes part: nothing it may have promised earlier was lost with other data.
+    """Records that this member may vote and acknowledge: it has lost no earlier votes or entries.
 
-    ``founders``: the journal id of each member when the cluster was founded, as (node id, journal id).
+    ``founders``: the journal id of each member when the cluster was bootstrapped, as (node id, journal id).
     """
 
     founders: tuple[tuple[str, bytes], ...]
@@ -121,7 +122,7 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Everything in front of this record was on disk before it was written."""
+    """Sync marker: proves that all earlier records were durable before this one was written."""
 
 
 Record = LogEntry | Truncate | Vote | Base | Reset | Start | Admit | Mark
@@ -130,7 +131,7 @@ MARK: Final = Mark()
 
 @dataclass(frozen=True, slots=True)
 class DecodeFailure:
-    """Why the bytes at some offset are no record."""
+    """The reason why the bytes at some offset are not a valid record."""
 
     reason: str
     intact: bool = False
@@ -145,7 +146,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def checksum_seed(journal_id: bytes, segment: int) -> int:
-    """Start value of the checksums in one segment of one journal."""
+    """Return the initial CRC value for the records of one segment of one journal."""
     return _crc32c(0, journal_id + _NUMBER.pack(segment))
 
 
@@ -156,7 +157,7 @@ def encode_header(header: SegmentHeader, version: int = FORMAT_VERSION) -> bytes
 
 
 def decode_header(data: bytes) -> tuple[SegmentHeader, int] | DecodeFailure:
-    """The header at the start of a segment's bytes, and where the records behind it begin."""
+    """Decode the header at the start of a segment. Returns it with the offset of the next record."""
     framed = _unframe(data, 0, 0)
     if isinstance(framed, DecodeFailure):
         return framed
@@ -177,10 +178,10 @@ def version_of(data: bytes) -> int:
 
 
 def encode(records: Iterable[Record], seed: int, offset: int) -> bytes:
-    """The bytes of ``records`` for the place ``offset`` of the segment of ``seed``."""
+    """Encode records that will be written at ``offset`` of the segment with this checksum seed."""
     parts: list[bytes] = []
     for record in records:
-        if type(record) is tuple:  # entries are nearly all of it: no calls, no copies
+        if type(record) is tuple:  # hot path: nearly all records are entries, so avoid calls and copies
             command, index, term = record
             size = 16 + len(command)
             checksum = _crc32c(_crc32c(seed, _ENTRY_POSITION.pack(offset, size, _ENTRY, index, term)), command)
@@ -195,7 +196,7 @@ def encode(records: Iterable[Record], seed: int, offset: int) -> bytes:
 
 
 def decode(data: bytes, seed: int, offset: int) -> tuple[Record, int] | DecodeFailure:
-    """The record at ``offset`` of a segment's bytes and the offset behind it, or why there is none."""
+    """Decode the record at ``offset`` of a segment. Returns it with the offset of the next record."""
     framed = _unframe(data, seed, offset)
     if isinstance(framed, DecodeFailure):
         return framed
@@ -210,7 +211,10 @@ def decode(data: bytes, seed: int, offset: int) -> tuple[Record, int] | DecodeFa
 
 
 def find_mark(data: bytes, seed: int, offset: int) -> int | None:
-    """Where the first valid mark at or behind ``offset`` is, whatever else is there."""
+    """Return the offset of the first valid mark at or after ``offset``, or None.
+
+    Searches bytes instead of following length fields, which cannot be trusted after a corrupt record.
+    """
     at = data.find(_MARK_START, offset)
     while at >= 0:
         if not isinstance(_unframe(data, seed, at), DecodeFailure):

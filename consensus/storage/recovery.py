@@ -1,11 +1,12 @@
-"""Reads the journal's files: at a start (``recover``), and after the disk failed (``rebuild``).
+"""Replays the journal's segments: at start (``recover``), and after a disk failure (``rebuild``).
 
-At a start, a torn end is cut, and any other damage is refused. A power cut may undo the deletion of some old segments
-(1 is back, 2 is gone, 3 exists). So recovery starts after the last gap, and checks that no needed entry is missing.
+At start, a torn write at the end is truncated, and any other corruption is refused. A power cut may undo the deletion
+of some old segments (1 is back, 2 is gone, 3 exists), so replay starts after the last gap and checks that no needed
+entry is missing.
 
-After a failed write or fsync, the newest segment cannot be trusted. The kernel may have dropped pages that can still be
-read, and a second fsync would succeed without them. So all files are read again as at a start, and the newest segment
-is rewritten and synced. Then everything that only memory holds is appended as one batch.
+After a failed write or fsync, the newest segment cannot be trusted. The kernel may have marked pages clean that never
+reached the disk, and a second fsync would succeed without them. So all files are replayed as at start, and the newest
+segment is rewritten and synced. Then everything that exists only in memory is appended as one batch.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ Precheck: TypeAlias = Callable[[Disk, list[LogEntry]], None]
 
 @dataclass(slots=True)
 class RecoveredLog:
-    """The log as the files hold it."""
+    """The result of replaying all segments. ``cut_bytes`` is the size of the torn write that was truncated."""
 
     state: JournalState
     entries: list[LogEntry]
@@ -68,7 +69,10 @@ class RecoveredLog:
 def recover(
     disk: Disk, *, cluster: str, node_id: str, new_journal_id: bytes, precheck: Precheck | None = None
 ) -> RecoveredLog:
-    """Read all segments and cut a torn end. Raises ``DataDamaged``, ``InvalidInput`` or ``OSError``."""
+    """Replay all segments and truncate a torn write.
+
+    Raises ``DataDamaged``, ``InvalidInput`` or ``OSError``.
+    """
     names = disk.names()
     numbers = sorted(int(found[1]) for name in names if (found := _NAME.fullmatch(name)))
     if not numbers:
@@ -85,8 +89,8 @@ def recover(
     if precheck is not None:
         precheck(disk, replay.entries)
     _clean_up(disk, names)
-    # Rewritten, not only cut: after a failed sync the kernel may hold bytes that no later sync writes. A restarted node
-    # would count on them, acknowledge later entries, and lose both in a power cut.
+    # Rewritten, not just truncated: after a failed sync the page cache may hold bytes that no later sync writes. A
+    # restarted node would rely on them, acknowledge later entries, and lose both in a power cut.
     write_atomically(disk, segment_name(run[-1]), replay.newest_bytes)
     for number in numbers[: len(numbers) - len(run)]:
         disk.remove(segment_name(number))
@@ -110,7 +114,7 @@ def _after_last_gap(numbers: list[int]) -> list[int]:
 
 
 def _refuse_snapshot_without_journal(names: list[str]) -> None:
-    """A snapshot without a journal is damage. A lone node would continue from it and lose all later entries."""
+    """Refuse a snapshot without a journal: a single node would continue from it and lose all later entries."""
     for name in names:
         if _SNAPSHOT.fullmatch(name):
             raise DataDamaged(
@@ -129,7 +133,7 @@ class _Replay:
         self.entries: list[LogEntry] = []
         self.cut_bytes = 0
         self.newest_bytes = b""
-        """The newest segment without its torn end."""
+        """The content of the newest segment, without a torn write at its end."""
 
     def segment(self, number: int, cluster: str, node_id: str) -> None:
         name = segment_name(number)
@@ -162,7 +166,7 @@ class _Replay:
         self.newest_bytes = data[: segment.size]
 
     def finish(self) -> None:
-        """Check that no entry is missing after the base."""
+        """Check that the replayed entries reach back to the first one that is not compacted."""
         if self._first != self.state.base_index:
             raise damaged(
                 segment_name(self.state.segments[0].number),
@@ -172,6 +176,7 @@ class _Replay:
 
     def _enter(self, name: str, header: SegmentHeader) -> None:
         before = self.state
+        # The first header supplies the state of the deleted segments. Later ones must match the replayed state.
         if not before.segments:
             self.state = JournalState(
                 cluster=header.cluster,
@@ -231,7 +236,7 @@ class _Replay:
 
 
 def damaged(name: str, offset: int, reason: str) -> DataDamaged:
-    """The error for a damaged file, with advice for the operator."""
+    """Build the error for a corrupt segment, with advice for the operator."""
     return DataDamaged(
         f"{name} at byte {offset}: {reason}. The node does not start on damaged data: acknowledged writes may be "
         f"missing from it. Check the disk and keep a copy of the data directory; then {REPLACE}"
@@ -240,7 +245,7 @@ def damaged(name: str, offset: int, reason: str) -> DataDamaged:
 
 @dataclass(frozen=True, slots=True)
 class RebuildTarget:
-    """The journal in memory, which the disk should hold."""
+    """A copy of the in-memory journal, which ``rebuild`` writes to disk."""
 
     cluster: str
     node_id: str
@@ -275,6 +280,7 @@ def missing_records(state: JournalState, on_disk: list[LogEntry], target: Rebuil
 
 
 def _missing_entries(on_disk: list[LogEntry], wanted: list[LogEntry]) -> list[Record]:
+    # Without an overlap, start over. A ``Reset`` holds at most two entries, which bounds its size.
     if not wanted or not on_disk or wanted[0][1] > on_disk[-1][1] or wanted[0][1] < on_disk[0][1]:
         return [Reset(tuple(wanted[:2])), *wanted[2:]]
     skipped = wanted[0][1] - on_disk[0][1]

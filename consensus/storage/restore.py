@@ -1,5 +1,7 @@
-"""Data directories without a running member: the first one of a member that begins with a backup, and what is left in
-that of a survivor. A restored member is not admitted yet (``admission``)."""
+"""Offline access to a data directory: creating one from a backup, and reading that of a surviving member.
+
+A restored member is not admitted yet: it bootstraps a new cluster with the other restored members.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +18,14 @@ from artemis.errors import DataDamaged, InvalidInput
 from artemis.registry import Registry
 
 OURS: Final = ("journal-", "snapshot-", "acknowledged.")
+"""Name prefixes of the files that hold a member's Raft state."""
 
 
 def restore(disk: Disk, beginning: Beginning, *, node_id: str, cluster: str, rng: Random, wall_ms: int) -> Registry:
-    """Write the state, read it again, and return what was read. Blocks. Consumes ``beginning``.
+    """Write a state into an empty directory, and return it as read back. Blocks. Consumes ``beginning``.
 
-    Raises ``InvalidInput`` if the directory has data, else ``DataDamaged`` or ``OSError``. Then empty the directory. A
-    member that is started nevertheless founds no cluster with the others: its term is not theirs.
+    Raises ``InvalidInput`` if the directory has data, else ``DataDamaged`` or ``OSError``. After a failure, empty the
+    directory. The term is written last, so a half-restored member cannot bootstrap with the others.
     """
     if found := [name for name in disk.names() if name.startswith(OURS)]:
         raise InvalidInput("data_dir", f"must be empty, and has {found[0]}")
@@ -41,9 +44,10 @@ def restore(disk: Disk, beginning: Beginning, *, node_id: str, cluster: str, rng
 
 
 def read_survivor(disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_ms: int) -> Registry:
-    """The state after the last entry in the log, whether it was committed or not: all that was acknowledged is in it.
+    """Return the registry after the last entry in the log, committed or not. Blocks.
 
-    Blocks. Raises ``InvalidInput`` if there is no data or the member runs, else ``DataDamaged`` or ``OSError``.
+    The commit index is not stored, and any entry may have been acknowledged, so all of them are applied.
+    Raises ``InvalidInput`` if there is no data or the member runs, else ``DataDamaged`` or ``OSError``.
     """
     if not any(name.startswith(OURS) for name in disk.names()):
         raise InvalidInput("data_dir", "has no data of a member")
@@ -55,7 +59,7 @@ def read_survivor(disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_m
             registry, index = snapshot.decode(state), header.index
         if journal.first_index > index + 1:
             raise DataDamaged(f"entries {index + 1} to {journal.first_index - 1} are missing")
-        # A log that does not meet the snapshot is older: the process ended before it deleted that.
+        # A log that does not match the snapshot is stale: the process died after installing the snapshot.
         is_contiguous = not index or journal.term_at(index) == header.term
         for command, at, _term in journal[:] if is_contiguous else ():
             if at > index and command[:1] == REGULAR and command[1:]:

@@ -1,7 +1,8 @@
 """The segment files of the journal, and the writer that appends to the newest one.
 
-A segment gets its final name only after its header is synced. So a bad header is damage and never a torn end, like a
-bad record in any segment except the newest (``recovery``). A segment is deleted when the log needs none of its entries.
+A segment gets its final name only after its header is synced. An invalid header is therefore corruption, not a torn
+write, as is an invalid record in any segment but the newest (``recovery``).
+A segment is deleted when the log needs none of its entries.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ TEMPORARY: Final = "journal.tmp"
 
 
 def segment_name(segment: int) -> str:
-    """The file name of a segment."""
+    """Return the file name of a segment. Names sort in the order of their numbers."""
     return f"journal-{segment:012d}.log"
 
 
 @dataclass(slots=True)
 class Segment:
-    """One file. ``size`` is in bytes."""
+    """One segment file of the journal. ``size`` is in bytes."""
 
     number: int
     size: int
@@ -36,7 +37,7 @@ class Segment:
 
 @dataclass(slots=True)
 class JournalState:
-    """The journal's state after some record, without the commands."""
+    """The journal's metadata after some record: everything except the entries themselves."""
 
     cluster: str
     node_id: str
@@ -52,7 +53,7 @@ class JournalState:
     segments: list[Segment] = field(default_factory=list)
 
     def apply(self, batch: Sequence[Record]) -> None:
-        """Update the state with records that follow."""
+        """Update the state with records that were appended to the newest segment."""
         newest = self.segments[-1]
         for record in batch:
             if type(record) is tuple:
@@ -87,14 +88,14 @@ class JournalState:
                 pass  # a mark changes nothing
 
     def obsolete_segments(self) -> int:
-        """How many of the oldest segments can be deleted. Never counts the newest."""
+        """Return how many of the oldest segments can be deleted. The newest one is always kept."""
         count = 0
         while count < len(self.segments) - 1 and self.segments[count].max_index < max(1, self.base_index):
             count += 1
         return count
 
     def header(self, segment: int, previous_bytes: int) -> SegmentHeader:
-        """The header of a segment that starts with this state."""
+        """Return the header for a new segment that starts with this state."""
         return SegmentHeader(
             cluster=self.cluster,
             node_id=self.node_id,
@@ -113,8 +114,8 @@ class JournalState:
 class SegmentWriter:
     """Appends to the newest segment. One thread uses it at a time. After a failed call, every later call fails.
 
-    After a failed fdatasync the kernel may have dropped the bytes although they can still be read. A second one would
-    then succeed without them.
+    After a failed fdatasync, the bytes may still be readable from the page cache without ever reaching the disk. A
+    second fdatasync would then succeed without them.
     """
 
     def __init__(self, disk: Disk, state: JournalState, segment_bytes: int) -> None:
@@ -122,7 +123,7 @@ class SegmentWriter:
         self.state = state
         """The journal's state after the last written record."""
         self.segment_bytes = segment_bytes
-        """Size at which the next segment starts."""
+        """Size in bytes at which the writer rotates to a new segment."""
         self._file: AppendFile = disk.append(segment_name(state.segments[-1].number))
         self._seed = records.checksum_seed(state.journal_id, state.segments[-1].number)
         self._failure: BaseException | None = None
@@ -152,7 +153,7 @@ class SegmentWriter:
                 self._mark_due = False
 
     def drop_obsolete_segments(self) -> None:
-        """Delete segments that the log does not need."""
+        """Delete the segments whose entries are all compacted or truncated."""
         with self._poison_on_error():
             count = self.state.obsolete_segments()
             for segment in self.state.segments[:count]:
@@ -162,7 +163,7 @@ class SegmentWriter:
                 self._disk.sync_directory()
 
     def abandon(self) -> None:
-        """Close the file and ignore errors."""
+        """Close the file after a disk failure, ignoring further errors."""
         with suppress(OSError):
             self._file.close()
 

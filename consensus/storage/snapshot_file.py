@@ -70,7 +70,7 @@ _decoder = msgspec.msgpack.Decoder(_Fields)
 
 
 class SnapshotFramer:
-    """Produces header and trailer while the state is written in pieces."""
+    """Produces the header and the checksum trailer of a snapshot file whose state is written in chunks."""
 
     def __init__(self, header: SnapshotHeader) -> None:
         values = (header.cluster, header.index, header.term, header.previous, header.last)
@@ -85,7 +85,7 @@ class SnapshotFramer:
         self._state_bytes += len(chunk)
 
     def end(self) -> bytes:
-        """The trailer."""
+        """Return the trailer. Call it once, after the last chunk."""
         count = struct.pack("<Q", self._state_bytes)
         self._hash.update(count)
         return count + self._hash.digest() + _END

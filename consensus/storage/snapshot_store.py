@@ -1,7 +1,7 @@
-"""The newest snapshot on disk. A new one is written to a temporary file, synced, and renamed.
+"""Manages the snapshot files of a node. A new snapshot is written to a temporary file, synced, and renamed.
 
-Files are named ``snapshot-<index>-<term>.bin``, and ``snapshot-….tmp`` until they are complete. Only the newest counts.
-Older ones are kept while a reader sends them to a follower. If the newest is damaged, the node does not start
+Files are named ``snapshot-<index>-<term>.bin``, and ``snapshot-….tmp`` until they are complete. Only the newest is
+used. Older ones are kept while a reader sends them to a follower. If the newest is corrupt, the node does not start
 (``DataDamaged``), even if there is an older one: the log between them may be deleted.
 
 Give every call the same ``DiskQueue``, but not the journal's: acknowledgements must not wait for large files.
@@ -162,7 +162,7 @@ class SnapshotStore:
         return SnapshotReader(self, self._disk, header, self.size_bytes)
 
     def reader_released(self, name: str, queue: DiskQueue) -> None:
-        """A reader of ``name`` has finished."""
+        """Unpin the file ``name``, and delete it if it is obsolete and no other reader uses it."""
         self._readers[name] -= 1
         if not self._readers[name]:
             del self._readers[name]
@@ -170,9 +170,9 @@ class SnapshotStore:
                 self._remove(name, queue)
 
     def start_receive(self, index: int, term: int, total: int, queue: DiskQueue) -> SnapshotReceiver:
-        """Start to receive a snapshot of ``total`` bytes. Continue at the receiver's ``next_offset``.
+        """Start or resume receiving a snapshot of ``total`` bytes, at the returned receiver's ``next_offset``.
 
-        It is above 0 if a part of this snapshot has already arrived. Another unfinished one is deleted.
+        A partial transfer of a different snapshot is deleted.
         """
         current = self._receiver
         if current is not None and current.expects(index, term, total):

@@ -1,6 +1,6 @@
 """Writes snapshot files: from the local state (``SnapshotWriter``) or from a leader (``SnapshotReceiver``).
 
-Both run as a chain of small disk jobs. The order of the queue keeps them consistent.
+Writing and receiving each run as a chain of small disk jobs. The queue runs jobs in order, so they need no locks.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from artemis.errors import DataDamaged
 WRITING: Final = "snapshot-write.tmp"
 
 SYNC_BYTES: Final = 8 * 1024 * 1024
-"""An unfinished file is synced each time after so many bytes. On ext4 the journal's fdatasync may wait for dirty pages
-of other files."""
+"""Bytes between two syncs of an unfinished file. On ext4 the journal's fdatasync may wait for dirty pages of other
+files, so they must not pile up."""
 
 Received = tuple[SnapshotHeader, bytes]
 
@@ -72,7 +72,7 @@ class SnapshotWriter:
         self._queue = queue
         self._publish = publish
         self._finished = finished
-        """Gets the size of the file, None if there is a newer snapshot, or the error."""
+        """Called with the size of the file, with None if a newer snapshot arrived meanwhile, or with the error."""
         self._framer = SnapshotFramer(header)
         self._file = _TemporaryFile(disk, WRITING)
         self._size = 0
@@ -141,7 +141,7 @@ class SnapshotReceiver:
         self._file = _TemporaryFile(disk, name)
 
     def expects(self, index: int, term: int, total: int) -> bool:
-        """True if this is the same snapshot and it can continue."""
+        """Return whether this receiver can resume the transfer of the given snapshot."""
         return (self.index, self.term, self.total) == (index, term, total) and not (self.failed or self.finishing)
 
     def receive(self, offset: int, data: bytes, done: Callable[[int | BaseException], None]) -> bool:
@@ -190,7 +190,7 @@ class SnapshotReceiver:
         self.queue.submit(self._file.seal, sealed)
 
     def abandon(self) -> None:
-        """Accept nothing more, and delete the file."""
+        """Cancel the transfer, and delete the partial file."""
         if not self.failed:
             self.failed = True
             self.queue.submit(self._file.discard, _raise_if_failed)

@@ -4,6 +4,7 @@ import random
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -92,7 +93,7 @@ def newer_snapshot_state(directory):
 
 
 def newer_snapshot_members(directory):
-    write_snapshot(directory, state(), members=[[], *[None] * 20])
+    write_snapshot(directory, state(), members=SimpleNamespace(stored_form=lambda: [[], *[None] * 20]))
 
 
 def newer_snapshot_file(directory):
