@@ -115,9 +115,9 @@ class LocalCluster:
             )
         (self.directory / f"{node_id}.pid").write_text(f"{node.process.pid}\n", encoding="utf-8")
 
-    def start_all(self) -> None:
+    def start_all(self, *flags: str) -> None:
         for node_id in self.nodes:
-            self.start(node_id)
+            self.start(node_id, ARTEMIS_NODE, *flags)
 
     def kill(self, node_id: str) -> None:
         """``kill -9``."""

@@ -57,7 +57,7 @@ def main(directory: Path, http_ports: Sequence[int], raft_ports: Sequence[int]) 
         with interruptible():
             cluster.check_ports()
             known = directory.exists()
-            cluster.start_all()
+            cluster.start_all("--check-networks", "127.0.0.0/8,::1")  # health checks may probe this machine only
             cluster.wait_ready(list(cluster.nodes))
             print(f"Three nodes are ready, with {'the data found in' if known else 'new data in'} {directory}/")
             for node in cluster.nodes.values():

@@ -161,6 +161,19 @@ class AccessSettings(Struct, frozen=True, kw_only=True, rename={"mode": "access"
     anonymous_register: Annotated[IpNetworks, "Clients that may also register instances without a token."] = ()
 
 
+class CheckSettings(Struct, frozen=True, kw_only=True, rename="check_{}".format):
+    """The probes of health checks."""
+
+    networks: Annotated[
+        IpNetworks,
+        "Networks that health checks may probe; the same on every member. Without it, nothing is probed, and HTTP, TCP"
+        " and gRPC checks are refused. Loopback must be listed separately.",
+    ] = ()
+    ca_file: Annotated[
+        File | None, "CAs that sign the certificates of checked instances. Without it, those of the system."
+    ] = None
+
+
 class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format):
     """The audit log."""
 
@@ -277,6 +290,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
 
     push: PushSettings = PushSettings()
     access: AccessSettings = AccessSettings()
+    checks: CheckSettings = CheckSettings()
 
 
 class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):

@@ -26,6 +26,7 @@ GROUPS = {
     "default_ttl_ms": "Leases",
     "push_session_ms": "Push",
     "access": "Access",
+    "check_networks": "Health checks",
     "tls_cert_file": "TLS",
     "protection": "Protection",
     "quota_instances": "Quota",
@@ -38,7 +39,7 @@ GROUPS = {
 }
 """Headings of ``--help`` and of the manual, by the first setting below each."""
 
-LIVE_GROUPS = ("Access", "Protection", "Quota", "Operation log", "Logs")
+LIVE_GROUPS = ("Access", "Health checks", "Protection", "Quota", "Operation log", "Logs")
 LIVE = (
     *("secret_file", "insecure", "advertise", "allowed_origins", "allowed_hosts"),
     *("tls_members", "tls_client_certificates"),

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target, address_of
+from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target
+from artemis.api.service.endpoints import PORT_MAX, address_of
 from artemis.api.service.text import whole_number
-from artemis.api.service.validation import PORT_MAX
 from artemis.model import Member
 
 _META = "__meta_artemis_"

@@ -13,12 +13,12 @@ from msgspec import Meta, Struct
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.auth import Authorizer, Principal
+from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.placement import Placement
 from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.model import Instance
 from artemis.outcomes import Conflict
 
-PORT_MAX = 65_535
 INT32_MIN = -(2**31)
 INT32_MAX = 2**31 - 1
 INT64_MAX = 2**63 - 1

@@ -65,6 +65,8 @@ LAYERS = {
         "leases catalog",
         "management",
         "changes outcomes",
+        "health",
+        "health.definitions",
         "model",
         "auth errors fields lower_case",
     ),

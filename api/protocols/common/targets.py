@@ -7,20 +7,17 @@ checked here, and an instance that a view cannot show is left out of that view.
 from __future__ import annotations
 
 import logging
-import re
 from collections import Counter
 from collections.abc import Iterable, Set
-from contextlib import suppress
-from ipaddress import IPv6Address, ip_address
-from socket import AF_INET, inet_pton
 from sys import getsizeof
 from typing import Literal
 
 import msgspec
 
 from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.endpoints import Scheme, address_of, endpoint_of
 from artemis.api.service.text import is_blank, shown, whole_number
-from artemis.api.service.validation import EUREKA_FIELDS, PORT_MAX
+from artemis.api.service.validation import EUREKA_FIELDS
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available, key_of
 
 logger = logging.getLogger(__name__)
@@ -36,18 +33,10 @@ HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
 UP, PULLED_OUT = "up", "pulled-out"
 """Status of an instance that takes requests, and of one that an operator took out of traffic."""
 
-Scheme = Literal["http", "https"]
 Reason = Literal["no-host", "no-port", "host-name"]
 """Why a view leaves an instance out: it has no usable host or port, or its host is a name where an IP address is
 needed."""
 NO_PORT: frozenset[Reason] = frozenset(("no-port",))
-
-_URL = re.compile(
-    r"([a-z][a-z0-9+.-]*)://(?:[^/?#]*@)?(?:\[([^]/?#]*)\]|([^]\[:/?#]*))(?::([0-9]{0,5}))?(?:[/?#].*)?", re.I | re.S
-)
-_LABEL = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
-_NAME = re.compile(rf"(?=.{{1,253}}\Z)(?:{_LABEL}\.)*(?![0-9]+\Z){_LABEL}", re.I)
-"""A host name. One that ends in a number would be read as a broken IPv4 address."""
 
 
 class Target(msgspec.Struct, frozen=True, gc=False):
@@ -102,11 +91,6 @@ JSON_LINE = b"%b" + SEPARATOR
 """One element of a JSON list. A fragment of an answer has such a line for each instance."""
 
 
-def address_of(host: str, port: int) -> str:
-    """``host:port``, with IPv6 in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def metadata_of(instance: Instance) -> dict[str, str]:
     """As ``Target.metadata``."""
     entries = (instance.metadata or {}).items()
@@ -121,36 +105,10 @@ def tags_of(instance: Instance) -> list[str]:
 
 
 def target_of(record: Record, *, is_out: bool = False) -> Target | None:
-    """The target for an instance; None if it has no usable host.
-
-    The host is ``ip``, else that of ``url``. The port is ``port``, else that of ``url``, else that of its scheme.
-    """
+    """The target for an instance; None if it has no usable host."""
     instance = record.instance
-    url = _URL.fullmatch(instance.url or "")
-    scheme, bracketed, named, url_port = url.groups() if url else (None, None, None, None)
-    host = _host(instance.ip) or _host(bracketed or named)
-    if host is None:
-        return None
-    known: dict[str, Scheme] = {"http": "http", "https": "https"}
-    spoken = known.get(canonical(scheme)) or known.get(canonical(instance.protocol), "http")
-    port = instance.port
-    if port <= 0:
-        port = int(url_port) if url_port else {"http": 80, "https": 443}.get(canonical(scheme), 0)
-    return Target(record, instance, *host, port if port <= PORT_MAX else 0, spoken, is_out)
-
-
-def _host(text: str | None) -> tuple[str, bool] | None:
-    """The host, and whether it is a name. None if it is neither a name nor an address."""
-    text = (text or "").strip()
-    with suppress(OSError, ValueError):
-        inet_pton(AF_INET, text)
-        return text, False  # much faster than the rest, and the usual case
-    try:
-        address = ip_address(text)
-    except ValueError:
-        return (text, True) if _NAME.fullmatch(text) else None
-    # The zone of an IPv6 address means something on one machine only.
-    return None if isinstance(address, IPv6Address) and address.scope_id else (str(address), False)
+    endpoint = endpoint_of(instance)
+    return None if endpoint is None else Target(record, instance, *endpoint, is_out)
 
 
 class LeftOut:

@@ -24,8 +24,8 @@ from artemis.api.protocols.common.targets import CONSUL_FIELDS, UP
 from artemis.api.protocols.common.writing import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.consul.catalog import seconds_of
 from artemis.api.protocols.consul.ids import Ids
+from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.text import is_blank, shown
-from artemis.api.service.validation import PORT_MAX
 from artemis.model import Instance, Record, canonical
 
 MAINTENANCE = "consul-maintenance"

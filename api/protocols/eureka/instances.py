@@ -12,9 +12,10 @@ import msgspec
 from msgspec import Struct, field
 
 from artemis.api.http.errors import bad_request
-from artemis.api.protocols.common.targets import PULLED_OUT, UP, Target, address_of
+from artemis.api.protocols.common.targets import PULLED_OUT, UP, Target
+from artemis.api.service.endpoints import PORT_MAX, address_of
 from artemis.api.service.text import is_blank, shown
-from artemis.api.service.validation import EUREKA_FIELDS, PORT_MAX
+from artemis.api.service.validation import EUREKA_FIELDS
 from artemis.model import Instance, canonical
 
 OUT_OF_SERVICE = "OUT_OF_SERVICE"

@@ -20,7 +20,8 @@ import orjson
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
 from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
-from artemis.api.service.validation import PORT_MAX, Failure, InstanceRef, InstanceSpec
+from artemis.api.service.endpoints import PORT_MAX
+from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
 from artemis.management.routes import Route, Routes
 from artemis.model import Change, Instance, Record, is_available
 

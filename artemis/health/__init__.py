@@ -1,0 +1,1 @@
+"""Health checks: their definitions and their replicated state."""
