@@ -15,7 +15,6 @@ from msgspec import Meta, Struct
 
 from artemis.api.config.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
 from artemis.api.config.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
-from artemis.api.service.limits import BYTES_MAX
 from artemis.commands import Quota
 from artemis.consensus.settings import Timing
 from artemis.consensus.tls.certificates import ClientCertificates
@@ -29,6 +28,7 @@ DAY_MS = 86_400_000
 _TIMING = Timing()
 
 Consistency = Literal["linearizable", "session", "stale"]
+HELD_BYTES_MAX = 256 * 1024 * 1024
 CONSISTENCIES: tuple[Consistency, ...] = ("linearizable", "session", "stale")
 
 Milliseconds = Annotated[int, Meta(ge=1, le=DAY_MS)]
@@ -259,7 +259,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         Bytes,
         "Memory for what clients leave unfinished: incomplete and waiting requests, responses they do not read, and the"
         " services they watch. Beyond it, requests get 503, and the oldest unread responses are dropped.",
-    ] = BYTES_MAX
+    ] = HELD_BYTES_MAX
     client_percent_max: Annotated[
         int,
         Meta(ge=1, le=100),

@@ -22,7 +22,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.errors import not_found
 from artemis.api.http.middleware import NormalizePathMiddleware, OriginMiddleware, ProbePortMiddleware, normalized_path
-from artemis.api.http.origins import OriginPolicy, may_be_browser
+from artemis.api.http.origins import BROWSER_HEADERS, OriginPolicy
 from artemis.api.http.routing import ApiRoute, ProtectedRoute, SocketRoute, route_tree, walk
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.service.limits import LimitReached, ResourceLimits
@@ -70,19 +70,20 @@ class Application(Starlette):
         sockets.open |= {route.operation: 0 for route in self._socket_routes.values()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        route = self._fast_routes.get(scope["path"]) if scope["type"] == "http" else None
-        if (
-            route is not None
-            and scope["method"] in route.methods
-            and b"%" not in scope.get("raw_path", b"")
-            and not may_be_browser(scope["headers"])
-            and (self._probe_port is None or scope["server"][1] != self._probe_port)
-        ):
-            await self._dispatcher.serve(route, scope, receive, send)
-        elif scope["type"] == "lifespan":
+        if scope["type"] == "lifespan":
             await self.router(scope, receive, send)  # our middleware handles only requests and WebSockets
-        else:
-            await super().__call__(scope, receive, send)
+            return
+        route = self._fast_routes.get(scope["path"])
+        if route is not None and scope.get("method") in route.methods:
+            request = route.new_request(scope, receive, self.resources)
+            if (
+                BROWSER_HEADERS.isdisjoint(request.raw_headers)
+                and b"%" not in scope.get("raw_path", b"")
+                and (self._probe_port is None or scope["server"][1] != self._probe_port)
+            ):
+                await self._dispatcher.serve(route, request, send)
+                return
+        await super().__call__(scope, receive, send)
 
     async def _not_found(self, scope: Scope, _receive: Receive, _send: Send) -> NoReturn:
         path = scope["path"]

@@ -1,7 +1,7 @@
 """The steps around every API handler: permission, rate limit, errors, compression, metrics and audit.
 
 They are one function and not a stack of middleware, because each depends on the matched route, and because the fast
-path runs them too. Starlette's ``GZipMiddleware`` would compress a 30 MB body in one step and cache nothing.
+path runs them too.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from http import HTTPStatus
 from time import perf_counter
 
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect, HTTPConnection
+from starlette.requests import ClientDisconnect, HTTPConnection, empty_receive
 from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from starlette.types import Scope, Send
 
 from artemis.api.http.auth import authorize
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
@@ -52,14 +52,19 @@ class Dispatcher:
         self._headers = ResponseHeaders(node)
         self._compressor = Compressor()
 
-    async def serve(self, route: ApiRoute, scope: Scope, receive: Receive, send: Send) -> None:
+    async def serve(self, route: ApiRoute, request: ApiRequest, send: Send) -> None:
         """Serve one request. An unexpected exception gets HTTP 500 and is raised again, so that the server logs it."""
-        started = perf_counter()
-        audit = self._audit if route.audited else None
-        request: ApiRequest | None = None
+        started, scope = perf_counter(), request.scope
+        audit: AuditLog | None = None
         outcome, revision, headers = INTERNAL_ERROR, None, UNKNOWN
         try:
-            request = self._admit(route, scope, receive)
+            self.authorize(scope, route.permission)
+            if scope["method"] not in route.methods:
+                raise _method_not_allowed(route, scope["method"])
+            if scope["method"] == "HEAD":
+                request.scope = {**scope, "method": "GET"}  # the server omits the body: its own scope still says HEAD
+            if route.audited:
+                audit = self._audit
             if route.json_only:
                 request.check_accept()
             if audit is not None:
@@ -81,37 +86,27 @@ class Dispatcher:
                 response.body, response.rest = await self._compressor.compressed(response.body, *response.rest), ()
                 response.raw_headers += GZIP_HEADERS
             self._headers.add_to(response)
-            await response(scope, receive, send)
+            await response(scope, empty_receive, send)
         except (HTTPException, LimitReached) as exc:
             # No variable may outlive this block with the exception: its traceback refers to this frame and the request
             # body, a reference cycle of megabytes until the next full garbage collection.
-            strict = route.dialects.unhinted.strict
-            failure = self._error_response(scope, exc, NOT_APPLIED if route.is_write else [], strict=strict)
+            if isinstance(exc, ValidationError):
+                exc.status_code = route.validation_status
+            failure = self._error_response(scope, exc, NOT_APPLIED if route.is_write else [])
             outcome, headers = f"http-{failure.status_code}", NOT_APPLIED + failure.raw_headers
-            await failure(scope, receive, send)
+            await failure(scope, empty_receive, send)
         except ClientDisconnect:
             outcome = "client-gone"
         except Exception:
             if outcome == INTERNAL_ERROR:
                 unexpected = HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the log of the node")
-                await self._error_response(scope, unexpected, UNKNOWN if route.is_write else [])(scope, receive, send)
+                failure = self._error_response(scope, unexpected, UNKNOWN if route.is_write else [])
+                await failure(scope, empty_receive, send)
             raise
         finally:
             self._observe(route.operation, outcome, perf_counter() - started)
-            if audit is not None and request is not None:
+            if audit is not None:
                 audit.write(route.operation, outcome, _audit_record(request, revision, headers))
-
-    def _admit(self, route: ApiRoute, scope: Scope, receive: Receive) -> ApiRequest:
-        """Check the permission, then the method. Raises ``HTTPException``."""
-        self.authorize(scope, route.permission)
-        method = scope["method"]
-        if method not in route.methods:
-            allowed = ", ".join((*sorted(route.path_methods), "OPTIONS"))
-            text = f"method: must be one of {allowed}, not {method}"
-            raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"allow": allowed})
-        if method == "HEAD":
-            scope = {**scope, "method": "GET"}  # the server omits the body, because its own scope still says HEAD
-        return ApiRequest(scope, receive, route.dialects, self._resources)
 
     async def handle_error(self, connection: HTTPConnection, exc: Exception) -> Response:
         """Starlette's exception handler for errors outside an ``ApiRoute``, including rejected WebSocket handshakes."""
@@ -119,19 +114,21 @@ class Dispatcher:
         is_http = connection.scope["type"] == "http"
         return self._error_response(connection.scope, exc, NOT_APPLIED if is_http else [(b"connection", b"close")])
 
-    def _error_response(
-        self, scope: Scope, error: HTTPException | LimitReached, headers: Headers, *, strict: bool = False
-    ) -> Response:
-        """``headers`` are added unless the error has its own. ``strict``: the client expects 422 for invalid JSON."""
+    def _error_response(self, scope: Scope, error: HTTPException | LimitReached, headers: Headers) -> Response:
+        """``headers`` are added unless the error has its own."""
         if isinstance(error, LimitReached):
             error = HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, error.message)
-        elif strict and isinstance(error, ValidationError):
-            error = HTTPException(HTTPStatus.UNPROCESSABLE_ENTITY, error.detail)
         body = error_body(error, scope["path"], self._now_ms())
         own = {name.encode(): value.encode() for name, value in (error.headers or {}).items()}
         response = Response(body, int(error.status_code))
         response.raw_headers = [*self._headers.for_error(body), *own.items(), *(h for h in headers if h[0] not in own)]
         return response
+
+
+def _method_not_allowed(route: ApiRoute, method: str) -> HTTPException:
+    allowed = ", ".join((*sorted(route.path_methods), "OPTIONS"))
+    text = f"method: must be one of {allowed}, not {method}"
+    return HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"allow": allowed})
 
 
 def _check_audit(audit: AuditLog) -> None:

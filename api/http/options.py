@@ -1,10 +1,10 @@
-"""Options of a request: consistency, time budget, request id, conditions.
+"""Request options: consistency, timeout, request id and conditions.
 
 Each is a header ``x-artemis-…`` or a query parameter (``consistency``, ``min-revision``, ``max-stale-ms``,
 ``timeout-ms``, ``request-id``, ``instance-revisions``; in any case, with ``-``, ``_`` or nothing between the words).
 The header wins. ``If-Match`` and ``If-None-Match`` are headers only.
 
-An invalid or repeated option is HTTP 400: an option that is silently misread is a broken promise. There is one gap, for
+An invalid or repeated option is HTTP 400: misreading one silently would break a guarantee. There is one gap, for
 speed: a repeated ``x-artemis-consistency`` is not noticed if it is the only option.
 """
 
@@ -66,7 +66,7 @@ def call_context(request: ApiRequest, options: WriteOptions) -> CallContext:
 
 
 class OptionReader:
-    """Reads options within the limits of one node's settings."""
+    """Parses the options of requests, with the defaults and limits of one node's settings."""
 
     def __init__(self, settings: HttpSettings) -> None:
         self._timeout_ms_max = settings.request_timeout_ms_max
@@ -81,10 +81,14 @@ class OptionReader:
     def read(
         self, request: ApiRequest, *, names_revision: bool = False, default: Consistency | None = None
     ) -> ReadOptions:
-        """The options of a read. ``names_revision``: the request itself names the revision that the client has seen.
-        ``default``: the level of a request that names none, instead of that in the settings."""
+        """Parse the options of a read. Raises ``HTTPException`` (400).
+
+        ``names_revision``: the request itself carries the last revision that the client has seen.
+        ``default``: overrides the setting ``reads_default``.
+        """
         unnamed = self._read_default if default is None else self._by_level[default.encode()]
         headers = request.raw_headers
+        # Most reads have no option, or only a consistency level. Their results are prebuilt.
         if not request.scope["query_string"] and not (
             MIN_REVISION in headers or MAX_STALE_MS in headers or TIMEOUT_MS in headers or INSTANCE_REVISIONS in headers
         ):
@@ -98,7 +102,7 @@ class OptionReader:
         consistency = self._consistency(given, unnamed.consistency)
         min_revision = _integer(given, MIN_REVISION, 0, INT64_MAX)
         if min_revision is None and consistency == "session" and CONSISTENCY in given and not names_revision:
-            # Without a revision the answer could have any age. Only the client knows which one it has seen.
+            # Without a revision the response could have any age. Only the client knows which one it has seen.
             raise bad_request(f"{MIN_REVISION.decode()}: is required with session: the last revision seen, or 0")
         return ReadOptions(
             consistency,
@@ -110,7 +114,7 @@ class OptionReader:
         )
 
     def write(self, request: ApiRequest) -> WriteOptions:
-        """The options of a write. Raises ``HTTPException`` (400)."""
+        """Parse the options of a write. Raises ``HTTPException`` (400)."""
         headers = request.raw_headers
         if not request.scope["query_string"] and not (
             REQUEST_ID in headers or TIMEOUT_MS in headers or IF_MATCH in headers or IF_NONE_MATCH in headers
@@ -135,7 +139,7 @@ class OptionReader:
 
 
 def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> dict[str, str]:
-    """The query by parameter name. Only ``services`` may be repeated. Raises ``HTTPException``."""
+    """Map the query to the known ``names``. Only ``services`` may be repeated. Raises ``HTTPException``."""
     known = {name.replace("-", ""): name for name in names}
     given: dict[str, str] = {}
     for sent, value in query:
@@ -149,7 +153,7 @@ def read_parameters(query: Iterable[tuple[str, str]], names: Iterable[str]) -> d
 
 
 def read_number(given: Mapping[str, str], name: str, default: int, allowed: range, unit: str = "") -> int:
-    """One of the parameters that ``read_parameters`` returns. Raises ``HTTPException``."""
+    """Parse an integer from the result of ``read_parameters``. Raises ``HTTPException``."""
     text = given.get(name)
     value = default if text is None else whole_number(text)
     if value is None or (text is not None and value not in allowed):
@@ -158,12 +162,12 @@ def read_number(given: Mapping[str, str], name: str, default: int, allowed: rang
 
 
 def option_named(parameter: str) -> bytes | None:
-    """The header that a query parameter stands for; None if it is no option."""
+    """The header that a query parameter stands for; None if it is not an option."""
     return _QUERY_NAMES.get(parameter.lower().replace("-", "").replace("_", "").removeprefix("xartemis"))
 
 
 def _given(request: ApiRequest) -> dict[bytes, str]:
-    """The options by the names of their headers."""
+    """All options in the request, from the query and the headers, by header name."""
     query = request.query if request.scope["query_string"] else ()
     in_query = [(header, value) for name, value in query if (header := option_named(name)) is not None]
     in_head = [(name, value.decode("latin-1")) for name, value in request.scope["headers"] if name in OPTION_HEADERS]

@@ -1,17 +1,17 @@
-"""Which web pages may use the API, over HTTP and over WebSockets.
+"""The origin policy: which web pages may use the API, over HTTP and over WebSockets.
 
-A browser sends requests for any page that a person opens, also to addresses that only this person's machine reaches.
-Two rules keep foreign pages out:
+A browser sends requests on behalf of any page that its user opens, even to addresses that only the user's machine can
+reach. Two rules keep foreign pages out:
 
 *Origin.* A page of another origin needs an entry in ``allowed_origins``.
 
-*Host.* After a DNS change, the name of a foreign page may lead to this node (DNS rebinding). The page then counts as
-one of the node's own. Only the ``Host`` header tells, so the name must be known. Names that nobody outside can own are
-always allowed: IP addresses, names without a dot, and ``localhost``.
+*Host.* After a DNS change, the name of a foreign page may resolve to this node (DNS rebinding), so that the browser
+treats the page as same-origin. Only the ``Host`` header reveals this, so it must be a known name. Names that no
+outsider can own are always allowed: IP addresses, names without a dot, and ``localhost``.
 
-Other clients are not checked. They are told apart by headers that a page can neither remove nor imitate. Browsers send
-``Origin`` with POST and with requests to other origins, and ``Sec-Fetch-Site`` over HTTPS. Over plain HTTP a GET to the
-own origin has neither, but ``Accept-Language``. Node.js sends that too, but together with ``Sec-Fetch-Mode``.
+Other clients are not checked. Browsers are recognized by headers that a page can neither remove nor forge. They send
+``Origin`` with POST and with cross-origin requests, and ``Sec-Fetch-Site`` over HTTPS. A same-origin GET over plain
+HTTP has neither, but has ``Accept-Language``. Node.js sends that too, but together with ``Sec-Fetch-Mode``.
 """
 
 from __future__ import annotations
@@ -27,13 +27,9 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http.responses import Headers
 from artemis.api.service.text import shown
 
-_BROWSER_HEADERS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
+BROWSER_HEADERS = frozenset((b"origin", b"sec-fetch-site", b"accept-language"))
+"""The policy allows every request that has none of these headers."""
 ANY = "*"
-
-
-def may_be_browser(headers: Headers) -> bool:
-    """Whether a request has any header that browsers send. If not, the ``OriginPolicy`` allows it."""
-    return not _BROWSER_HEADERS.isdisjoint(dict(headers))
 
 
 class OriginPolicy:
@@ -45,7 +41,7 @@ class OriginPolicy:
         self.use(settings)
 
     def use(self, settings: HttpSettings) -> None:
-        """Decide by these settings from now on."""
+        """Apply reloaded settings."""
         self._origins = frozenset(origin.lower() for origin in settings.allowed_origins)
         self._hosts = frozenset(host.lower() for host in settings.allowed_hosts)
 
@@ -54,9 +50,9 @@ class OriginPolicy:
 
         Raises ``HTTPException``: 421 for an unknown host, 403 for a foreign origin.
         """
-        if not may_be_browser(headers):
-            return []
         given = dict(headers)
+        if BROWSER_HEADERS.isdisjoint(given):
+            return []
         origin = given.get(b"origin")
         if origin is None and b"sec-fetch-site" not in given and b"sec-fetch-mode" in given:
             return []
@@ -95,7 +91,7 @@ def _host_of(url: str) -> str | None:
 
 
 def _is_private(name: str) -> bool:
-    """Whether nobody can let this name lead elsewhere."""
+    """Whether no outsider can control what this name resolves to."""
     if "." not in name and ":" not in name:
         return True
     if name.endswith(".localhost"):

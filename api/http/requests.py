@@ -1,4 +1,4 @@
-"""One HTTP request: its headers, query and bounded body."""
+"""API requests: their headers, and bounded reading of their query and body."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from artemis.api.http.auth import PRINCIPAL
 from artemis.api.http.cache import cached_header_test
 from artemis.api.http.errors import bad_request, too_large
 from artemis.api.http.json_bounds import VALUES_PER_ITEM, BoundedJson, bounded
-from artemis.api.protocols.artemis.dialects import Spoken
 from artemis.api.service.auth import Principal
 from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.text import shown
@@ -40,28 +39,27 @@ OPTION_HEADERS = (
     IF_NONE_MATCH,
 )
 
+_JSON = b"application/json"
 _QUERY_FIELDS_MAX = 64
 
 _GZIP = zlib.MAX_WBITS | 16
 _ZLIB = zlib.MAX_WBITS
 _RAW_DEFLATE = -zlib.MAX_WBITS
 _GZIP_MEMBERS_MAX = 16
-_INFLATED_AT_ONCE = 128 * 1024
-"""Bytes of each part but the last one."""
+_INFLATE_SLICE_BYTES = 128 * 1024
+"""Bytes that are decompressed in one event-loop iteration."""
 
 
 class ApiRequest(Request):
-    """A Starlette request with bounded ways to read its query and body, and the dialect of its response."""
+    """A Starlette request whose query and body are read within limits. Starlette's ``body`` would not decompress it,
+    nor count its memory."""
 
     _query: list[tuple[str, str]] | None = None
     audit_fields: Callable[[], Mapping[str, object]] = dict
     """Set by a handler to describe its change. Called only if there is an audit log."""
 
-    def __init__(self, scope: Scope, receive: Receive, dialects: Spoken, resources: ResourceLimits) -> None:
+    def __init__(self, scope: Scope, receive: Receive, resources: ResourceLimits) -> None:
         super().__init__(scope, receive)
-        self.dialects = dialects
-        self.dialect = dialects.unhinted
-        """The dialect of the response. It changes once the spelling of the request is known."""
         self.raw_headers: dict[bytes, bytes] = dict(scope["headers"])
         """Last value of each header. ``headers`` scans the list and raises for each miss: too slow for lookups."""
         self._resources = resources
@@ -73,7 +71,7 @@ class ApiRequest(Request):
 
     @property
     def query(self) -> list[tuple[str, str]]:
-        """Names and values in order. Raises ``HTTPException`` (400) for too many parameters."""
+        """The query parameters in order. Raises ``HTTPException`` (400) for too many parameters."""
         if self._query is None:
             self._query = query_of(self.scope)
         return self._query
@@ -90,9 +88,9 @@ class ApiRequest(Request):
         return self.scope.get(PRINCIPAL)
 
     def check_accept(self) -> None:
-        """Raise ``HTTPException`` (406) if the client does not take JSON."""
+        """Raise ``HTTPException`` (406) if the client does not accept JSON."""
         accept = self.raw_headers.get(b"accept")
-        if accept is not None and not _accepts_json(accept):
+        if accept is not None and accept != _JSON and not _accepts_json(accept):
             raise HTTPException(
                 HTTPStatus.NOT_ACCEPTABLE,
                 f"Accept: must include application/json, not {shown(accept.decode('latin-1'))}",
@@ -100,7 +98,7 @@ class ApiRequest(Request):
 
     @property
     def is_xml(self) -> bool:
-        """Whether the client calls its body XML."""
+        """Whether ``Content-Type`` declares the body as XML."""
         media_type = self.raw_headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
         return media_type in (b"application/xml", b"text/xml")
 
@@ -113,7 +111,7 @@ class ApiRequest(Request):
         ``values_per_item``: JSON values that each element has room for.
         """
         content_type = self.raw_headers.get(b"content-type", b"")
-        if not _is_json(content_type):
+        if content_type != _JSON and not _is_json(content_type):
             raise HTTPException(
                 HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                 f"Content-Type: must be application/json, not {shown(content_type.decode('latin-1'))}",
@@ -135,18 +133,18 @@ class ApiRequest(Request):
         # A number with more than 18 digits is too large, and slow to convert.
         if declared is not None and declared.isdigit() and (len(declared) > 18 or int(declared) > bytes_max):
             raise _too_large(bytes_max)
-        message = await self.receive()
+        message = await self._receive()
         if message["type"] == "http.disconnect":
             raise ClientDisconnect
         data: bytes = message.get("body", b"")
         if message.get("more_body", False):
-            data = await self._joined(data, bytes_max)
+            data = await self._read_remaining(data, bytes_max)
         if len(data) > bytes_max:
             raise _too_large(bytes_max)
-        return data if inflate is None else await self._inflated(inflate(data), bytes_max)
+        return data if inflate is None else await self._join_slices(inflate(data), bytes_max)
 
-    async def _joined(self, data: bytes, bytes_max: int) -> bytes:
-        """``data`` and the following parts. Stops reading beyond ``bytes_max``."""
+    async def _read_remaining(self, data: bytes, bytes_max: int) -> bytes:
+        """Return ``data`` with the remaining parts of the body, counting their memory while they arrive."""
         memory, client = self._resources.memory, self._resources.client_of(self.scope)
         parts: list[bytes] = []
         size = 0
@@ -160,7 +158,7 @@ class ApiRequest(Request):
                     raise _too_large(bytes_max)
                 if not more:
                     return b"".join(parts)
-                message = await self.receive()
+                message = await self._receive()
                 if message["type"] == "http.disconnect":
                     raise ClientDisconnect
                 data = message.get("body", b"")
@@ -168,8 +166,8 @@ class ApiRequest(Request):
         finally:
             memory.release(client, size)
 
-    async def _inflated(self, parts: Iterator[bytes], bytes_max: int) -> bytes:
-        """``parts`` together. Other work gets its turn between them."""
+    async def _join_slices(self, parts: Iterator[bytes], bytes_max: int) -> bytes:
+        """Join the decompressed ``parts``, yielding to the event loop between them."""
         memory, client = self._resources.memory, self._resources.client_of(self.scope)
         found: list[bytes] = []
         size = 0
@@ -180,7 +178,7 @@ class ApiRequest(Request):
                 if size > bytes_max:
                     raise _too_large(bytes_max)
                 found.append(part)
-                if len(part) == _INFLATED_AT_ONCE:
+                if len(part) == _INFLATE_SLICE_BYTES:
                     await asyncio.sleep(0)
             return found[0] if len(found) == 1 else b"".join(found)
         finally:
@@ -188,7 +186,7 @@ class ApiRequest(Request):
 
 
 def query_of(scope: Scope) -> list[tuple[str, str]]:
-    """As ``ApiRequest.query``, also for a WebSocket."""
+    """Parse the query of a request or a WebSocket. Raises ``HTTPException`` (400) for too many parameters."""
     raw: bytes = scope["query_string"]
     try:
         return parse_qsl(raw.decode("latin-1"), keep_blank_values=True, max_num_fields=_QUERY_FIELDS_MAX)
@@ -198,7 +196,7 @@ def query_of(scope: Scope) -> list[tuple[str, str]]:
 
 def _too_large(bytes_max: int) -> HTTPException:
     # The server reads and drops the rest. Closing with unread bytes would reset the connection, and many clients would
-    # never see this answer.
+    # never see this response.
     return too_large(f"body: must have at most {bytes_max} bytes, both as sent and decompressed")
 
 
@@ -233,7 +231,7 @@ def _gunzip(data: bytes) -> Iterator[bytes]:
 
 
 def _undeflate(data: bytes) -> Iterator[bytes]:
-    """Decompress deflate. RFC 9110 means the zlib format, but some clients send raw deflate. The zlib header tells."""
+    """Decompress deflate. RFC 9110 means the zlib format, but some clients send raw deflate. The header decides."""
     wrapped = len(data) >= 2 and data[0] & 0x0F == 8 and (data[0] << 8 | data[1]) % 31 == 0
     if data:
         yield from _inflate(zlib.decompressobj(_ZLIB if wrapped else _RAW_DEFLATE), data)
@@ -242,10 +240,10 @@ def _undeflate(data: bytes) -> Iterator[bytes]:
 def _inflate(inflater: zlib._Decompress, data: bytes) -> Iterator[bytes]:
     while not inflater.eof:
         try:
-            part = inflater.decompress(data, _INFLATED_AT_ONCE)
+            part = inflater.decompress(data, _INFLATE_SLICE_BYTES)
         except zlib.error as exc:
             raise bad_request(f"body: does not match its Content-Encoding ({exc})") from exc
-        if len(part) < _INFLATED_AT_ONCE and not inflater.eof:
+        if len(part) < _INFLATE_SLICE_BYTES and not inflater.eof:
             raise bad_request("body: the compressed data is truncated")
         data = inflater.unconsumed_tail
         yield part

@@ -103,7 +103,7 @@ class ApiResponse(Response):
     @property
     def size(self) -> int:
         """Length of the whole body."""
-        return len(self.body) + sum(map(len, self.rest)) if self.rest else len(self.body)
+        return len(self.body) + sum(map(len, self.rest))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         head = self.node_headers + header_lines(self.raw_headers) if self.raw_headers else self.node_headers
@@ -162,12 +162,13 @@ class ResponseHeaders:
         if key != self._cached_for:
             self._cached_for, self._cached = key, header_lines(_slowly_changing(status, protected))
         has_no_length = response.status_code == _NO_CONTENT or response.stream is not None
+        size = response.size if response.rest else len(response.body)
         response.node_headers = (
             b"content-type: %b\r\n%b%bx-artemis-revision: %d\r\nx-artemis-apply-lag-ms: %d\r\n%b"
             % (
                 response.content_type,
                 self._cached,
-                b"" if has_no_length else b"content-length: %d\r\n" % response.size,
+                b"" if has_no_length else b"content-length: %d\r\n" % size,
                 response.revision,
                 status.apply_lag_ms,
                 _CONSISTENCY_LINES[response.consistency],

@@ -19,12 +19,13 @@ from artemis.api.http.rate_limits import LIMITED, RateLimit
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.sockets import SocketHandler
-from artemis.api.protocols.artemis.dialects import Spoken
+from artemis.api.service.limits import ResourceLimits
 from artemis.auth.tokens import Permission
 from artemis.errors import ArtemisError
 
-Handler = Callable[[ApiRequest], Awaitable[ApiResponse]]
-RefusalHandler = Callable[[ApiRequest, Refusal | ArtemisError], ApiResponse]
+Handler = Callable[[Any], Awaitable[ApiResponse]]
+"""Takes the request that its route creates: an ``ApiRequest``, or a subclass of it."""
+RefusalHandler = Callable[[Any, Refusal | ArtemisError], ApiResponse]
 
 GET, POST, PUT, DELETE = ("GET",), ("POST",), ("PUT",), ("DELETE",)
 GET_OR_POST = ("GET", "POST")
@@ -75,8 +76,9 @@ class ApiRoute(Route):
         methods: Collection[str],
         permission: Permission | None,
         operation: str,
-        dialects: Spoken,
         on_refusal: RefusalHandler,
+        new_request: Callable[[Scope, Receive, ResourceLimits], ApiRequest] = ApiRequest,
+        validation_status: int = HTTPStatus.BAD_REQUEST,
         is_write: bool = False,
         audited: bool = True,
         rate_limit: RateLimit | None = None,
@@ -88,6 +90,7 @@ class ApiRoute(Route):
         ``permission``: what the client needs; None makes the route public.
         ``operation``: the name in metrics and in the audit log.
         ``on_refusal``: makes the response when the endpoint raises ``Refusal`` or a domain error.
+        ``validation_status``: the HTTP status of a ``ValidationError``.
         ``is_write``: error responses say whether the write may have been applied.
         ``audited``: False keeps it out of the audit log. Routes that need no more than ``read`` are never in it.
         ``on_rate_limit``: runs instead of the endpoint when ``rate_limit`` is exceeded.
@@ -97,7 +100,8 @@ class ApiRoute(Route):
         super().__init__(path, endpoint, methods=methods, name=operation)
         self.permission = permission
         self.operation = operation
-        self.dialects = dialects
+        self.new_request = new_request
+        self.validation_status = validation_status
         self.on_refusal = on_refusal
         self.is_write = is_write
         self.audited = audited and permission not in (None, "read")
@@ -115,7 +119,8 @@ class ApiRoute(Route):
         return Match.FULL if is_final else match, child_scope
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await scope["app"].state.dispatcher.serve(self, scope, receive, send)
+        app = scope["app"]
+        await app.state.dispatcher.serve(self, self.new_request(scope, receive, app.resources), send)
 
 
 class SocketRoute(WebSocketRoute):

@@ -66,7 +66,8 @@ class RequestCycle(RequestResponseCycle):
     async def receive(self) -> ASGIReceiveEvent:
         if self.whole_body is not None and not self.disconnected:
             body, self.whole_body = self.whole_body, None
-            self.message_event.clear()
+            if self.half_closed:
+                self.message_event.clear()
             return {"type": "http.request", "body": body, "more_body": False}
         if self.half_closed and not self.more_body and not self.message_event.is_set():
             return {"type": "http.disconnect"}  # the body was read, so the caller is waiting for a disconnect

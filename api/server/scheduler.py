@@ -177,15 +177,15 @@ class FairScheduler:
 
     def is_pausing(self, now: float) -> bool:
         """Whether heavy clients have used up their slice."""
-        is_contended = now - self._light_at < UNCONTENDED_SECONDS
-        return self._debt(now) >= (SLICE_SECONDS if is_contended else UNCONTENDED_SLICE_SECONDS)
-
-    def _debt(self, now: float) -> float:
         if now - self._refreshed_at >= DEBT_REFRESH_SECONDS:
-            paid_s = THROTTLED_SHARE / (1 - THROTTLED_SHARE) * (now - self._worked()) + MINIMUM_SHARE * now
-            self._debt_s = max(0.0, self._debt_s - (paid_s - self._paid_s))
-            self._paid_s, self._refreshed_at = paid_s, now
-        return self._debt_s
+            self._pay_debt(now)
+        is_contended = now - self._light_at < UNCONTENDED_SECONDS
+        return self._debt_s >= (SLICE_SECONDS if is_contended else UNCONTENDED_SLICE_SECONDS)
+
+    def _pay_debt(self, now: float) -> None:
+        paid_s = THROTTLED_SHARE / (1 - THROTTLED_SHARE) * (now - self._worked()) + MINIMUM_SHARE * now
+        self._debt_s = max(0.0, self._debt_s - (paid_s - self._paid_s))
+        self._paid_s, self._refreshed_at = paid_s, now
 
     def record_light_step(self, account: ClientAccount, now: float) -> None:
         """Note that there is contention."""
@@ -197,7 +197,9 @@ class FairScheduler:
         """Add a step of ``seconds`` to the debt."""
         if account is self._last_light:
             self._last_light, self._light_at = None, self._light_at_before
-        debt_s = self._debt(now) + seconds
+        if now - self._refreshed_at >= DEBT_REFRESH_SECONDS:
+            self._pay_debt(now)
+        debt_s = self._debt_s + seconds
         self._debt_s = debt_s if debt_s < DEBT_SECONDS_MAX else DEBT_SECONDS_MAX
         self._light_at += seconds  # the loop was not free for light clients meanwhile
         if debt_s >= SLICE_SECONDS and not self._resume_scheduled:

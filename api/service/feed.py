@@ -22,7 +22,8 @@ from operator import attrgetter
 from sys import getsizeof
 from typing import NamedTuple
 
-from artemis.api.service.limits import BYTES_MAX, Client, ResourceLimit
+from artemis.api.config.settings import HELD_BYTES_MAX
+from artemis.api.service.limits import Client, ResourceLimit
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.model import Change, Compacted
@@ -107,7 +108,7 @@ class ChangeFeed:
     def __init__(self, node: ReplicatedRegistry, memory: ResourceLimit | None = None) -> None:
         """``memory``: for the service ids of all subscriptions."""
         self._node = node
-        self._memory = memory or ResourceLimit("held_bytes_max", BYTES_MAX)
+        self._memory = memory or ResourceLimit("held_bytes_max", HELD_BYTES_MAX)
         self._revision = node.registry.revision
         self._index: ServiceChanges | None = None
         """Created for the first reader of single services."""

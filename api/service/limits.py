@@ -12,10 +12,11 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 
+from artemis.api.config.settings import HELD_BYTES_MAX
+
 Client = bytes | None
 """The part of the address that identifies a client; None for one that is exempt or has no address."""
 
-BYTES_MAX = 256 * 1024 * 1024
 CLIENTS_KEPT = 4096
 """Size of the cache from address to client: half a megabyte."""
 
@@ -73,7 +74,7 @@ def percent_of(capacity: int, percent: int) -> int:
 class ResourceLimits:
     """All resource limits of a node, and the mapping from addresses to clients."""
 
-    def __init__(self, bytes_max: int = BYTES_MAX, client_percent: int = 100, exempt: Iterable[str] = ()) -> None:
+    def __init__(self, bytes_max: int = HELD_BYTES_MAX, client_percent: int = 100, exempt: Iterable[str] = ()) -> None:
         """``exempt``: addresses and networks that many clients share."""
         self.client_percent = client_percent
         self.all: list[ResourceLimit] = []

@@ -39,6 +39,13 @@ class RenewalBatch:
         self.outcome: asyncio.Future[Renewed | ArtemisError] = asyncio.ensure_future(
             self._propose(node, None if previous is None else previous.outcome)
         )
+        self.waiters: list[asyncio.Future[None]] = []
+        self.outcome.add_done_callback(self._wake_waiters)
+
+    def _wake_waiters(self, _outcome: object) -> None:
+        for waiter in self.waiters:
+            if not waiter.cancelled():
+                waiter.set_result(None)
 
     def accepts(self, deadline: float, timeout_s: float) -> bool:
         """Whether a heartbeat may join. It gives up at most a tenth of its timeout."""
@@ -129,8 +136,10 @@ class RenewalBatcher:
             batch = self._newest = RenewalBatch(self._node, deadline - min(SPREAD_S, timeout_s / 10), batch)
         first = len(batch.lease_ids)
         batch.lease_ids += lease_ids
-        # The batch must survive the cancellation of one caller. A caller without a task cannot be cancelled.
-        outcome = await (asyncio.shield(batch.outcome) if asyncio.current_task(loop) else batch.outcome)
+        # A future of its own, so that a cancelled caller does not cancel the batch. asyncio.shield is slower.
+        batch.waiters.append(waiter := loop.create_future())
+        await waiter
+        outcome = batch.outcome.result()
         if isinstance(outcome, ArtemisError):
             raise outcome.with_traceback(None)
         missing = outcome.missing_leases

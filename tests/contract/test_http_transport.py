@@ -14,7 +14,7 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.json_bounds import SERVICES_MAX
-from artemis.api.http.requests import _INFLATED_AT_ONCE
+from artemis.api.http.requests import _INFLATE_SLICE_BYTES
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster, LoopbackNode
@@ -53,7 +53,7 @@ def test_compressed_bodies_are_inflated(encoding: str, content: bytes) -> None:
 @pytest.mark.parametrize("beyond", [-1, 0, 1])
 def test_a_large_body_is_inflated_in_parts(pack: Callable[[bytes], bytes], beyond: int) -> None:
     cluster = LoopbackCluster()
-    content = pack(BODY.ljust(2 * _INFLATED_AT_ONCE + beyond))
+    content = pack(BODY.ljust(2 * _INFLATE_SLICE_BYTES + beyond))
     headers = {"content-encoding": "gzip" if pack is gzip.compress else "deflate"}
     api = Api(cluster["n1"])
     assert api.send("POST", REGISTER, content=content, headers=headers).status_code == 200

@@ -10,9 +10,9 @@ import msgspec
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.snake import camel
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import read_response
 
 Fields = dict[str, object]
@@ -20,7 +20,7 @@ Fields = dict[str, object]
 S = TypeVar("S", bound=msgspec.Struct)
 
 
-async def parse_body(request: ApiRequest, settings: HttpSettings, schema: type[S]) -> S:
+async def parse_body(request: DialectRequest, settings: HttpSettings, schema: type[S]) -> S:
     """Parse a body strictly. Raises ``HTTPException`` (400), which names the invalid field.
 
     Unknown fields are errors: with a misspelled ``dry_run``, a pull-out would be executed.
@@ -45,7 +45,7 @@ def to_fields(values: Mapping[str, object]) -> Fields:
     return {camel(name): value for name, value in values.items()}
 
 
-async def report(deps: Dependencies, request: ApiRequest, query: Callable[[], Awaitable[Fields]]) -> ApiResponse:
+async def report(deps: Dependencies, request: DialectRequest, query: Callable[[], Awaitable[Fields]]) -> ApiResponse:
     """Wait for the consistency that ``request`` asks for, then respond with the result of ``query``."""
     read = await deps.layer.consistency.wait(deps.options.read(request))
     return read_response(read, request.dialect.reported(await query()))

@@ -14,9 +14,9 @@ from artemis.api.config.addresses import NAME, Address
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.bodies import parse_body
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.members import Change, Verb
@@ -63,7 +63,7 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     return {"members": rows, "removed": list(found.removed)}
 
 
-async def change_members(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Answers with the members when the change is committed. Raises ``HTTPException``."""
     change = _change_of(await parse_body(request, deps.settings, ChangeMember))
     request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}

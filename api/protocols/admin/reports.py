@@ -11,11 +11,11 @@ from msgspec.structs import asdict
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.bodies import Fields, report, to_fields
 from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.artemis.dialects import Data
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.diagnosis import FINDINGS_MAX, Diagnosis
 from artemis.api.service.history import HistoryQuery, InstanceEvent, OperatorEvent, read_history
 from artemis.api.service.inventory import ROWS_MAX, Cursor, InstanceState, InventoryQuery
@@ -26,7 +26,7 @@ from artemis.model import Instance, canonical
 DEFAULT_LIMIT = 100
 
 
-async def services(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the services whose id contains ``text``, with their instance counts."""
     wanted = _inventory_query(request, "text", "trouble", "after", "limit")
 
@@ -37,7 +37,7 @@ async def services(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-async def instances(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the instances whose id, address, machine or URL contains ``text``, in one service or in all."""
     wanted = _inventory_query(request, "text", "service", "instance", "trouble", "after", "limit")
     if wanted.instance_id and not wanted.service_id:
@@ -50,7 +50,7 @@ async def instances(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-async def history(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List what happened to instances, newest first."""
     given = read_parameters(request.query, ("service", "instance", "since", "limit", *READ_PARAMETERS))
     if "instance" in given and not given.get("service"):
@@ -67,7 +67,7 @@ async def history(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-async def why(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """Explain the state of an instance (``service`` and ``instance``) or of those on a machine (``ip``).
 
     ``region`` and ``zone`` are those of the client that does not find it.
@@ -93,7 +93,7 @@ async def why(deps: Dependencies, request: ApiRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-def _inventory_query(request: ApiRequest, *names: str) -> InventoryQuery:
+def _inventory_query(request: DialectRequest, *names: str) -> InventoryQuery:
     given = read_parameters(request.query, (*names, *READ_PARAMETERS))
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     try:

@@ -13,9 +13,9 @@ from msgspec import UNSET, Meta, UnsetType
 from artemis.api.config.addresses import NAME
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import call_context
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.bodies import parse_body
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.context import CallContext
 from artemis.auth.tokens import Permission
@@ -47,7 +47,7 @@ class TokenRoutes:
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
 
-    async def tokens(self, request: ApiRequest) -> ApiResponse:
+    async def tokens(self, request: DialectRequest) -> ApiResponse:
         """All tokens, without secrets."""
         found = [
             {
@@ -62,7 +62,7 @@ class TokenRoutes:
         ]
         return respond(self._deps.node, request, {"tokens": found})
 
-    async def create(self, request: ApiRequest) -> ApiResponse:
+    async def create(self, request: DialectRequest) -> ApiResponse:
         """Create a token, or replace the one with the same id."""
         body = await parse_body(request, self._deps.settings, NewToken)
         days = None if body.days is UNSET else body.days
@@ -79,7 +79,7 @@ class TokenRoutes:
             raise http_error(exc) from exc
         return respond(self._deps.node, request, {"id": body.id, "token": secret})
 
-    async def delete(self, request: ApiRequest) -> ApiResponse:
+    async def delete(self, request: DialectRequest) -> ApiResponse:
         """Delete a token. It is not an error if the token does not exist."""
         body = await parse_body(request, self._deps.settings, TokenName)
         try:
@@ -88,7 +88,7 @@ class TokenRoutes:
             raise http_error(exc) from exc
         return respond(self._deps.node, request, {})
 
-    def _call(self, request: ApiRequest) -> CallContext:
+    def _call(self, request: DialectRequest) -> CallContext:
         call = call_context(request, self._deps.options.write(request))
         request.audit_fields = lambda: call.describe()
         return call

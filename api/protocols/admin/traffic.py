@@ -20,9 +20,9 @@ from msgspec import UNSET, Meta, UnsetType
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.admin.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.context import CallContext
 from artemis.api.service.traffic import PULL_OUT, Impact
@@ -120,7 +120,7 @@ class TrafficRoutes:
         self._deps = deps
         self._traffic = deps.layer.traffic
 
-    async def pull_out(self, request: ApiRequest) -> ApiResponse:
+    async def pull_out(self, request: DialectRequest) -> ApiResponse:
         """Take a target out of traffic."""
         body = await parse_body(request, self._deps.settings, PullOut)
         try:
@@ -133,7 +133,7 @@ class TrafficRoutes:
             await self._traffic.pull_out(call, target, by, duration_ms=duration_ms, request=("pull-out", body))
         return await self._impact(request, body, target, pulled_out=True)
 
-    async def bring_back(self, request: ApiRequest) -> ApiResponse:
+    async def bring_back(self, request: DialectRequest) -> ApiResponse:
         """End all operations on a target, whoever began them."""
         body = await parse_body(request, self._deps.settings, BringBack)
         target, call = self._target(body), self._call(request, body)
@@ -142,7 +142,7 @@ class TrafficRoutes:
             await self._traffic.bring_back(call, target, by, request=("bring-back", body))
         return await self._impact(request, body, target, pulled_out=False)
 
-    async def release(self, request: ApiRequest) -> ApiResponse:
+    async def release(self, request: DialectRequest) -> ApiResponse:
         """Activate the changed weights of a route rule, and respond with the rule."""
         body = await parse_body(request, self._deps.settings, Release)
         call, options = self._call(request, body), self._deps.options.read(request)
@@ -153,7 +153,7 @@ class TrafficRoutes:
             raise Refusal("bad-request", f"rule: must be a route rule of {body.service_id!r}, not {body.rule!r}")
         return respond(self._deps.node, request, {"rule": self._rule_fields(rule)}, "linearizable")
 
-    async def traffic(self, request: ApiRequest) -> ApiResponse:
+    async def traffic(self, request: DialectRequest) -> ApiResponse:
         """List the newest pull-outs and the first route rules, with their totals."""
         service_id = canonical(read_parameters(request.query, ("service", *READ_PARAMETERS)).get("service"))
 
@@ -170,14 +170,16 @@ class TrafficRoutes:
 
         return await report(self._deps, request, query)
 
-    def _call(self, request: ApiRequest, body: BringBack | Release) -> CallContext:
+    def _call(self, request: DialectRequest, body: BringBack | Release) -> CallContext:
         request.audit_fields = lambda: msgspec.to_builtins(body)
         options = self._deps.options.write(request)
         if options.expected_revision is not None:
             raise bad_request("If-Match, If-None-Match: must not be sent; an operation has no conditions")
         return call_context(request, options)
 
-    async def _impact(self, request: ApiRequest, body: BringBack, target: Target, *, pulled_out: bool) -> ApiResponse:
+    async def _impact(
+        self, request: DialectRequest, body: BringBack, target: Target, *, pulled_out: bool
+    ) -> ApiResponse:
         if body.dry_run:  # no write has brought this node up to date
             await self._deps.layer.consistency.wait(self._deps.options.read(request))
         services = await self._traffic.impact(target, pulled_out=pulled_out)

@@ -15,6 +15,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Refusal, write_failed
 from artemis.api.protocols.artemis.dialects import WRITES, Kind
 from artemis.api.protocols.artemis.dialects.java import Java
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.cluster import health_of
 from artemis.api.service.consistency import ReadResult
 from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict
@@ -33,7 +34,7 @@ _STATUS_CODES: Mapping[type[Exception], HTTPStatus] = {
 
 
 def respond(
-    node: ReplicatedRegistry, request: ApiRequest, fields: Mapping[str, object], level: Consistency | None = None
+    node: ReplicatedRegistry, request: DialectRequest, fields: Mapping[str, object], level: Consistency | None = None
 ) -> ApiResponse:
     """A success with ``fields`` in the client's dialect, describing the current state of ``node``."""
     return ApiResponse(request.dialect.reported(fields), "success", node.status(), node.registry.revision, level)
@@ -46,7 +47,7 @@ def read_response(
     return ApiResponse(body, "success", read.status, read.revision, read.level, headers, rest=rest)
 
 
-def error_response(deps: Dependencies, kind: Kind, request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
+def error_response(deps: Dependencies, kind: Kind, request: DialectRequest, exc: Refusal | ArtemisError) -> ApiResponse:
     """The response to a failed request in a dialect of Artemis: usually HTTP 200 with a code in the body."""
     is_write, dialect = kind in WRITES, request.dialect
     if isinstance(exc, ArtemisError):
@@ -63,8 +64,9 @@ def error_response(deps: Dependencies, kind: Kind, request: ApiRequest, exc: Ref
     )
 
 
-def status_response(deps: Dependencies, _kind: Kind, request: ApiRequest, exc: ArtemisError) -> ApiResponse:
+def status_response(deps: Dependencies, request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
     """The response to a failed request where errors are HTTP status codes. May raise ``HTTPException``."""
+    assert isinstance(exc, ArtemisError), "only the dialects of Artemis have refusals"
     if type(exc) in _STATUS_CODES:
         raise HTTPException(_STATUS_CODES[type(exc)], exc.message)
     refusal, node = refusal_for(deps, exc), deps.node

@@ -7,22 +7,22 @@ likely to call it, and so select the dialect when the spelling of the request do
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
-from typing import NamedTuple, NoReturn
+from http import HTTPStatus
+from typing import Any, NamedTuple, NoReturn
 
 from starlette.routing import Mount
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.rate_limits import LIMITED
-from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.responses import Refusal
 from artemis.api.http.routing import ApiRoute, Handler
 from artemis.api.protocols.artemis.dialects import WRITES, Kind, Spoken
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
-from artemis.api.protocols.artemis.parsing import parse_scope, parse_write
+from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, parse_write
 from artemis.api.protocols.common.responses import error_response, status_response
 from artemis.auth.tokens import Permission
 
@@ -78,10 +78,16 @@ def api_mounts(
 
 
 def _api_route(deps: Dependencies, operation: Operation, prefix: str, suffix: str) -> ApiRoute:
-    dialects = operation.root_dialects if prefix == ROOT else None
-    route = _route(deps, operation, suffix, dialects or dialects_at(prefix, suffix, deps.settings), error_response)
-    route.on_rate_limit = partial(_refuse_rate_limited, deps, operation)
-    return route
+    dialects = (operation.root_dialects if prefix == ROOT else None) or dialects_at(prefix, suffix, deps.settings)
+    return _route(
+        deps,
+        operation,
+        suffix,
+        new_request=partial(DialectRequest, dialects),
+        validation_status=HTTPStatus.UNPROCESSABLE_ENTITY if dialects.unhinted.strict else HTTPStatus.BAD_REQUEST,
+        on_refusal=partial(error_response, deps, operation.kind),
+        on_rate_limit=partial(_refuse_rate_limited, deps, operation),
+    )
 
 
 def foreign_routes(deps: Dependencies, operations: Iterable[Operation]) -> Iterator[ApiRoute]:
@@ -89,31 +95,27 @@ def foreign_routes(deps: Dependencies, operations: Iterable[Operation]) -> Itera
     HTTP status codes."""
     for operation in operations:
         for suffix in ("",) if operation.path.endswith(":path}") else ("", "/"):
-            route = _route(deps, operation, suffix, Spoken(JAVA, JAVA), status_response)
-            route.json_only = False
+            route = _route(deps, operation, suffix, on_refusal=partial(status_response, deps), json_only=False)
             route.include_in_schema = not suffix
             yield route
 
 
-def _route(
-    deps: Dependencies, operation: Operation, suffix: str, dialects: Spoken, on_error: Callable[..., ApiResponse]
-) -> ApiRoute:
+def _route(deps: Dependencies, operation: Operation, suffix: str, **options: Any) -> ApiRoute:
     return ApiRoute(
         operation.path + suffix,
         operation.handler,
         methods=operation.methods,
         permission=operation.permission,
         operation=operation.name,
-        dialects=dialects,
-        on_refusal=partial(on_error, deps, operation.kind),
         is_write=operation.kind in WRITES,
         audited=operation.kind != "heartbeat",  # a heartbeat changes nothing that anybody can see
         rate_limit=deps.limits.of(operation.rate_limit),
         fast=operation.fast,
+        **options,
     )
 
 
-async def _refuse_rate_limited(deps: Dependencies, operation: Operation, request: ApiRequest) -> NoReturn:
+async def _refuse_rate_limited(deps: Dependencies, operation: Operation, request: DialectRequest) -> NoReturn:
     """Refuse a request over its rate limit. The body is parsed first, because its spelling selects the dialect."""
     if operation.permission == "register":
         await parse_write(request, deps.settings)

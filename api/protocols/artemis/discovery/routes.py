@@ -14,13 +14,12 @@ from artemis.api.http.cache import join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import read_lookup, read_pick, read_query, read_service
 from artemis.api.protocols.artemis.discovery.place_filter import read_filter
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
-from artemis.api.protocols.artemis.parsing import parse_scope, select_dialect
+from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import is_blank
@@ -46,7 +45,7 @@ class DiscoveryRoutes:
         self._services_max = max(SERVICES_MAX, deps.settings.items_max)
         self._single = SingleLookup(deps)
 
-    async def lookup(self, request: ApiRequest) -> ApiResponse:
+    async def lookup(self, request: DialectRequest) -> ApiResponse:
         """Several services in one answer: of one revision, and in the order of the request."""
         options = self._deps.options.read(request)
         content = await request.read_json(self._bytes_max, self._services_max, VALUES_PER_SERVICE)
@@ -60,14 +59,13 @@ class DiscoveryRoutes:
         names = [name for name in body.service_ids if name is not None and not is_blank(name)]
         read, found = await self._discovery.lookup(options, names, body.region_id, body.zone_id)
         form = dialect.revised_service if options.instance_revisions else dialect.service
+        if len(names) == 1 and found:  # the usual case; the general one would add a tenth to its cost
+            return read_response(read, b"".join(dialect.listed([await self._services.one(form, found[names[0]])])))
         services = {service.service_id: service for service in found.values()}
         if len(names) > LIGHT_BATCH_SIZE:
             await Slicer().spend(len(names))
-        if len(services) == 1:  # the usual case; slicing would add a tenth to its cost
-            encoded = {name: await self._services.one(form, service) for name, service in services.items()}
-        else:
-            batches = self._services.many(form, services.values())
-            encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
+        batches = self._services.many(form, services.values())
+        encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
         fragments = [
             encoded[found[name].service_id] if name in found else dialect.unknown_service(name) for name in names
         ]
@@ -77,7 +75,7 @@ class DiscoveryRoutes:
                 raise Refusal("bad-request", REPEATED)
         return read_response(read, b"".join(dialect.listed(fragments)))
 
-    async def service(self, request: ApiRequest) -> ApiResponse:
+    async def service(self, request: DialectRequest) -> ApiResponse:
         """One service, named in the body or, with GET, by ``?serviceId=…``."""
         options = self._deps.options.read(request)
         if request.method == "GET":
@@ -106,7 +104,7 @@ class DiscoveryRoutes:
             fragment = dialect.unknown_service(service_id)
         return read_response(read, dialect.found(fragment))
 
-    async def services(self, request: ApiRequest) -> ApiResponse:
+    async def services(self, request: DialectRequest) -> ApiResponse:
         """Every service, of one revision. The contract ignores region and zone of the request's body."""
         options = self._deps.options.read(request)
         await parse_scope(request, self._deps.settings)
@@ -116,7 +114,7 @@ class DiscoveryRoutes:
         fragments = await join_batches(self._services.many(form, services, read_filter(request)))
         return read_response(read, *dialect.listed(fragments, read.revision))
 
-    async def delta(self, request: ApiRequest) -> ApiResponse:
+    async def delta(self, request: DialectRequest) -> ApiResponse:
         """All changes after ``version``, in order. The ``version`` of the answer is the next one to ask for."""
         options = self._deps.options.read(request, names_revision=True)
         body = await parse_scope(request, self._deps.settings)

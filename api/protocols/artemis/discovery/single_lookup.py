@@ -15,11 +15,11 @@ from types import MappingProxyType
 import orjson
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Code, Refusal
 from artemis.api.protocols.artemis.dialects import Kind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.consistency import ReadOptions
@@ -62,7 +62,7 @@ class SingleLookup:
         )
         """The instances of a service that are up, because it takes 1 µs to decode each."""
 
-    async def answer(self, request: ApiRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
+    async def answer(self, request: DialectRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
         """One instance that is up."""
         form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""

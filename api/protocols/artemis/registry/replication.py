@@ -15,10 +15,9 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.cache import join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.routing import Handler
-from artemis.api.protocols.artemis.parsing import parse_scope, parse_write
+from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, parse_write
 from artemis.api.protocols.common.responses import read_response, refusal_for
 from artemis.errors import Unavailable
 
@@ -39,13 +38,13 @@ class ReplicationRoutes:
     def write(self, handler: Handler) -> Handler:
         """Wrap a handler of ``RegistryRoutes``, so that it requires the header if ``marked``."""
 
-        async def marked(request: ApiRequest) -> ApiResponse:
+        async def marked(request: DialectRequest) -> ApiResponse:
             await self._require_mark(request)
             return await handler(request)
 
         return marked if self._marked else handler
 
-    async def services(self, request: ApiRequest) -> ApiResponse:
+    async def services(self, request: DialectRequest) -> ApiResponse:
         """Every service of one revision, with all its instances."""
         deps = self._deps
         body = await parse_scope(request, deps.settings)
@@ -61,7 +60,7 @@ class ReplicationRoutes:
         fragments = await join_batches(deps.service_cache.many(request.dialect.listed_service, services))
         return read_response(read, *request.dialect.listed(fragments))
 
-    async def _require_mark(self, request: ApiRequest) -> None:
+    async def _require_mark(self, request: DialectRequest) -> None:
         if any(name == MARK for name, _ in request.scope["headers"]):
             return
         # Errors of the body come first, as on the earlier server.

@@ -17,11 +17,10 @@ from msgspec.structs import replace
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import WriteOptions, call_context
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
 from artemis.api.protocols.artemis.dialects import Dialect, Kind
 from artemis.api.protocols.artemis.dialects.bodies import WriteBody
-from artemis.api.protocols.artemis.parsing import parse_write
+from artemis.api.protocols.artemis.parsing import DialectRequest, parse_write
 from artemis.api.service.registration import WriteResult
 from artemis.api.service.validation import PlacementRule, WritePolicy
 
@@ -44,7 +43,7 @@ class RegistryRoutes:
         }
         """By ``Dialect.strict``."""
 
-    async def register(self, request: ApiRequest) -> ApiResponse:
+    async def register(self, request: DialectRequest) -> ApiResponse:
         options = self._deps.options.write(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances:
@@ -61,7 +60,7 @@ class RegistryRoutes:
             headers = _conflict_headers(result)
         return self._respond("register", request.dialect, body, result, headers)
 
-    async def unregister(self, request: ApiRequest) -> ApiResponse:
+    async def unregister(self, request: DialectRequest) -> ApiResponse:
         options = self._deps.options.write(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:
@@ -71,7 +70,7 @@ class RegistryRoutes:
         result = await self._registration.unregister(call, body.items, policy, _if_match(options, body))
         return self._respond("unregister", request.dialect, body, result, _conflict_headers(result))
 
-    async def heartbeat(self, request: ApiRequest) -> ApiResponse:
+    async def heartbeat(self, request: DialectRequest) -> ApiResponse:
         options = self._deps.options.write(request)
         body = await parse_write(request, self._deps.settings)
         if not body.instances and not body.keys:

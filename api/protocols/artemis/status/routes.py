@@ -23,13 +23,12 @@ from artemis.api.config.table import ConfigError
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.protocols.admin.members import members_of
 from artemis.api.protocols.artemis.dialects import Data, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
-from artemis.api.protocols.artemis.parsing import parse_scope, select_dialect
+from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.protocols.artemis.status.deployment import SOURCES, Deployment
 from artemis.api.protocols.artemis.status.lease_report import report
 from artemis.api.protocols.artemis.status.probes import is_ready, nearly_full
@@ -58,23 +57,23 @@ class StatusRoutes:
         # One listing at a time: 100,000 leases take some 20 MB.
         self._listing = asyncio.Lock()
 
-    async def node(self, request: ApiRequest) -> ApiResponse:
+    async def node(self, request: DialectRequest) -> ApiResponse:
         """This node."""
         own, *_ = await self._nodes(request)
         return respond(self._deps.node, request, {"nodeStatus": own}, "stale")
 
-    async def cluster(self, request: ApiRequest) -> ApiResponse:
+    async def cluster(self, request: DialectRequest) -> ApiResponse:
         """Every member, also those that cannot be reached; this node first."""
         nodes = await self._nodes(request)
         return respond(self._deps.node, request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
 
-    async def _nodes(self, request: ApiRequest) -> list[dict[str, object]]:
+    async def _nodes(self, request: DialectRequest) -> list[dict[str, object]]:
         await parse_scope(request, self._deps.settings)
         status, any_zone = self._deps.node.status(), self._deps.settings.any_zone
         members, health = self._members(status), health_of(status)
         return [_node_status(request.dialect, members[name], health[name], status, any_zone) for name in members]
 
-    async def report(self, request: ApiRequest) -> ApiResponse:
+    async def report(self, request: DialectRequest) -> ApiResponse:
         """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
         registry, status = self._deps.node.registry, self._deps.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
@@ -101,17 +100,17 @@ class StatusRoutes:
         }
         return respond(self._deps.node, request, answer, "stale")
 
-    async def debug(self, request: ApiRequest) -> ApiResponse:
+    async def debug(self, request: DialectRequest) -> ApiResponse:
         """The end of this node's log, and where its tasks are."""
         return respond(self._deps.node, request, {"log": list(recent), "tasks": tasks()}, "stale")
 
-    async def config(self, request: ApiRequest) -> ApiResponse:
+    async def config(self, request: DialectRequest) -> ApiResponse:
         """Every setting, secrets hidden."""
         await parse_scope(request, self._deps.settings)
         answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
         return respond(self._deps.node, request, answer, "stale")
 
-    async def deployment(self, request: ApiRequest) -> ApiResponse:
+    async def deployment(self, request: DialectRequest) -> ApiResponse:
         """The place of this node."""
         await parse_scope(request, self._deps.settings)
         place = self._deployment.place
@@ -126,7 +125,7 @@ class StatusRoutes:
         answer = {**place, "properties": Data(properties), "sources": Data(SOURCES)}
         return respond(self._deps.node, request, dict(sorted(answer.items())), "stale")
 
-    async def reload(self, request: ApiRequest) -> ApiResponse:
+    async def reload(self, request: DialectRequest) -> ApiResponse:
         """Take over changed settings."""
         if self._deployment.reload is None:
             raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to read again")
@@ -137,14 +136,14 @@ class StatusRoutes:
         request.audit_fields = reloaded._asdict
         return respond(self._deps.node, request, reloaded._asdict(), "stale")
 
-    async def connections(self, _request: ApiRequest) -> ApiResponse:
+    async def connections(self, _request: DialectRequest) -> ApiResponse:
         """Open WebSockets of Java clients, as strings and without a response status."""
         count = self._sockets.open
         counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
         status = self._deps.node.status()
         return ApiResponse(orjson.dumps(counts), "success", status, self._deps.node.registry.revision)
 
-    async def leases(self, request: ApiRequest, *, legacy: bool = False) -> ApiResponse:
+    async def leases(self, request: DialectRequest, *, legacy: bool = False) -> ApiResponse:
         """Leases of all instances without the ``java_registry`` mark. ``legacy``: of those with it."""
         body = await self._which_leases(request)
         dialect = select_dialect(request, body.naming)
@@ -160,7 +159,7 @@ class StatusRoutes:
             rest = [*leases.pieces, b"}" + tail]
             return ApiResponse(head + b"{", "success", status, revision, "stale", rest=rest)
 
-    async def _which_leases(self, request: ApiRequest) -> LeasesBody:
+    async def _which_leases(self, request: DialectRequest) -> LeasesBody:
         if request.method == "GET":
             return read_leases_query(request.query)
         return read_leases(await request.read_json(self._bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))

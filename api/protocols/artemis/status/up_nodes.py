@@ -11,16 +11,15 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
-from artemis.api.protocols.artemis.parsing import parse_scope
+from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope
 from artemis.api.protocols.common.responses import respond
 from artemis.model import Member
 
 NO_NODES = "No available service nodes."
 
 
-async def up_nodes(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def up_nodes(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """The members that serve now. Those that refuse other zones are listed only for their own, compared exactly."""
     place, settings = await parse_scope(request, deps.settings), deps.settings
     members = deps.layer.cluster.serving_members(place.region_id, place.zone_id)

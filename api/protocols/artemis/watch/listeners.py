@@ -7,8 +7,8 @@ from itertools import islice
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_parameters
-from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.limits import Client
 from artemis.model import canonical
@@ -17,7 +17,7 @@ ROWS_MAX = 1_000
 SERVICES_SHOWN = 20
 
 
-async def listeners(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+async def listeners(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """The first listeners to ``service``, or of all. Raises ``HTTPException`` for unknown parameters."""
     wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
     revision, count, rows = deps.node.registry.revision, 0, []

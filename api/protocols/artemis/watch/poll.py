@@ -23,6 +23,7 @@ from artemis.api.http.options import read_number, read_parameters
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Dialect
+from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.artemis.watch.shared import BatchEncoder, read_asked, read_naming, subscribe
 from artemis.api.service.feed import Batch, Behind, Subscription
 from artemis.api.service.watches import NOW
@@ -42,7 +43,7 @@ class WatchPoll:
         self._watches = deps.layer.watches
         self._encoders = encoders
 
-    async def get(self, request: ApiRequest) -> ApiResponse:
+    async def get(self, request: DialectRequest) -> ApiResponse:
         """Answer when something has changed, or after ``wait`` milliseconds."""
         given = read_parameters(request.query, _PARAMETERS)
         asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
