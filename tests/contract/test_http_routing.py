@@ -26,7 +26,7 @@ def toy_routes(components):
     """The whole ``urls.py`` of a new protocol, with a prefix of its own and one that it shares."""
 
     async def count(request):
-        service = components.context.node.registry.service(request.path_params["name"])
+        service = components.deps.node.registry.service(request.path_params["name"])
         return JSONResponse({"instances": len(service.records)})
 
     async def greet(socket):
