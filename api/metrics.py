@@ -34,9 +34,9 @@ from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.server.stalls import THRESHOLD_S
 from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.watches import WatchService
-from artemis.consensus.links.settings import LinkCounters
-from artemis.consensus.status import UNKNOWN_MS, Durations, NodeStatus
+from artemis.consensus.status import UNKNOWN_MS, DurationHistogram, NodeStatus
 from artemis.consensus.tls.certificates import Certificates
+from artemis.consensus.transport.settings import TransportCounters
 from artemis.leases.table import LATENESS_BUCKETS_MS
 from artemis.registry import Registry
 
@@ -65,7 +65,7 @@ def _buckets(bounds_s: Iterable[float], counts: Iterable[int]) -> list[tuple[str
     return list(zip((*map(str, bounds_s), "+Inf"), accumulate(counts), strict=True))
 
 
-def _histogram(name: str, text: str, durations: Durations) -> Metric:
+def _histogram(name: str, text: str, durations: DurationHistogram) -> Metric:
     buckets = _buckets(durations.bounds_s, durations.counts)
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=durations.seconds)
 
@@ -107,7 +107,7 @@ class HttpMetrics(Collector):
 
     def __init__(self) -> None:
         self._counts: Counter[Labels] = Counter()
-        self._durations: defaultdict[str, Durations] = defaultdict(Durations)
+        self._durations: defaultdict[str, DurationHistogram] = defaultdict(DurationHistogram)
 
     def observe(self, operation: str, outcome: str, seconds: float) -> None:
         """Count one request."""
@@ -149,8 +149,8 @@ class EventLoopMetrics(Collector):
     def __init__(self) -> None:
         self._stalls = 0
         self._stalled_s = 0.0
-        self._lags = Durations(LAG_BUCKETS_S)
-        self._work_lags = Durations(LAG_BUCKETS_S)
+        self._lags = DurationHistogram(LAG_BUCKETS_S)
+        self._work_lags = DurationHistogram(LAG_BUCKETS_S)
 
     def observe_stall(self, seconds: float) -> None:
         """Count one stall of the event loop."""
@@ -173,7 +173,7 @@ class EventLoopMetrics(Collector):
             yield _histogram(f"artemis_event_loop_{name}", text, lags)
 
 
-def of_links(counters: LinkCounters) -> Iterator[Metric]:
+def of_links(counters: TransportCounters) -> Iterator[Metric]:
     """The links between members since the start of this process."""
     yield from _counters(
         ("artemis_raft_link_accepted", "Authenticated connections from peers.", counters.accepted),
@@ -201,7 +201,7 @@ def of_links(counters: LinkCounters) -> Iterator[Metric]:
 
 
 def of_log(
-    journal_syncs: Durations, commits: Durations, disk_bytes: Callable[[], Mapping[str, int]]
+    journal_syncs: DurationHistogram, commits: DurationHistogram, disk_bytes: Callable[[], Mapping[str, int]]
 ) -> Iterator[Metric]:
     """The replicated log: how long writes take, and its size on disk."""
     text = "Time to write to the journal, fsync included."

@@ -51,10 +51,10 @@ from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, Listener, Par
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import Authorizer, own_token
 from artemis.api.service.filters import DiscoveryFilters, Filter, installed
-from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node, NodeConfig
 from artemis.consensus.settings import StartPolicy, Timing
 from artemis.consensus.tls.certificates import Certificates
+from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
 
 logger = logging.getLogger(__name__)
@@ -188,7 +188,7 @@ def _beside_requests(
     config: Config, node: Node, reload: Reload, certificates: Certificates | None, metrics: CollectorRegistry
 ) -> Iterator[asyncio.Future[None]]:
     """Start what the node does by itself, and measure it."""
-    metrics.register(Scraped(of_links, node.link_counters))
+    metrics.register(Scraped(of_links, node.transport_counters))
     metrics.register(Scraped(of_log, node.journal_syncs, node.commits, node.disk_bytes))
     metrics.register(Scraped(of_certificates, certificates))
     metrics.register(Scraped(of_children, reload.deployment.children))

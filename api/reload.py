@@ -18,9 +18,9 @@ from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
 from artemis.api.service.audit import AuditLog
 from artemis.commands import ClusterSetting, SetProtection, SetQuota, SetRetention
-from artemis.consensus.links.tls import LinkTls
 from artemis.consensus.node import Node
 from artemis.consensus.tls.certificates import Certificates
+from artemis.consensus.transport.tls import LinkTls
 from artemis.model import Member
 
 logger = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ class Reload:
         if self.link_tls is not None:
             self.link_tls.mode = config.tls.members
         if "secret_file" in changed or "tls_members" in changed:
-            self._node.renew_links(self._live.secrets)
+            self._node.reconnect(self._live.secrets)
         earlier = cluster_settings(before)
         self._node.announce_later(announced(config), [each for each in cluster_settings(config) if each not in earlier])
         self._app.use(config.http)

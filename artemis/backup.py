@@ -9,9 +9,9 @@ revisions, and a member of it may return with its data. So everything that is co
 - Revisions: every watch and cache notices the gap, and reads anew.
 - Lease ids: nobody renews the lease of a later registration that was lost.
 - Entries of the log: the others know that a returning member had stored much more than it has. It stops before it takes
-  part (``consensus/acknowledged.py``).
+  part (``consensus/rollback_detection.py``).
 - Terms: the first one depends on the backup, so only members that were restored from the same one found a cluster
-  (``consensus/admission.py``).
+  (``consensus/bootstrap.py``).
 
 The first entry of the new cluster moves revisions and lease ids again, to tell it from other restores of the same
 backup (``Registry._rebase``).

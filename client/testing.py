@@ -30,7 +30,7 @@ from artemis.commands import (
     encode_entry,
     encode_proposal,
 )
-from artemis.consensus.members import Change
+from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus
 from artemis.errors import InvalidInput, Unavailable
 from artemis.leases.protection import ProtectionSettings
@@ -181,7 +181,7 @@ class _Node:
     def members(self) -> MemberList:
         return MemberList((MemberStatus(NODE_ID, votes=True, address=None, connected=True, behind=0),), ())
 
-    async def change_members(self, change: Change, *, timeout_ms: int) -> None:
+    async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
         raise InvalidInput("id", "a registry in memory has one member")
 
     def status(self) -> NodeStatus:

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
+from artemis.consensus.environment import Clock
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.reads import Reads
-from artemis.consensus.world import Clock
 from artemis.registry import Registry
 
 
@@ -38,7 +38,7 @@ class Applier:
             entry = decode_entry(payload)
             self.proposals.on_applied(entry, self.state.apply(index, entry, now))
         self.digests.on_applied()
-        self.proposals.orderer.on_applied(index, now)
+        self.proposals.batcher.on_applied(index, now)
         self._notify(index)
 
     def replace(self, registry: Registry, index: int) -> None:

@@ -30,9 +30,9 @@ from zlib import crc32
 from artemis.catalog.services import digest_of
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.environment import Clock
 from artemis.consensus.messages import Message, StateDigest
-from artemis.consensus.settings import Bounds
-from artemis.consensus.world import Clock
+from artemis.consensus.settings import Limits
 from artemis.model import Record
 from artemis.registry import Registry
 
@@ -71,7 +71,7 @@ class StateDigests:
     state: AppliedState
     clock: Clock
     send: Callable[[str, Message], None]
-    bounds: Bounds
+    limits: Limits
     on_quarantined: Callable[[str], None]
     """Called with the reason when this node is quarantined."""
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
@@ -221,7 +221,7 @@ class StateDigests:
         if seconds < SCRUB_INTERVAL_SECONDS:
             return
         self._scrubbed_at = now
-        wrong = self._scrub.advance(min(int(seconds * self.bounds.reread_records_per_second), SCRUB_BATCH_SIZE))
+        wrong = self._scrub.advance(min(int(seconds * self.limits.reread_records_per_second), SCRUB_BATCH_SIZE))
         if wrong is not None:
             self._quarantine(wrong)
         elif self._scrub.finished:

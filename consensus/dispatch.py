@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from artemis.consensus.acknowledged import Acknowledged
-from artemis.consensus.admission import Admission
+from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
@@ -48,6 +47,7 @@ from artemis.consensus.messages import (
 )
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import Reads
+from artemis.consensus.rollback_detection import RollbackDetector
 from artemis.consensus.snapshotting import SnapshotManager
 
 BEFORE_ADMISSION = (
@@ -68,7 +68,7 @@ FROM_UNADMITTED = (Introduction, IntroductionReply, Contact, SnapshotReply, Stat
 
 
 @dataclass(eq=False, repr=False)
-class Dispatch:
+class Dispatcher:
     """Gives each message to the part that handles it."""
 
     core: RaftCore
@@ -76,8 +76,8 @@ class Dispatch:
     leadership: Leadership
     reads: Reads
     digests: StateDigests
-    acknowledged: Acknowledged
-    admission: Admission
+    rollback_detector: RollbackDetector
+    bootstrap: Bootstrap
     snapshots: SnapshotManager
     membership: Membership
     changes: MemberChanges
@@ -130,33 +130,33 @@ class Dispatch:
             case SnapshotChunk():
                 self._snapshot_chunk(peer, message)
             case Introduction():
-                self.admission.foreign.discard(peer)
+                self.bootstrap.foreign.discard(peer)
                 self.joins.on_introduction(peer, message)
             case JoinReply():
-                self.admission.on_join_reply(peer, message)
+                self.bootstrap.on_join_reply(peer, message)
             case IntroductionReply():
-                self.admission.on_introduction_reply(peer, message)
+                self.bootstrap.on_introduction_reply(peer, message)
             case Admitted():
-                self.admission.on_admitted(peer, message)
+                self.bootstrap.on_admitted(peer, message)
             case ChangeMembers() if self._leads(message.term):
-                self.outbox.send(peer, self.changes.decide(message.number, message.change))
+                self.outbox.send(peer, self.changes.handle_request(message.number, message.change))
             case MembersReply():
                 self.changes.on_reply(message)
             case Contact():
                 self.membership.on_contact(peer, message)
             case RejoinIndex():
-                self.admission.on_rejoin_index(peer, message)
+                self.bootstrap.on_rejoin_index(peer, message)
             case StateDigest():
                 self.digests.on_report(peer, message)
                 if self.identities.of(peer).admitted:
-                    self.acknowledged.on_report(peer, message)
+                    self.rollback_detector.on_report(peer, message)
 
     def _accepts(self, peer: str, message: Message) -> bool:
         return (
             peer not in self.identities.rejected
-            and (self.admission.done or isinstance(message, BEFORE_ADMISSION))
+            and (self.bootstrap.done or isinstance(message, BEFORE_ADMISSION))
             and (self.identities.of(peer).admitted or isinstance(message, FROM_UNADMITTED))
-            and (peer not in self.admission.foreign or isinstance(message, Introduction | RejoinIndex))
+            and (peer not in self.bootstrap.foreign or isinstance(message, Introduction | RejoinIndex))
         )
 
     def _leads(self, term: int) -> bool:
@@ -168,11 +168,11 @@ class Dispatch:
             self.leadership.on_awaited(index)
 
     def _snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
-        if self.admission.done:
+        if self.bootstrap.done:
             self.core.follower.on_leader_contact(peer, chunk.term)
             if chunk.term == self.core.term:
                 self.snapshots.on_chunk(peer, chunk)
             return
-        if self.admission.accepts_snapshot(peer, chunk.index) and chunk.term >= self.core.term:
+        if self.bootstrap.accepts_snapshot(peer, chunk.index) and chunk.term >= self.core.term:
             self.core.elections.adopt_term(chunk.term, peer)
             self.snapshots.on_chunk(peer, chunk)

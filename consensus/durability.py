@@ -15,12 +15,12 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from artemis.consensus.environment import Clock, DiskQueue
 from artemis.consensus.messages import Message
 from artemis.consensus.settings import Timing
-from artemis.consensus.status import Durations
+from artemis.consensus.status import DurationHistogram
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock, DiskQueue
 from artemis.errors import DataDamaged
 
 log = logging.getLogger("artemis.consensus")
@@ -84,7 +84,7 @@ class Durability:
     """Called after each successful sync."""
     stop: Callable[[str], None]
     """Ends the node with a reason. Called if data on disk is lost."""
-    syncs: Durations = field(default_factory=Durations)
+    syncs: DurationHistogram = field(default_factory=DurationHistogram)
     """Histogram of journal sync durations."""
     _sync_started_at: float | None = None
     _repair_at: float = float("-inf")

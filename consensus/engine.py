@@ -13,14 +13,14 @@ import logging
 from collections.abc import Callable
 from typing import ParamSpec
 
-from artemis.consensus.acknowledged import Acknowledged
-from artemis.consensus.admission import Admission, warn_of_settings
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.applier import Applier
+from artemis.consensus.bootstrap import Bootstrap, warn_if_peers_changed
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
-from artemis.consensus.dispatch import Dispatch
+from artemis.consensus.dispatch import Dispatcher
 from artemis.consensus.durability import Durability, Outbox
+from artemis.consensus.environment import Environment
 from artemis.consensus.identities import Identities
 from artemis.consensus.joins import Joins
 from artemis.consensus.leadership import Leadership
@@ -33,13 +33,13 @@ from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.readiness import Readiness
 from artemis.consensus.reads import Reads
-from artemis.consensus.settings import Bounds, StartPolicy, Timing
+from artemis.consensus.rollback_detection import RollbackDetector
+from artemis.consensus.settings import Limits, StartPolicy, Timing
 from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import REMOVED, Role
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.snapshot_store import SnapshotStore, check_formats
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import World
 from artemis.errors import Unavailable
 from artemis.registry import Registry
 
@@ -57,32 +57,32 @@ class Engine:
         node_id: str,
         members: tuple[str, ...],
         cluster: str,
-        world: World,
+        env: Environment,
         timing: Timing,
-        bounds: Bounds,
+        limits: Limits,
         on_fatal: Callable[[str], None],
         policy: StartPolicy = StartPolicy(),  # noqa: B008 (immutable)
     ) -> None:
-        """Recover from ``world.disk``. ``on_fatal`` gets the reason when the node stops itself; the process should end.
+        """Recover from ``env.disk``. ``on_fatal`` gets the reason when the node stops itself; the process should end.
 
         Raises ``DataDamaged``, ``InvalidInput`` or ``OSError`` with a message for the operator.
         """
         timing.validate()
-        bounds.validate()
+        limits.validate()
         self.node_id = node_id
-        self._world = world
+        self._env = env
         self._on_fatal = on_fatal
-        self._seen: tuple[int, str | None] = (0, None)
-        self._clock = clock = world.clock
-        syncobj.activate(clock, world.rng)
+        self._seen_leadership: tuple[int, str | None] = (0, None)
+        self._clock = clock = env.clock
+        syncobj.activate(clock, env.rng)
         self.journal = Journal.open(
-            world.disk, node_id=node_id, cluster=cluster, wall_ms=world.wall_ms(), rng=world.rng, precheck=check_formats
+            env.disk, node_id=node_id, cluster=cluster, wall_ms=env.wall_ms(), rng=env.rng, precheck=check_formats
         )
-        store = SnapshotStore.open(world.disk, cluster)
-        read_base, stamp_base = world.rng.getrandbits(51), world.rng.getrandbits(51)
+        store = SnapshotStore.open(env.disk, cluster)
+        read_base, stamp_base = env.rng.getrandbits(51), env.rng.getrandbits(51)
         self.state = AppliedState(Registry(), clock())
-        self.timer = Timer(world.scheduler, clock, timing.timer_ms / 1000, step=self._step, tick=self._tick)
-        self.outbox = Outbox(self.journal, world.links.send)
+        self.timer = Timer(env.scheduler, clock, timing.timer_ms / 1000, step=self._step, tick=self._tick)
+        self.outbox = Outbox(self.journal, env.transport.send)
         self.core = RaftCore(
             node_id,
             members,
@@ -90,26 +90,26 @@ class Engine:
             self.outbox,
             clock,
             timing,
-            bounds,
+            limits,
             StalenessBound(len(members) // 2, stamp_base, clock()),
             apply=lambda index, payload: self.applier.apply(index, payload),
             may_campaign=self._may_campaign,
             on_role=self._on_role,
             send_snapshot=lambda peer: self.snapshots.send(peer),
-            on_members_committed=lambda: self.membership.connect(),
+            on_members_committed=lambda: self.membership.update_connections(),
             work=lambda: self.state.registry.work,
         )
-        self._make_parts(timing, bounds, store, read_base, members, policy)
+        self._make_parts(timing, limits, store, read_base, members, policy)
         self.snapshots.recover()
-        warn_of_settings(self.journal, node_id, members)
-        self.acknowledged.recover()
-        self.membership.follow()
-        self.journal.configurations.on_changed = self.membership.follow
+        warn_if_peers_changed(self.journal, node_id, members)
+        self.rollback_detector.recover()
+        self.membership.apply_configuration()
+        self.journal.configurations.on_changed = self.membership.apply_configuration
 
     def _make_parts(
         self,
         timing: Timing,
-        bounds: Bounds,
+        limits: Limits,
         store: SnapshotStore,
         read_base: int,
         members: tuple[str, ...],
@@ -118,57 +118,57 @@ class Engine:
         """Build the parts, bottom up. Each one gets the parts that it uses."""
         core, state, outbox, clock, timer = self.core, self.state, self.outbox, self._clock, self.timer
         self.durability = durability = Durability(
-            self.journal, self._world.disk_queue, outbox, clock, timer, timing, self._on_synced, self.fail
+            self.journal, self._env.disk_queue, outbox, clock, timer, timing, self._on_synced, self.fail
         )
-        self.proposals = proposals = Proposals(core, state, outbox, clock, timer, bounds, self._refuse_if_stopped)
-        self.reads = reads = Reads(core, state, outbox, clock, timer, bounds, read_base, self._refuse_if_stopped)
-        orderer, read_index = proposals.orderer, reads.read_index
+        self.proposals = proposals = Proposals(core, state, outbox, clock, timer, limits, self._refuse_if_stopped)
+        self.reads = reads = Reads(core, state, outbox, clock, timer, limits, read_base, self._refuse_if_stopped)
+        batcher, read_index = proposals.batcher, reads.read_index
         self.digests = digests = StateDigests(
-            core.node_id, core.peers(), state, clock, outbox.send_when_durable, bounds, self._on_quarantined
+            core.node_id, core.peers(), state, clock, outbox.send_when_durable, limits, self._on_quarantined
         )
-        links, configured = self._world.links, tuple(name for name in members if name != self.node_id)
+        transport, configured = self._env.transport, tuple(name for name in members if name != self.node_id)
         alone = policy.bootstrap and not configured
         self.identities = identities = Identities(
-            core, outbox, links, clock, alone, lambda peer: self.membership.forget(peer)
+            core, outbox, transport, clock, alone, lambda peer: self.membership.forget(peer)
         )
-        self.admission = admission = Admission(core, outbox, clock, identities, configured, policy, self.fail)
+        self.bootstrap = bootstrap = Bootstrap(core, outbox, clock, identities, configured, policy, self.fail)
         self.membership = membership = Membership(
             core,
             state,
             outbox,
             timer,
-            links,
+            transport,
             identities,
-            self._world.rng,
+            self._env.rng,
             digests,
             read_index,
-            self._world.addresses,
+            self._env.addresses,
             self.on_disconnected,
         )
         self.leadership = Leadership(
-            core, state, outbox, clock, self._world.wall_ms, timer, orderer, read_index, digests, timing, bounds
+            core, state, outbox, clock, self._env.wall_ms, timer, batcher, read_index, digests, timing, limits
         )
         self.changes = changes = MemberChanges(
-            core, membership, self.leadership, admission, clock, timer, timing, read_base, self._refuse_if_stopped
+            core, membership, self.leadership, bootstrap, clock, timer, timing, read_base, self._refuse_if_stopped
         )
         self.applier = applier = Applier(state, clock, proposals, reads, digests)
-        queue = self._world.snapshot_queue
-        self.acknowledged = Acknowledged(core, outbox, clock, self._world.disk, queue)
+        queue = self._env.snapshot_queue
+        self.rollback_detector = RollbackDetector(core, outbox, clock, self._env.disk, queue)
         self.snapshots = snapshots = SnapshotManager(
-            core, state, outbox, clock, timer, digests, store, queue, bounds, applier.replace, admission.on_installed
+            core, state, outbox, clock, timer, digests, store, queue, limits, applier.replace, bootstrap.on_installed
         )
         self.readiness = Readiness(
-            core, state, outbox, clock, timer, durability, digests, admission, snapshots, changes
+            core, state, outbox, clock, timer, durability, digests, bootstrap, snapshots, changes
         )
         joins = Joins(core, outbox, membership, read_index, snapshots)
-        self._dispatch = Dispatch(
+        self._dispatcher = Dispatcher(
             core,
             outbox,
             self.leadership,
             reads,
             digests,
-            self.acknowledged,
-            admission,
+            self.rollback_detector,
+            bootstrap,
             snapshots,
             membership,
             changes,
@@ -180,7 +180,7 @@ class Engine:
 
     def start(self) -> None:
         """Connect to the other members and take part."""
-        self._world.links.start(self)
+        self._env.transport.start(self)
         if self.core.alone:
             self.core.elections.campaign_now()
         # Once this first barrier passes, the node has applied everything that was committed before it started.
@@ -190,7 +190,7 @@ class Engine:
     def close(self) -> None:
         """Stop taking part. Open requests fail; writes that were already sent to a leader may still be applied."""
         self._stop("this node is stopping")
-        self.acknowledged.close()
+        self.rollback_detector.close()
         self.journal.close()
 
     def fail(self, reason: str) -> None:
@@ -203,8 +203,8 @@ class Engine:
     def _stop(self, reason: str) -> None:
         self.readiness.stopped = self.readiness.stopped or reason
         self.timer.stop()
-        self._answer_all(reason)
-        self._world.links.close()
+        self._fail_requests(reason)
+        self._env.transport.close()
 
     def _refuse_if_stopped(self) -> None:
         """Raise ``Unavailable`` if this node must not answer requests."""
@@ -214,16 +214,16 @@ class Engine:
         if reason is not None:
             raise Unavailable(reason, definite=True)
 
-    def _answer_all(self, reason: str) -> None:
+    def _fail_requests(self, reason: str) -> None:
         """Fail all open proposals and reads."""
-        self.readiness.changed()
+        self.readiness.invalidate()
         self.proposals.session.fail_all(reason)
         self.reads.fail_all(reason)
         self.changes.fail_all(reason)
 
     def _on_quarantined(self, reason: str) -> None:
         """The state is wrong, so no outcome and no read from it may be answered."""
-        self._answer_all(reason)
+        self._fail_requests(reason)
         self.timer.wake()
 
     # -- the turn ----------------------------------------------------------------------------------------------------
@@ -236,12 +236,12 @@ class Engine:
         now = self._clock()
         self.proposals.session.expire(now)
         self.reads.expire(now)
-        self.readiness.look(now)
+        self.readiness.observe(now)
         self.snapshots.tick()
-        self.acknowledged.tick()
+        self.rollback_detector.tick()
         if self.core.elections.has_live_leader:
             self.digests.tick()
-        self.admission.tick()
+        self.bootstrap.tick()
         if (refusal := self.readiness.start_refusal()) is not None:
             self.fail(refusal)
         self.timer.wake()
@@ -254,8 +254,8 @@ class Engine:
     def _due_at(self) -> float:
         """The next time at which a part must act although nothing arrives, in monotonic seconds."""
         requests = min(self.proposals.session.due_at, self.reads.due_at, self.changes.due_at)
-        if not self.admission.done:
-            return min(requests, self.admission.due_at)
+        if not self.bootstrap.done:
+            return min(requests, self.bootstrap.due_at)
         return min(requests, self.core.due_at(self._clock()), self.leadership.due_at, self.durability.due_at)
 
     @property
@@ -269,19 +269,19 @@ class Engine:
             and self.reads.barriers.idle
             and self.leadership.idle
             and self.changes.idle
-            and (core.term, core.leader_id) == self._seen
-            and self.admission.done
+            and (core.term, core.leader_id) == self._seen_leadership
+            and self.bootstrap.done
             and now < core.due_at(now)  # else an election is due
         )
 
     def _advance(self) -> None:
-        if self.admission.done:
-            self._take_part()
+        if self.bootstrap.done:
+            self._participate()
         else:
             self.changes.expire(self._clock())
         self.durability.sync()
 
-    def _take_part(self) -> None:
+    def _participate(self) -> None:
         core, stalled = self.core, self.timer.after_stall()
         # A lone node is its own majority: its core would commit entries that are not on disk yet.
         may_commit = self.journal.synced_lsn == self.journal.lsn if core.alone else not stalled
@@ -290,23 +290,23 @@ class Engine:
             core.tick()
             if core.behind and core.applied_index > applied:
                 self.timer.wake()  # apply the next slice after the messages that arrived meanwhile
-        if core.role == "leader" and (not self._may_campaign() or self.leadership.interrupted):
+        if core.role == "leader" and (not self._may_campaign() or self.leadership.was_stalled):
             reason = self.durability.reason() or self.digests.quarantined or "it stood still"
             log.warning("this node stops leading: %s", reason)
             core.elections.step_down()
-        if (core.term, core.leader_id) != self._seen:
+        if (core.term, core.leader_id) != self._seen_leadership:
             self._notice_leadership()
         if len(self.proposals.session):
-            self.proposals.hand_over()
+            self.proposals.forward()
         if core.role == "leader":
             self.leadership.advance()
-            if not self.leadership.resigning:
+            if not self.leadership.is_transferring:
                 self.membership.assign_cluster_id()
         self.reads.advance()
         self.changes.advance()
 
     def _notice_leadership(self) -> None:
-        self._seen = term, leader = self.core.term, self.core.leader_id
+        self._seen_leadership = term, leader = self.core.term, self.core.leader_id
         if leader is not None:
             log.info("term %d: leader is %s", term, leader)
         self.reads.barriers.restart()
@@ -319,21 +319,21 @@ class Engine:
         """
         if self.timer.stopped:
             return
-        syncobj.activate(self._clock, self._world.rng)
-        self.readiness.changed()
+        syncobj.activate(self._clock, self._env.rng)
+        self.readiness.invalidate()
         try:
             call(*args, **kwargs)
         except Exception as exc:  # process boundary, see above
             log.exception("unexpected error in the engine")
             self.fail(f"{type(exc).__name__}: {exc}")
 
-    # -- events of links (``world.LinkEvents``) and disks ------------------------------------------------------------
+    # -- transport and disk events -----------------------------------------------------------------------------------
 
     def on_connected(self, peer: str) -> None:
-        """See ``world.LinkEvents``."""
+        """See ``environment.TransportEvents``."""
         self.outbox.on_connected(peer)
         self.identities.on_connected(peer)
-        self.acknowledged.on_connected(peer)
+        self.rollback_detector.on_connected(peer)
         self.membership.on_connected(peer)
         self._guarded(self.core.on_connected, peer)
         self.digests.on_connected(peer)
@@ -342,15 +342,15 @@ class Engine:
         self.timer.wake()
 
     def on_disconnected(self, peer: str) -> None:
-        """See ``world.LinkEvents``."""
+        """See ``environment.TransportEvents``."""
         self.outbox.on_disconnected(peer)
         self._guarded(self.core.on_disconnected, peer)
         self.digests.on_disconnected(peer)
         self.snapshots.on_disconnected(peer)
-        self.admission.on_disconnected(peer)
+        self.bootstrap.on_disconnected(peer)
 
     def on_removed(self, peer: str) -> None:
-        """See ``world.LinkEvents``."""
+        """See ``environment.TransportEvents``."""
         self.changes.on_removed()
         log.warning(
             "%s says that this node was removed, or replaced by one that rejoined. To make it a member again, empty"
@@ -360,16 +360,16 @@ class Engine:
         self.fail(REMOVED)
 
     def on_credentials(self, peer: str, credentials: Credentials) -> None:
-        """See ``world.LinkEvents``."""
+        """See ``environment.TransportEvents``."""
         self._guarded(self.identities.on_credentials, peer, credentials)
 
     def on_foreign(self, peer: str) -> None:
-        """See ``world.LinkEvents``."""
+        """See ``environment.TransportEvents``."""
         self.identities.on_foreign(peer)
 
     def on_message(self, peer: str, message: Message) -> None:
-        """See ``world.LinkEvents``."""
-        self._guarded(self._dispatch.receive, peer, message)
+        """See ``environment.TransportEvents``."""
+        self._guarded(self._dispatcher.receive, peer, message)
         if not self._settled:
             self.timer.wake()
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from artemis.consensus.credentials import LEGACY, Credentials, rejection
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock, PeerTransport
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.world import Clock, Links
 
 log = logging.getLogger("artemis.consensus")
 
@@ -32,7 +32,7 @@ class Identities:
 
     core: RaftCore
     outbox: Outbox
-    links: Links
+    transport: PeerTransport
     clock: Clock
     bootstraps_alone: bool
     on_rejected: Callable[[str], None]
@@ -69,10 +69,10 @@ class Identities:
     def _own_incarnation(self) -> int:
         # Found by journal id, not by name: a replaced member may receive the entry that names its successor.
         core = self.core
-        for members in reversed(core.possible_configurations()):
-            seat = members.find(core.node_id)
-            if seat is not None and seat.journal_id == core.journal.journal_id:
-                return members.incarnation(core.node_id)
+        for config in reversed(core.possible_configurations()):
+            member = config.find(core.node_id)
+            if member is not None and member.journal_id == core.journal.journal_id:
+                return config.incarnation(core.node_id)
         return 0
 
     def of(self, peer: str) -> Credentials:
@@ -81,8 +81,8 @@ class Identities:
 
     def is_successor(self, peer: str) -> bool:
         """Whether ``peer`` is a later incarnation of its name than the member in this node's log."""
-        members = self.core.members
-        return self.of(peer).incarnation > members.incarnation(peer) - (peer in members.removed)
+        config = self.core.configuration
+        return self.of(peer).incarnation > config.incarnation(peer) - (peer in config.removed)
 
     def on_credentials(self, peer: str, credentials: Credentials) -> None:
         """Record the identity behind the following messages of ``peer``."""
@@ -92,7 +92,7 @@ class Identities:
             oldest = next((name for name in self._received if name not in self.core.peers()), peer)
             del self._received[oldest]
             self.rejected.discard(oldest)
-            self.links.disconnect(oldest)
+            self.transport.disconnect(oldest)
         self._check(peer)
 
     def on_connected(self, peer: str) -> None:
@@ -116,7 +116,7 @@ class Identities:
 
     def _send(self, peer: str) -> None:
         # A legacy node closes a link that carries a message it does not know.
-        if self.links.listener(peer) is not LEGACY and (own := self.own(peer)) != self._sent.get(peer):
+        if self.transport.listener(peer) is not LEGACY and (own := self.own(peer)) != self._sent.get(peer):
             self._sent[peer] = own
             self.outbox.send(peer, own)
 
@@ -127,7 +127,7 @@ class Identities:
         elif peer not in self.rejected:
             log.info("disconnecting %s: it %s", peer, "was removed" if reason == "removed" else "is of another cluster")
             self.rejected.add(peer)
-            self.links.disconnect(peer)
+            self.transport.disconnect(peer)
             self.on_rejected(peer)
 
     def foreign_members(self) -> list[str]:

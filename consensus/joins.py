@@ -1,4 +1,4 @@
-"""The cluster's side of a join: how members answer a node that has no data (``admission`` is that node's side).
+"""The cluster's side of a join: how members answer a node that has no data (``bootstrap`` is that node's side).
 
 A node joins as a learner, in three steps. The leader commits a configuration that binds the member's name to the node's
 journal id. It confirms its leadership with a quorum. Then it sends a snapshot that contains that configuration.
@@ -16,7 +16,7 @@ import logging
 from dataclasses import dataclass
 
 from artemis.consensus.durability import Outbox
-from artemis.consensus.members import Members, Seat, with_journal
+from artemis.consensus.members import ClusterMember, Configuration, with_journal
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import Admitted, Introduction, IntroductionReply, JoinReply, JoinStatus
 from artemis.consensus.raft.core import RaftCore
@@ -38,42 +38,42 @@ class Joins:
 
     def on_introduction(self, peer: str, message: Introduction) -> None:
         """Tell ``peer`` what the cluster knows about its name, and as leader take the next step of its join."""
-        members, founders = self.core.members, self.core.journal.founders
-        if members.identity is None or not founders:
+        config, founders = self.core.configuration, self.core.journal.founders
+        if config.identity is None or not founders:
             self._answer_legacy(peer, message)
             return
-        seat = members.find(peer)
-        status = "unknown" if seat is None else self._status(members, seat, message.journal_id)
+        member = config.find(peer)
+        status = "unknown" if member is None else self._status(config, member, message.journal_id)
         self.outbox.send_when_durable(peer, JoinReply(self.core.term, founders, status))
-        if seat is None or not message.rejoin or self.membership.refusal() is not None:
+        if member is None or not message.rejoin or self.membership.change_blocker() is not None:
             return
         # An empty node started elsewhere under a member's name must not evict a member that is merely down.
-        if self.membership.links.listener(peer).journal_id != message.journal_id:
+        if self.membership.transport.listener(peer).journal_id != message.journal_id:
             return
         if status == "lost":
             log.warning("%s has lost its data and rejoins as a learner", peer)
-            self.membership.append(with_journal(members, peer, message.journal_id, replaces=True))
-        elif not seat.journal_id:
-            self.membership.append(with_journal(members, peer, message.journal_id))
+            self.membership.append(with_journal(config, peer, message.journal_id, replaces=True))
+        elif not member.journal_id:
+            self.membership.append(with_journal(config, peer, message.journal_id))
         else:
             self._send_state(peer, message.journal_id)
 
-    def _status(self, members: Members, seat: Seat, journal_id: bytes) -> JoinStatus:
-        is_founder = seat.node_id in self.core.journal.founders and not members.incarnation(seat.node_id)
-        return "added" if not seat.voter and not is_founder and seat.journal_id in (b"", journal_id) else "lost"
+    def _status(self, config: Configuration, member: ClusterMember, journal_id: bytes) -> JoinStatus:
+        is_founder = member.node_id in self.core.journal.founders and not config.incarnation(member.node_id)
+        return "added" if not member.voter and not is_founder and member.journal_id in (b"", journal_id) else "lost"
 
     def _answer_legacy(self, peer: str, message: Introduction) -> None:
         journal, founders = self.core.journal, self.core.journal.founders
-        seat = self.core.possible_configurations()[0].find(peer)
-        if founders and peer not in founders and seat is not None:
-            if not seat.journal_id:
-                if self.membership.refusal() is None:
-                    self.membership.append(with_journal(self.core.members, peer, message.journal_id))
-            elif seat.journal_id == message.journal_id:
+        member = self.core.possible_configurations()[0].find(peer)
+        if founders and peer not in founders and member is not None:
+            if not member.journal_id:
+                if self.membership.change_blocker() is None:
+                    self.membership.append(with_journal(self.core.configuration, peer, message.journal_id))
+            elif member.journal_id == message.journal_id:
                 self.outbox.send_when_durable(peer, Admitted(message.journal_id, founders))
                 return
             else:
-                founders = {**founders, peer: seat.journal_id}
+                founders = {**founders, peer: member.journal_id}
         # The reply waits for the disk: after a power cut this node might have forgotten its own bootstrap.
         self.outbox.send_when_durable(peer, IntroductionReply(self.core.term, journal.journal_id, founders))
         if founders and message.rejoin and founders.get(peer) != message.journal_id:

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.lease_clock import IDLE_STEP_MS, LeaseClock
 from artemis.consensus.messages import Forward, TimeoutNow
-from artemis.consensus.proposals import Orderer
+from artemis.consensus.proposals import ProposalBatcher
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reads import ReadIndexQueue
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock
 
 ANNOUNCE_SECONDS = 0.005
 """Shortest time between messages that only tell the commit index, unless a follower waits for it. While writes keep
@@ -26,7 +26,7 @@ coming, the next entry tells it sooner."""
 
 
 @dataclass(frozen=True, slots=True)
-class Resignation:
+class LeadershipTransfer:
     """A requested hand-over. ``deadline`` is in monotonic seconds; ``done`` is called when it is over."""
 
     deadline: float
@@ -45,11 +45,11 @@ class Leadership:
     clock: Clock
     wall_ms: Callable[[], int]
     timer: Timer
-    orderer: Orderer
+    batcher: ProposalBatcher
     read_index: ReadIndexQueue
     digests: StateDigests
     timing: Timing
-    bounds: Bounds
+    limits: Limits
     _lease_clock: LeaseClock | None = None
     _announced_commit: int = 0
     """The last commit index sent to the followers."""
@@ -59,7 +59,7 @@ class Leadership:
     """The last entry that a request on a follower waits for."""
     _forwarded: bool = False
     """The orderer may hold a proposal of a follower."""
-    _resignation: Resignation | None = None
+    _transfer: LeadershipTransfer | None = None
     """While set, nothing is appended, so that a follower can catch up completely (Raft dissertation 3.10)."""
     _successor: str | None = None
     _stalls_before: int = 0
@@ -68,12 +68,12 @@ class Leadership:
     @property
     def _in_flight_max(self) -> int:
         """A lone node commits only when everything is on disk, so a second entry would delay the first."""
-        return 1 if self.core.alone else self.bounds.entries_in_flight
+        return 1 if self.core.alone else self.limits.entries_in_flight
 
     def reset(self) -> None:
         """Forget the last leadership: this node's role changed."""
-        self._end_resignation()
-        self.orderer.clear()
+        self._end_transfer()
+        self.batcher.clear()
         self.read_index.clear()
         self._lease_clock = None
         self._announced_commit = self._awaited = 0
@@ -81,7 +81,7 @@ class Leadership:
         self._began_at = self.clock()
 
     @property
-    def interrupted(self) -> bool:
+    def was_stalled(self) -> bool:
         """True if this leader stood still for long, and must step down even if nobody took its place.
 
         Forwarded proposals in its sockets may be as old as the stall. The lease clock stood still too, so it would not
@@ -91,7 +91,7 @@ class Leadership:
 
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queue the proposals of a follower."""
-        self.orderer.add(peer, message.incarnation, message.proposals)
+        self.batcher.add(peer, message.incarnation, message.proposals)
         self._forwarded = True
 
     def on_awaited(self, index: int) -> None:
@@ -101,19 +101,19 @@ class Leadership:
             self.timer.wake()
 
     @property
-    def resigning(self) -> bool:
+    def is_transferring(self) -> bool:
         """True while this node hands over."""
-        return self._resignation is not None
+        return self._transfer is not None
 
     @property
     def idle(self) -> bool:
         """True if nothing waits, and every appended entry is applied."""
-        orderer = self.orderer
+        batcher = self.batcher
         return (
-            not len(orderer)
-            and not orderer.in_flight
+            not len(batcher)
+            and not batcher.in_flight
             and self.read_index.idle
-            and self._resignation is None
+            and self._transfer is None
             and (self._lease_clock is None or not self._new_format)
         )
 
@@ -128,7 +128,7 @@ class Leadership:
         due = min(self.read_index.due_at(), self._step_at)
         if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
             due = min(due, self._quiet_until)
-        return due if self._resignation is None else min(due, self._resignation.deadline)
+        return due if self._transfer is None else min(due, self._transfer.deadline)
 
     @property
     def _step_at(self) -> float:
@@ -153,12 +153,12 @@ class Leadership:
             self._lease_clock = LeaseClock(state.registry.clock_ms, state.clock_moved_at, heard_at, self.clock())
         if self._lease_clock is not None:
             self._lease_clock.on_committed(core.commit_index, self.clock())
-        if self._resignation is not None:
-            self._hand_over(self._resignation)
+        if self._transfer is not None:
+            self._advance_transfer(self._transfer)
         while core.leader_ready and (entry := self._next_entry()) is not None:
             index, appended = core.append(entry), True
             if self._forwarded:
-                self._awaited, self._forwarded = index, bool(self.orderer)
+                self._awaited, self._forwarded = index, bool(self.batcher)
         if appended or self._must_announce():
             self._announced_commit = core.commit_index
             core.replication.broadcast()
@@ -177,22 +177,22 @@ class Leadership:
     def _next_entry(self) -> bytes | None:
         """Encode the entry to append now, or return None. Reasons for one: waiting proposals, a due step of the lease
         clock, work that was too much for the last entry, or a new log format that all members read by now."""
-        clock, orderer, registry, now = self._lease_clock, self.orderer, self.state.registry, self.clock()
-        if clock is None or self._resignation is not None or orderer.in_flight >= self._in_flight_max:
+        clock, batcher, registry, now = self._lease_clock, self.batcher, self.state.registry, self.clock()
+        if clock is None or self._transfer is not None or batcher.in_flight >= self._in_flight_max:
             return None
-        if not len(orderer):
+        if not len(batcher):
             step_due = now >= self._step_at and clock.due_ms(now) > 0
-            rest_due = orderer.in_flight == 0 and (registry.unfinished or self._new_format)
+            rest_due = batcher.in_flight == 0 and (registry.unfinished or self._new_format)
             if not step_due and not rest_due:
                 return None
         index = self.core.journal.last_index + 1
-        orderer.on_appended(index, now)
+        batcher.on_appended(index, now)
         log_format = max(registry.log_format, self.digests.log_format)
-        return orderer.next_entry(clock.stamp(now, index), log_format, self.wall_ms())
+        return batcher.next_entry(clock.stamp(now, index), log_format, self.wall_ms())
 
     # -- handing over ------------------------------------------------------------------------------------------------
 
-    def resign(self, timeout_ms: int, done: Callable[[], None], successor: str | None = None) -> None:
+    def transfer_leadership(self, timeout_ms: int, done: Callable[[], None], successor: str | None = None) -> None:
         """Hand the leadership to a follower that has the whole log (Raft dissertation 3.10).
 
         ``done`` is called when this node no longer leads, or after ``timeout_ms``. Until then writes wait; they go to
@@ -201,22 +201,22 @@ class Leadership:
         if self.core.role != "leader" or self.core.alone or self.timer.stopped:
             done()
             return
-        if self._resignation is not None:
-            self._resignation.done()
-        self._resignation = Resignation(self.timer.deadline(timeout_ms), done, successor)
+        if self._transfer is not None:
+            self._transfer.done()
+        self._transfer = LeadershipTransfer(self.timer.deadline(timeout_ms), done, successor)
         self.timer.wake()
 
-    def _hand_over(self, resignation: Resignation) -> None:
+    def _advance_transfer(self, transfer: LeadershipTransfer) -> None:
         core = self.core
-        followers = [peer for peer in core.peers() if peer in core.voters and resignation.successor in (None, peer)]
+        followers = [peer for peer in core.peers() if peer in core.voters and transfer.successor in (None, peer)]
         complete = [peer for peer in followers if core.match_index(peer) == core.journal.last_index]
         if complete and self._successor is None:
             self._successor = min(complete)
             self.outbox.send(self._successor, TimeoutNow(core.term))
-        if self.clock() >= resignation.deadline:
-            self._end_resignation()  # no follower took over in time: keep leading
+        if self.clock() >= transfer.deadline:
+            self._end_transfer()  # no follower took over in time: keep leading
 
-    def _end_resignation(self) -> None:
-        resignation, self._resignation, self._successor = self._resignation, None, None
-        if resignation is not None:
-            resignation.done()
+    def _end_transfer(self) -> None:
+        transfer, self._transfer, self._successor = self._transfer, None, None
+        if transfer is not None:
+            transfer.done()

@@ -15,42 +15,42 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from artemis.consensus.admission import Admission
+from artemis.consensus.bootstrap import Bootstrap
+from artemis.consensus.environment import Clock
 from artemis.consensus.leadership import Leadership
-from artemis.consensus.members import Address, Change, Members, changed, text_of
+from artemis.consensus.members import Address, ConfigChange, Configuration, apply_change, format_address
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import ChangeMembers, MembersReply
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import Timing
 from artemis.consensus.status import MemberList, MemberStatus
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
-Done = Callable[[ArtemisError | None], None]
+ChangeCallback = Callable[[ArtemisError | None], None]
 """Called once, with None when the change is committed, or with an error. Must not raise."""
 
-BEHIND_MAX: Final = 250
+PROMOTION_LAG_MAX: Final = 250
 """Most entries that a member may lack to get a vote."""
-KEPT_UP_US: Final = 1_000_000
+PROMOTION_STALENESS_MAX_US: Final = 1_000_000
 """Greatest age of its state while it keeps up."""
 
-ASK_AGAIN_SECONDS: Final = 0.2
+RETRY_SECONDS: Final = 0.2
 PROMOTION_TIMEOUT_MS: Final = 500
-OPEN_MAX: Final = 100
-RESIGN_MS: Final = 500
+PENDING_MAX: Final = 100
+TRANSFER_TIMEOUT_MS: Final = 500
 
 
-class _Later(Exception):
+class _RetryLater(Exception):
     """The change is not possible now, and may be soon."""
 
 
 @dataclass(slots=True)
-class _Question:
-    change: Change
+class _PendingChange:
+    change: ConfigChange
     deadline: float
-    done: Done
-    asked: bool = False
+    done: ChangeCallback
+    sent: bool = False
     """It has left this node, so it may happen even if the caller gets an error."""
     reason: str = "no leader could be reached in time"
     """Why it has not happened yet."""
@@ -63,46 +63,48 @@ class MemberChanges:
     core: RaftCore
     membership: Membership
     leadership: Leadership
-    admission: Admission
+    bootstrap: Bootstrap
     clock: Clock
     timer: Timer
     timing: Timing
-    base: int
+    last_number: int
     """Numbers of questions start above it. It is random: an answer to an earlier process must not count."""
     refuse_if_stopped: Callable[[], None]
-    _open: dict[int, _Question] = field(default_factory=dict)
-    _asked_at: float = float("-inf")
-    _vote_at: float = float("inf")
+    _pending: dict[int, _PendingChange] = field(default_factory=dict)
+    _sent_at: float = float("-inf")
+    _promotion_at: float = float("inf")
     """When this member asks for a vote, if it keeps up until then."""
 
     # -- as the node that is asked -----------------------------------------------------------------------------------
 
-    def ask(self, change: Change, timeout_ms: int, done: Done) -> None:
+    def submit(self, change: ConfigChange, timeout_ms: int, done: ChangeCallback) -> None:
         """Change the members. Raises ``Unavailable`` if this node must not answer or too many questions are open."""
         self.refuse_if_stopped()
-        if len(self._open) >= OPEN_MAX:
+        if len(self._pending) >= PENDING_MAX:
             raise Unavailable("too many changes of the members are waiting on this node", definite=True)
-        self.base += 1
-        self._open[self.base] = _Question(change, self.timer.deadline(timeout_ms), done)
-        self._asked_at = float("-inf")
+        self.last_number += 1
+        self._pending[self.last_number] = _PendingChange(change, self.timer.deadline(timeout_ms), done)
+        self._sent_at = float("-inf")
         self.timer.wake()
 
     @property
     def due_at(self) -> float:
         """When to ask the leader or to give up, in monotonic seconds."""
-        if not self._open:
-            return self._vote_at
-        return min(self._vote_at, self._asked_at + ASK_AGAIN_SECONDS, *(each.deadline for each in self._open.values()))
+        if not self._pending:
+            return self._promotion_at
+        return min(
+            self._promotion_at, self._sent_at + RETRY_SECONDS, *(each.deadline for each in self._pending.values())
+        )
 
     @property
     def idle(self) -> bool:
         """True if no change is waiting."""
-        return not self._open
+        return not self._pending
 
     @property
-    def awaits_vote(self) -> bool:
+    def awaits_promotion(self) -> bool:
         """True while a rejoined member is still a learner. A rolling restart must not stop the next voter yet."""
-        if not self.admission.rejoined or self.timing.promotion_ms is None:
+        if not self.bootstrap.rejoined or self.timing.promotion_ms is None:
             return False
         return self.core.node_id not in self.core.possible_configurations()[0].voters
 
@@ -110,143 +112,150 @@ class MemberChanges:
         """Ask the leader about all open questions, and give up late ones."""
         core = self.core
         if core.node_id in core.voters or self.timing.promotion_ms is None:
-            self._vote_at = float("inf")
+            self._promotion_at = float("inf")
         else:
             # A rejoined member has proven its address, and the cluster tolerates one failure less until it votes again.
-            self._seek_vote(self.timing.heartbeat_ms if self.admission.rejoined else self.timing.promotion_ms)
-        if not self._open or (now := self.clock()) < self.due_at:
+            self._request_promotion(self.timing.heartbeat_ms if self.bootstrap.rejoined else self.timing.promotion_ms)
+        if not self._pending or (now := self.clock()) < self.due_at:
             return
-        self._asked_at = now
+        self._sent_at = now
         self.expire(now)
-        for number, question in list(self._open.items()):
-            if not self.membership.understood:
-                question.reason = "not all members are known to understand this: one is away or runs an older version"
+        for number, request in list(self._pending.items()):
+            if not self.membership.changes_supported:
+                request.reason = "not all members are known to understand this: one is away or runs an older version"
             elif core.role == "leader":
-                question.asked = True
-                self.on_reply(self.decide(number, question.change))
-            elif core.leader_id is not None and (question.asked or core.elections.has_live_leader):
+                request.sent = True
+                self.on_reply(self.handle_request(number, request.change))
+            elif core.leader_id is not None and (request.sent or core.elections.has_live_leader):
                 # While the leader is silent, a new question stays here, so that it can fail as not applied.
-                question.asked = True
-                self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, question.change))
+                request.sent = True
+                self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, request.change))
 
     def expire(self, now: float) -> None:
         """Give up questions whose deadline has passed."""
-        for number, question in list(self._open.items()):
-            if question.deadline <= now:
-                del self._open[number]
-                question.done(Unavailable(question.reason, definite=not question.asked))
+        for number, request in list(self._pending.items()):
+            if request.deadline <= now:
+                del self._pending[number]
+                request.done(Unavailable(request.reason, definite=not request.sent))
 
-    def _seek_vote(self, wait_ms: int) -> None:
+    def _request_promotion(self, wait_ms: int) -> None:
         """Ask for a vote when this member has kept up for ``wait_ms``."""
-        now, is_due = self.clock(), self.clock() >= self._vote_at
-        if is_due or self._vote_at == float("inf") or self.core.age_us() > KEPT_UP_US:
-            self._vote_at = now + wait_ms / 1000
-        if is_due and self.core.age_us() <= KEPT_UP_US and not self._open:
+        now, is_due = self.clock(), self.clock() >= self._promotion_at
+        if is_due or self._promotion_at == float("inf") or self.core.age_us() > PROMOTION_STALENESS_MAX_US:
+            self._promotion_at = now + wait_ms / 1000
+        if is_due and self.core.age_us() <= PROMOTION_STALENESS_MAX_US and not self._pending:
             with suppress(Unavailable):  # in quarantine it must not vote, and asks again later
-                self.ask(Change("promote", self.core.node_id), max(wait_ms, PROMOTION_TIMEOUT_MS), lambda _error: None)
+                self.submit(
+                    ConfigChange("promote", self.core.node_id), max(wait_ms, PROMOTION_TIMEOUT_MS), lambda _error: None
+                )
 
     def on_reply(self, reply: MembersReply) -> None:
         """The leader has answered question ``reply.number``."""
-        question = self._open.get(reply.number)
-        if question is None:
+        request = self._pending.get(reply.number)
+        if request is None:
             return
         if reply.result == "later":
-            question.reason = reply.reason
+            request.reason = reply.reason
             return
-        del self._open[reply.number]
-        question.done(None if reply.result == "done" else InvalidInput(reply.field, reply.reason))
+        del self._pending[reply.number]
+        request.done(None if reply.result == "done" else InvalidInput(reply.field, reply.reason))
 
     def on_removed(self) -> None:
         """This node is no member any more. Who asked it for that gets an answer before it stops."""
-        for number, question in list(self._open.items()):
-            if question.change == Change("remove", self.core.node_id):
+        for number, request in list(self._pending.items()):
+            if request.change == ConfigChange("remove", self.core.node_id):
                 self.on_reply(MembersReply(number, "done"))
 
     def fail_all(self, reason: str) -> None:
         """Fail all open questions with ``reason``."""
-        questions, self._open = self._open, {}
-        for question in questions.values():
-            question.done(Unavailable(reason, definite=not question.asked))
+        requests, self._pending = self._pending, {}
+        for request in requests.values():
+            request.done(Unavailable(reason, definite=not request.sent))
 
     def describe(self) -> MemberList:
         """The members, in order of their ids."""
         core, links_up = self.core, self.membership.outbox.links_up
         leads, found = core.role == "leader", []
-        for seat in sorted(core.members.seats, key=lambda seat: seat.node_id):
-            node_id = seat.node_id
-            own, address = node_id == core.node_id, seat.address or self._address_of(node_id)
+        for member in sorted(core.configuration.members, key=lambda member: member.node_id):
+            node_id = member.node_id
+            own, address = node_id == core.node_id, member.address or self._address_of(node_id)
             stored = core.journal.last_index if own else core.match_index(node_id)
             behind = core.journal.last_index - stored if leads and stored else None
-            text = None if address is None else text_of(address)
+            text = None if address is None else format_address(address)
             found.append(
                 MemberStatus(
-                    node_id, seat.voter, text, own or node_id in links_up, behind, core.members.incarnation(node_id)
+                    node_id,
+                    member.voter,
+                    text,
+                    own or node_id in links_up,
+                    behind,
+                    core.configuration.incarnation(node_id),
                 )
             )
-        return MemberList(tuple(found), core.members.removed)
+        return MemberList(tuple(found), core.configuration.removed)
 
     # -- as leader ---------------------------------------------------------------------------------------------------
 
-    def decide(self, number: int, change: Change) -> MembersReply:
+    def handle_request(self, number: int, change: ConfigChange) -> MembersReply:
         """Begin the change, or say what has become of it."""
-        members = self.core.members
+        config = self.core.configuration
         try:
             if change.verb == "lead":
-                self._hand_over_to(change.node_id)
+                self._transfer_leadership_to(change.node_id)
                 return MembersReply(number, "done")
-            wanted = changed(members, change, self._address_of)
-            reason = "the leader hands over" if self.leadership.resigning else self.membership.refusal()
-            if wanted != members and reason is None:
-                self._begin(members, wanted, change)
+            wanted = apply_change(config, change, self._address_of)
+            reason = "the leader hands over" if self.leadership.is_transferring else self.membership.change_blocker()
+            if wanted != config and reason is None:
+                self._begin(config, wanted, change)
                 reason = "the change is not committed yet"
         except InvalidInput as exc:
             return MembersReply(number, "refused", exc.rule, exc.field)
-        except _Later as exc:
+        except _RetryLater as exc:
             reason = str(exc)
         return MembersReply(number, "done") if reason is None else MembersReply(number, "later", reason)
 
-    def _begin(self, members: Members, wanted: Members, change: Change) -> None:
+    def _begin(self, config: Configuration, wanted: Configuration, change: ConfigChange) -> None:
         """Put the configuration in force. Raises ``InvalidInput`` or ``_Later``."""
         core = self.core
-        if change.verb == "promote" and not self._keeps_up(change.node_id, self.clock()):
-            raise _Later(f"{change.node_id} has not caught up yet, or does not answer")
+        if change.verb == "promote" and not self._is_caught_up(change.node_id, self.clock()):
+            raise _RetryLater(f"{change.node_id} has not caught up yet, or does not answer")
         if change.verb == "add" and self._address_of(core.node_id) is None:
             raise InvalidInput("id", f"{core.node_id} listens for no other member: set its peers and raft_listen first")
         if change.node_id == core.node_id and change.verb == "remove":
             if core.alone:
                 raise InvalidInput("id", f"{change.node_id} is the last member with a vote")
-            self.leadership.resign(RESIGN_MS, lambda: None)
-            raise _Later(f"{change.node_id} leads and hands over first")
-        answering = {core.node_id, *(peer for peer in core.peers() if self._answers(peer, self.clock()))}
+            self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None)
+            raise _RetryLater(f"{change.node_id} leads and hands over first")
+        responsive = {core.node_id, *(peer for peer in core.peers() if self._is_responsive(peer, self.clock()))}
         voters = wanted.voters
-        if voters != members.voters and len(voters & answering) <= len(voters) // 2:
-            silent = ", ".join(sorted(voters - answering))
+        if voters != config.voters and len(voters & responsive) <= len(voters) // 2:
+            silent = ", ".join(sorted(voters - responsive))
             raise InvalidInput("id", f"without an answer from {silent}, the members that are left would be no majority")
         self.membership.append(wanted)
 
-    def _hand_over_to(self, node_id: str) -> None:
+    def _transfer_leadership_to(self, node_id: str) -> None:
         """Return if ``node_id`` leads. Else raise ``InvalidInput`` or ``_Later``."""
         core = self.core
         if node_id == core.node_id:
             return
         if node_id not in core.voters:
             raise InvalidInput("id", f"{node_id} has no vote: {', '.join(sorted(core.voters))} have one")
-        if not self.leadership.resigning:
-            self.leadership.resign(RESIGN_MS, lambda: None, node_id)
-        raise _Later(f"{node_id} has not taken over from {core.node_id} yet")
+        if not self.leadership.is_transferring:
+            self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, node_id)
+        raise _RetryLater(f"{node_id} has not taken over from {core.node_id} yet")
 
     def _address_of(self, node_id: str) -> Address | None:
         return self.membership.address_of(node_id)
 
-    def _answers(self, peer: str, now: float) -> bool:
+    def _is_responsive(self, peer: str, now: float) -> bool:
         return now - self.core.last_response_at(peer) < self.timing.election_timeout_ms_min / 1000
 
-    def _keeps_up(self, peer: str, now: float) -> bool:
-        core, seat = self.core, self.core.members.find(peer)
+    def _is_caught_up(self, peer: str, now: float) -> bool:
+        core, member = self.core, self.core.configuration.find(peer)
         return (
-            seat is not None
-            and seat.journal_id != b""
+            member is not None
+            and member.journal_id != b""
             and core.match_index(peer) > 0
-            and core.journal.last_index - core.match_index(peer) <= BEHIND_MAX
+            and core.journal.last_index - core.match_index(peer) <= PROMOTION_LAG_MAX
             and (now - core.last_response_at(peer)) * 1000 < 2 * self.timing.heartbeat_ms
         )

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from artemis.consensus.credentials import Credentials
-from artemis.consensus.members import Change
+from artemis.consensus.members import ConfigChange
 from artemis.errors import DataDamaged
 
 
@@ -166,7 +166,7 @@ class ReadProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
 
 class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """A member without data asks whether it may take part (``admission``)."""
+    """A member without data asks whether it may take part (``bootstrap``)."""
 
     journal_id: bytes
     rejoin: bool
@@ -183,11 +183,11 @@ class IntroductionReply(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 
 class RejoinIndex(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """The receiver takes part only with a log that reaches entry ``index`` (``admission``).
+    """The receiver takes part only with a log that reaches entry ``index`` (``bootstrap``).
 
     With a ``journal_id``, a confirmed leader announces a snapshot for the rejoining member that has this journal. If
     its data was lost again since, the confirmation proves nothing. Without one, the sender remembers that the receiver
-    had stored the log up to there (``acknowledged``).
+    had stored the log up to there (``rollback_detection``).
     """
 
     term: int
@@ -226,7 +226,7 @@ class ChangeMembers(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
     term: int
     number: int
-    change: Change
+    change: ConfigChange
 
 
 class MembersReply(msgspec.Struct, frozen=True, array_like=True, tag=24):

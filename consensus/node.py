@@ -13,14 +13,14 @@ from pathlib import Path
 
 from artemis.commands import Announce, ClusterSetting, Command, RequestId, SetProtection, SetQuota, SetRetention
 from artemis.consensus.engine import Engine
-from artemis.consensus.links.settings import LinkCounters
-from artemis.consensus.links.tcp import TcpLinks
-from artemis.consensus.links.tls import LinkTls
-from artemis.consensus.members import Change
-from artemis.consensus.settings import Bounds, StartPolicy, Timing
-from artemis.consensus.status import Durations, MemberList, NodeStatus
+from artemis.consensus.environment import Environment
+from artemis.consensus.members import ConfigChange
+from artemis.consensus.settings import Limits, StartPolicy, Timing
+from artemis.consensus.status import DurationHistogram, MemberList, NodeStatus
 from artemis.consensus.storage.disk import FileDisk, ThreadDiskQueue
-from artemis.consensus.world import World
+from artemis.consensus.transport.settings import TransportCounters
+from artemis.consensus.transport.tcp import TcpTransport
+from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import Member, check_encoding
 from artemis.outcomes import Outcome
@@ -82,10 +82,10 @@ class RegistryNode:
         """The members as this node knows them."""
         return self._engine.changes.describe()
 
-    def change_members(self, change: Change, *, timeout_ms: int) -> asyncio.Future[None]:
+    def change_members(self, change: ConfigChange, *, timeout_ms: int) -> asyncio.Future[None]:
         """Wait until ``change`` is committed."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._engine.changes.ask(change, timeout_ms, _completion(future))
+        self._engine.changes.submit(change, timeout_ms, _completion(future))
         return future
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
@@ -104,7 +104,7 @@ class RegistryNode:
         """
         wanted: list[Announce | ClusterSetting] = [Announce(member), *settings]
         while True:
-            wanted = [command for command in wanted if not _in_force(command, self.registry)]
+            wanted = [command for command in wanted if not _is_applied(command, self.registry)]
             if self.status().ready:
                 if not wanted:
                     return
@@ -119,7 +119,7 @@ class RegistryNode:
             await asyncio.sleep(ANNOUNCE_SECONDS)
 
 
-def _in_force(command: Announce | ClusterSetting, registry: Registry) -> bool:
+def _is_applied(command: Announce | ClusterSetting, registry: Registry) -> bool:
     """Whether the registry has this address or setting already."""
     match command:
         case Announce():
@@ -146,7 +146,7 @@ def _completion(future: asyncio.Future[None]) -> Callable[[ArtemisError | None],
 
 log = logging.getLogger("artemis.consensus")
 
-RESIGN_MS = 500
+TRANSFER_TIMEOUT_MS = 500
 """How long a stopping leader waits for a successor. Without one the others wait for their election timeout, as after a
 crash."""
 
@@ -169,7 +169,7 @@ class NodeConfig:
     tls: LinkTls | None = None
     policy: StartPolicy = field(default_factory=StartPolicy)
     timing: Timing = field(default_factory=Timing)
-    bounds: Bounds = field(default_factory=Bounds)
+    limits: Limits = field(default_factory=Limits)
     cluster_settings: tuple[ClusterSetting, ...] = ()
     """Settings that all members must share."""
 
@@ -177,13 +177,13 @@ class NodeConfig:
 class Node(RegistryNode):
     """One running member with its sockets, files and threads."""
 
-    def __init__(self, engine: Engine, links: TcpLinks, queues: tuple[ThreadDiskQueue, ...]) -> None:
+    def __init__(self, engine: Engine, transport: TcpTransport, queues: tuple[ThreadDiskQueue, ...]) -> None:
         """Use ``Node.start`` instead."""
         super().__init__(engine, asyncio.get_running_loop())
-        self._links = links
+        self._transport = transport
         self._queues = queues
         self._announcing: asyncio.Task[None] | None = None
-        self._untold: dict[type[ClusterSetting], ClusterSetting] = {}
+        self._unannounced: dict[type[ClusterSetting], ClusterSetting] = {}
         """Settings of the cluster that ``_announcing`` tells."""
 
     @classmethod
@@ -198,7 +198,7 @@ class Node(RegistryNode):
         rng = random.Random(random.SystemRandom().getrandbits(256))
         disk = FileDisk(config.data_dir)
         queues = (ThreadDiskQueue(loop), ThreadDiskQueue(loop))
-        links = TcpLinks(
+        transport = TcpTransport(
             node_id=config.node_id,
             cluster=config.cluster,
             members=config.peers,
@@ -207,15 +207,15 @@ class Node(RegistryNode):
             server_socket=config.raft_socket,
             rng=rng,
         )
-        links.use(config.secrets)
-        world = World(
+        transport.set_secrets(config.secrets)
+        env = Environment(
             clock=time.monotonic,
             rng=rng,
             scheduler=loop,
             disk=disk,
             disk_queue=queues[0],
             snapshot_queue=queues[1],
-            links=links,
+            transport=transport,
             addresses={} if config.raft_socket is None else config.peers,
             wall_ms=lambda: int(time.time() * 1000),
         )
@@ -225,67 +225,69 @@ class Node(RegistryNode):
                 node_id=config.node_id,
                 members=tuple(sorted(config.peers)),
                 cluster=config.cluster,
-                world=world,
+                env=env,
                 timing=config.timing,
-                bounds=config.bounds,
+                limits=config.limits,
                 on_fatal=on_fatal,
                 policy=config.policy,
             )
             # After the recovery, which yields the credentials: a foreign node must not keep this one from starting.
-            await links.refuse_second_process()
+            await transport.refuse_second_process()
         except BaseException:
             for queue in queues:
                 queue.close()
             if engine is not None:
                 engine.close()
-            links.close()
+            transport.close()
             disk.unlock()
             raise
         _log_recovery(engine, config)
-        node = cls(engine, links, queues)
+        node = cls(engine, transport, queues)
         engine.start()
-        await links.start_server()
+        await transport.start_server()
         node.announce_later(config.member, config.cluster_settings)
         return node
 
-    def renew_links(self, secrets: Sequence[bytes]) -> None:
+    def reconnect(self, secrets: Sequence[bytes]) -> None:
         """Connect to the other members again, with these secrets and the present settings of TLS."""
-        self._links.use(secrets)
+        self._transport.set_secrets(secrets)
 
     def announce_later(self, member: Member, settings: Iterable[ClusterSetting]) -> None:
         """Tell the cluster of this node's address and of changed settings, as soon as it has a leader."""
         if self._announcing is not None and not self._announcing.cancel():
-            self._untold.clear()
-        self._untold |= {type(setting): setting for setting in settings}
-        self._announcing = self._loop.create_task(self.announce(member, tuple(self._untold.values())))
+            self._unannounced.clear()
+        self._unannounced |= {type(setting): setting for setting in settings}
+        self._announcing = self._loop.create_task(self.announce(member, tuple(self._unannounced.values())))
         self._announcing.add_done_callback(_log_failure)
 
     async def close(self) -> None:
         """Hand over leadership, fail open requests, and close files and links."""
         if self._announcing is not None:
             self._announcing.cancel()
-        resigned: asyncio.Future[None] = self._loop.create_future()
-        self._engine.leadership.resign(RESIGN_MS, lambda: None if resigned.done() else resigned.set_result(None))
-        await resigned
+        transferred: asyncio.Future[None] = self._loop.create_future()
+        self._engine.leadership.transfer_leadership(
+            TRANSFER_TIMEOUT_MS, lambda: None if transferred.done() else transferred.set_result(None)
+        )
+        await transferred
         for queue in self._queues:
             queue.close()
         self._engine.close()
-        await self._links.wait_closed()
+        await self._transport.wait_closed()
 
     @property
-    def link_counters(self) -> LinkCounters:
+    def transport_counters(self) -> TransportCounters:
         """Counters of the links since the start."""
-        return self._links.counters
+        return self._transport.counters
 
     @property
-    def journal_syncs(self) -> Durations:
+    def journal_syncs(self) -> DurationHistogram:
         """How long the journal took to be on disk, each time."""
         return self._engine.durability.syncs
 
     @property
-    def commits(self) -> Durations:
+    def commits(self) -> DurationHistogram:
         """How long entries took to be committed and applied, while this node led."""
-        return self._engine.proposals.orderer.commits
+        return self._engine.proposals.batcher.commits
 
     def disk_bytes(self) -> dict[str, int]:
         """Size of the files in the data directory, by kind."""
@@ -315,5 +317,5 @@ def _log_recovery(engine: Engine, config: NodeConfig) -> None:
         log.warning(
             "cut %d bytes off the end of the journal: an unfinished write that was never acknowledged", found.cut_bytes
         )
-    if config.policy.rejoin and engine.admission.done:
+    if config.policy.rejoin and engine.bootstrap.done:
         log.warning("--rejoin has no effect: this member has its data. To discard it, empty %s first", config.data_dir)

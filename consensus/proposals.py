@@ -1,8 +1,8 @@
 """Writes: from a caller's command to its outcome, applied exactly once.
 
-1. ``Proposals.propose`` takes a command. ``Session`` numbers it and keeps it until its outcome is known.
-2. ``Proposals.hand_over`` gives it to the leader: to the ``Orderer`` of this node, or as a ``Forward`` message.
-3. The leader's ``Orderer`` gathers the proposals of all nodes into log entries (``leadership``).
+1. ``Proposals.propose`` takes a command. ``ProposalSession`` numbers it and keeps it until its outcome is known.
+2. ``Proposals.forward`` gives it to the leader: to the ``ProposalBatcher`` of this node, or as a ``Forward`` message.
+3. The leader's ``ProposalBatcher`` gathers the proposals of all nodes into log entries (``leadership``).
 4. This node applies the entry (``applier``), and ``Proposals.on_applied`` gives the outcome to the caller.
 
 The state machine remembers the highest number applied per origin. A proposal that arrives after a later one would
@@ -24,13 +24,13 @@ from dataclasses import dataclass
 from artemis.commands import FORMAT_OF, LOG_FORMAT, Command, Entry, Proposal, RequestId, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.lease_clock import IDLE_STEP_MS
 from artemis.consensus.messages import Forward
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.settings import Bounds
-from artemis.consensus.status import BEHIND_SECONDS, Durations
+from artemis.consensus.settings import Limits
+from artemis.consensus.status import BEHIND_SECONDS, DurationHistogram
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.outcomes import Outcome, Refused
 
@@ -44,30 +44,30 @@ Resolve = Callable[[Outcome | ArtemisError], None]
 
 
 @dataclass(slots=True)
-class Pending:
+class PendingProposal:
     """A proposal whose outcome is not known yet. ``deadline`` is in monotonic seconds."""
 
     seq: int
     data: bytes
     deadline: float
     resolve: Resolve
-    left: bool = False
+    sent: bool = False
     """It was given to a leader, so it may be applied even if the caller gets an error."""
 
 
-class Session:
+class ProposalSession:
     """Open proposals of one start of this node. The state machine knows it by (origin, incarnation)."""
 
-    def __init__(self, origin: str, incarnation: int, state: AppliedState, bounds: Bounds) -> None:
+    def __init__(self, origin: str, incarnation: int, state: AppliedState, limits: Limits) -> None:
         self.origin = origin
         self.incarnation = incarnation
         self._state = state
-        self._bounds = bounds
+        self._limits = limits
         self._next_seq = 1
-        self._pending: dict[int, Pending] = {}
+        self._pending: dict[int, PendingProposal] = {}
         self._pending_bytes = 0
-        self._handed_to: tuple[int, str, int] | None = None  # (term, leader, link generation) of what was handed over
-        self._handed_seq = 0
+        self._sent_to: tuple[int, str, int] | None = None  # (term, leader, link generation) of what was handed over
+        self._sent_seq = 0
         self._soonest = float("inf")  # no open proposal expires earlier
 
     def __len__(self) -> int:
@@ -97,47 +97,47 @@ class Session:
             raise Unavailable(
                 "not all members are known to understand this: one is away or runs an older version", definite=True
             )
-        if len(self._pending) >= self._bounds.pending_proposals or self._pending_bytes >= self._bounds.pending_bytes:
+        if len(self._pending) >= self._limits.pending_proposals or self._pending_bytes >= self._limits.pending_bytes:
             raise Unavailable("too many writes are waiting on this node", definite=True)
         seq = self._next_seq
         expires_at_ms = registry.clock_ms + timeout_ms + CLOCK_BEHIND_MS
         known_address = address if registry.log_format >= 4 else None
         proposal = Proposal(self.origin, self.incarnation, seq, request, expires_at_ms, command, known_address)
         data = encode_proposal(proposal)
-        if len(data) > self._bounds.command_bytes_max:
+        if len(data) > self._limits.command_bytes_max:
             raise InvalidInput(
                 "request",
-                f"takes {len(data)} bytes in the log, at most {self._bounds.command_bytes_max} are allowed:"
+                f"takes {len(data)} bytes in the log, at most {self._limits.command_bytes_max} are allowed:"
                 " send fewer instances per request, or less metadata",
             )
         self._next_seq += 1
-        self._pending[seq] = Pending(seq, data, deadline, resolve)
+        self._pending[seq] = PendingProposal(seq, data, deadline, resolve)
         self._pending_bytes += len(data)
         self._soonest = min(self._soonest, deadline)
 
-    def hand_over(self, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
+    def take_unsent(self, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
         """Return the proposals that the leader of ``target`` lacks, as (number, bytes) in order.
 
         ``target`` is (term, leader, link generation). A new target gets all open proposals, oldest first. A proposal
         past its deadline fails instead: after a stall it is still open, but its caller has given up.
         """
-        if target != self._handed_to:
-            self._handed_to = target
-            self._handed_seq = 0
-        if self._handed_seq >= self._next_seq - 1:
+        if target != self._sent_to:
+            self._sent_to = target
+            self._sent_seq = 0
+        if self._sent_seq >= self._next_seq - 1:
             return []
         batch = []
         oldest = next(iter(self._pending), self._next_seq)
-        for seq in range(max(oldest, self._handed_seq + 1), self._next_seq):
+        for seq in range(max(oldest, self._sent_seq + 1), self._next_seq):
             pending = self._pending.get(seq)
             if pending is None:
                 continue
             if pending.deadline <= now:
                 self._time_out(pending)
                 continue
-            pending.left = True
+            pending.sent = True
             batch.append((seq, pending.data))
-        self._handed_seq = self._next_seq - 1
+        self._sent_seq = self._next_seq - 1
         return batch
 
     def resolve(self, seq: int, outcome: Outcome) -> None:
@@ -168,31 +168,31 @@ class Session:
         for pending in late:
             self._time_out(pending)
 
-    def _time_out(self, pending: Pending) -> None:
-        reason = "no majority confirmed the write in time" if pending.left else NOT_SENT
-        self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.left))
+    def _time_out(self, pending: PendingProposal) -> None:
+        reason = "no majority confirmed the write in time" if pending.sent else NOT_SENT
+        self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.sent))
 
     def fail_all(self, reason: str) -> None:
         """Fail all open proposals with ``reason``."""
         for number in list(self._pending):
             pending = self._take(number)
-            pending.resolve(Unavailable(reason, definite=not pending.left))
+            pending.resolve(Unavailable(reason, definite=not pending.sent))
 
-    def _take(self, seq: int) -> Pending:
+    def _take(self, seq: int) -> PendingProposal:
         pending = self._pending.pop(seq)
         self._pending_bytes -= len(pending.data)
         return pending
 
 
-class Orderer:
+class ProposalBatcher:
     """The leader's queue of encoded proposals. The leader does not decode them."""
 
-    def __init__(self, bounds: Bounds) -> None:
-        self._bounds = bounds
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
         self._queue: deque[bytes] = deque()
         self._highest: dict[tuple[str, int], int] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # index, and when it was appended
-        self.commits = Durations()
+        self.commits = DurationHistogram()
         """How long entries took from the leader's log until a majority had them and they were applied."""
 
     def __len__(self) -> int:
@@ -219,14 +219,14 @@ class Orderer:
         self._highest[(origin, incarnation)] = highest
 
     def next_entry(self, clock_ms: int, log_format: int = LOG_FORMAT, at_ms: int = 0) -> bytes:
-        """Encode the next entry: as many proposals as ``Bounds`` allows, or none for a mere clock step.
+        """Encode the next entry: as many proposals as ``Limits`` allows, or none for a mere clock step.
 
         ``clock_ms``: the lease clock. ``at_ms``: the wall clock.
         """
         batch: list[bytes] = []
         size = 0
-        while self._queue and size < self._bounds.entry_bytes and len(batch) < self._bounds.entry_proposals:
-            if batch and size + len(self._queue[0]) > self._bounds.entry_bytes:
+        while self._queue and size < self._limits.entry_bytes and len(batch) < self._limits.entry_proposals:
+            if batch and size + len(self._queue[0]) > self._limits.entry_bytes:
                 break
             data = self._queue.popleft()
             batch.append(data)
@@ -252,18 +252,18 @@ class Proposals:
     outbox: Outbox
     clock: Clock
     timer: Timer
-    bounds: Bounds
+    limits: Limits
     refuse_if_stopped: Callable[[], None]
     """Raises ``Unavailable`` if this node must not answer requests."""
 
     def __post_init__(self) -> None:
-        self.orderer = Orderer(self.bounds)
+        self.batcher = ProposalBatcher(self.limits)
         """Holds the proposals of all nodes while this one leads."""
         self._started_at = self.clock()
         self._start_session()
 
     def _start_session(self) -> None:
-        self.session = Session(self.core.node_id, self.core.journal.incarnation, self.state, self.bounds)
+        self.session = ProposalSession(self.core.node_id, self.core.journal.incarnation, self.state, self.limits)
         self._start_lsn = self.core.journal.lsn
         """Journal position of the session's incarnation."""
 
@@ -295,7 +295,7 @@ class Proposals:
         """Whether this node would apply its own proposal too late to learn the outcome."""
         return self.core.role != "leader" and self.core.age_us() > BEHIND_SECONDS * 1_000_000
 
-    def hand_over(self) -> None:
+    def forward(self) -> None:
         """Give the leader the proposals that it lacks."""
         core, leader, now = self.core, self.core.leader_id, self.clock()
         if leader is None or core.journal.synced_lsn < self._start_lsn:
@@ -303,17 +303,17 @@ class Proposals:
         if not core.elections.has_live_leader or self._is_behind():
             return  # its link may only look alive; proposals kept here can still fail as not applied
         if leader == core.node_id:
-            batch = self.session.hand_over((core.term, leader, 0), now)
-            self.orderer.add(leader, self.session.incarnation, batch)
+            batch = self.session.take_unsent((core.term, leader, 0), now)
+            self.batcher.add(leader, self.session.incarnation, batch)
         elif leader in self.outbox.links_up:
-            self._forward(leader, self.session.hand_over((core.term, leader, self.outbox.links_up[leader]), now))
+            self._send_forward(leader, self.session.take_unsent((core.term, leader, self.outbox.links_up[leader]), now))
 
-    def _forward(self, leader: str, batch: list[tuple[int, bytes]]) -> None:
+    def _send_forward(self, leader: str, batch: list[tuple[int, bytes]]) -> None:
         """Send ``batch`` in parts that fit into a frame."""
         while batch:
             part: list[tuple[int, bytes]] = []
             size = 0
-            while batch and (not part or size + len(batch[0][1]) <= self.bounds.command_bytes_max):
+            while batch and (not part or size + len(batch[0][1]) <= self.limits.command_bytes_max):
                 part.append(batch.pop(0))
                 size += len(part[-1][1])
             self.outbox.send(leader, Forward(self.core.term, self.session.incarnation, tuple(part)))
@@ -329,7 +329,7 @@ class Proposals:
             ):
                 session.resolve(proposal.seq, outcome)
                 if isinstance(outcome, Refused) and outcome.reason == "superseded":
-                    self._renew()
+                    self._renew_session()
 
     def on_replaced(self) -> None:
         """A snapshot replaced the applied state."""
@@ -337,9 +337,9 @@ class Proposals:
         if applied is not None and applied.incarnation == self.session.incarnation:
             self.session.resolve_skipped(applied.seq)
         elif applied is not None and applied.incarnation > self.session.incarnation:
-            self._renew()
+            self._renew_session()
 
-    def _renew(self) -> None:
+    def _renew_session(self) -> None:
         """Start a session with a higher incarnation than the log knows for this member.
 
         Its data was replaced, and its wall clock is behind that of its earlier starts. Without a new incarnation all

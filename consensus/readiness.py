@@ -5,37 +5,37 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from artemis.consensus.admission import REJOIN_ADVICE, Admission
 from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.bootstrap import REJOIN_ADVICE, Bootstrap
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability, Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.status import BEHIND_SECONDS, NO_LEADER, UNKNOWN_MS, UNKNOWN_US, NodeStatus, PeerStatus
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock
 
 STUCK_SECONDS = 5.0
 """How long the applied index may stand still behind the commit index. Normally entries wait a few milliseconds."""
 
 
-class ApplyWatch:
+class ApplyMonitor:
     """Notices that committed entries are not applied. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._applied = 0
         self._behind_since: float | None = None
-        self._looked_at = float("-inf")
+        self._observed_at = float("-inf")
 
-    def look(self, now: float, committed: int, applied: int) -> None:
+    def observe(self, now: float, committed: int, applied: int) -> None:
         """Note both indexes. Call it several times per second: after a longer pause the measurement starts again."""
         if committed <= applied:
             self._behind_since = None
-        elif self._behind_since is None or applied != self._applied or now - self._looked_at > 1.0:
+        elif self._behind_since is None or applied != self._applied or now - self._observed_at > 1.0:
             self._behind_since = now
         self._applied = applied
-        self._looked_at = now
+        self._observed_at = now
 
     def reason(self, now: float) -> str | None:
         """Why the node is not ready, or None."""
@@ -59,12 +59,12 @@ class Readiness:
     timer: Timer
     durability: Durability
     digests: StateDigests
-    admission: Admission
+    bootstrap: Bootstrap
     snapshots: SnapshotManager
     changes: MemberChanges
     stopped: str | None = None
     """Why this node has stopped, or None."""
-    _apply_watch: ApplyWatch = field(default_factory=ApplyWatch)
+    _apply_monitor: ApplyMonitor = field(default_factory=ApplyMonitor)
     _caught_up: bool = False
     _status: NodeStatus | None = None
     _status_at: float = float("-inf")
@@ -76,13 +76,13 @@ class Readiness:
             self._status, self._status_at = self._describe(), now
         return self._status
 
-    def changed(self) -> None:
+    def invalidate(self) -> None:
         """Discard the cached status."""
         self._status = None
 
-    def look(self, now: float) -> None:
+    def observe(self, now: float) -> None:
         """Watch the applied index. Call it several times per second."""
-        self._apply_watch.look(now, self.core.commit_index, self.core.applied_index)
+        self._apply_monitor.observe(now, self.core.commit_index, self.core.applied_index)
 
     def on_caught_up(self, error: Exception | None) -> None:
         """The first read barrier after the start was passed, or failed."""
@@ -107,7 +107,7 @@ class Readiness:
             and self.stopped is None
             and self.durability.healthy
             and digests.reason() is None
-            and not self.changes.awaits_vote,
+            and not self.changes.awaits_promotion,
             reasons=tuple(self._reasons()),
             peers=tuple(
                 PeerStatus(
@@ -122,12 +122,12 @@ class Readiness:
             verified_index=digests.verified_index,
             differing=tuple(sorted(digests.differing)),
             lease_clock_age_ms=int((self.clock() - self.state.clock_moved_at) * 1000),
-            cluster_id=self.admission.identities.cluster_id.hex(),
+            cluster_id=self.bootstrap.identities.cluster_id.hex(),
             warnings=tuple(self._warnings()),
         )
 
     def _foreign_members(self) -> list[str]:
-        return sorted({*self.admission.identities.foreign_members(), *self.admission.foreign})
+        return sorted({*self.bootstrap.identities.foreign_members(), *self.bootstrap.foreign})
 
     def _outnumbered(self) -> str | None:
         foreign = [peer for peer in self._foreign_members() if peer in self.core.voters]
@@ -141,10 +141,10 @@ class Readiness:
     def start_refusal(self) -> str | None:
         """Why this node cannot finish its start: it has not reached its cluster, and another one has replaced it."""
         has_started = self._caught_up or self.core.leader_id is not None
-        return None if has_started or not self.admission.done else self._outnumbered()
+        return None if has_started or not self.bootstrap.done else self._outnumbered()
 
     def _warnings(self) -> Iterator[str]:
-        for node_id in self.admission.identities.lone_bootstrappers():
+        for node_id in self.bootstrap.identities.lone_bootstrappers():
             yield (
                 f"{node_id} would bootstrap a new, empty cluster if it lost its data, because its peers setting names"
                 " only itself: restart it with bootstrap = false (--no-bootstrap)"
@@ -158,9 +158,9 @@ class Readiness:
         for reason in (
             self.stopped,
             self.durability.reason(),
-            self.admission.reason(),
+            self.bootstrap.reason(),
             self.digests.reason(),
-            self._apply_watch.reason(now),
+            self._apply_monitor.reason(now),
             self.timer.stalls.reason(now),
         ):
             if reason is not None:
@@ -171,7 +171,7 @@ class Readiness:
             yield NO_LEADER
             if (outnumbered := self._outnumbered()) is not None:
                 yield outnumbered
-        elif self.changes.awaits_vote:
+        elif self.changes.awaits_promotion:
             yield "rejoining: waiting to be promoted from learner to voter"
         age_us = core.age_us()
         if age_us > BEHIND_SECONDS * 1_000_000:

@@ -21,11 +21,11 @@ from dataclasses import dataclass
 
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.messages import ReadIndexRequest, ReadProbe
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock
 from artemis.errors import ArtemisError, Unavailable
 
 Done = Callable[[ArtemisError | None], None]
@@ -289,7 +289,7 @@ class Reads:
     outbox: Outbox
     clock: Clock
     timer: Timer
-    bounds: Bounds
+    limits: Limits
     base: int
     """Random number from which ``ReadBarriers`` numbers its rounds."""
     refuse_if_stopped: Callable[[], None]
@@ -297,8 +297,8 @@ class Reads:
 
     def __post_init__(self) -> None:
         self.read_index = ReadIndexQueue(len(self.core.voters))
-        self.barriers = ReadBarriers(self.bounds.waiting_reads, self.base)
-        self.revisions = RevisionWaiters(self.bounds.waiting_reads)
+        self.barriers = ReadBarriers(self.limits.waiting_reads, self.base)
+        self.revisions = RevisionWaiters(self.limits.waiting_reads)
 
     def barrier(self, timeout_ms: int, done: Done) -> None:
         """Call ``done`` once the applied state holds every write that any node acknowledged before this call.

@@ -44,7 +44,7 @@ class Timing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartPolicy:
-    """What a node may do if it starts without data (``admission``)."""
+    """What a node may do if it starts without data (``bootstrap``)."""
 
     bootstrap: bool = True
     """Bootstrap a new cluster if all peers are empty too."""
@@ -58,11 +58,11 @@ ENTRY_OVERHEAD_BYTES = 1024
 """Upper bound for the size of an entry without its proposals."""
 
 APPEND_BATCH_BYTES_MAX = 4 * 1024 * 1024
-"""Half the largest frame (``links.frames.FRAME_BYTES_MAX``)."""
+"""Half the largest frame (``transport.frames.FRAME_BYTES_MAX``)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Bounds:
+class Limits:
     """Limits for sizes and queues."""
 
     entry_bytes: int = 256 * 1024
@@ -78,8 +78,8 @@ class Bounds:
     """Most open proposals of one node, by number and size. Beyond either, ``propose`` raises ``Unavailable``."""
     waiting_reads: int = 50_000
     append_window_bytes: int = 8 * 1024 * 1024
-    """Most log bytes sent to a follower and not acknowledged. Below ``LinkSettings.queued_bytes_max``, else a follower
-    that catches up would lose its link."""
+    """Most log bytes sent to a follower and not acknowledged. Below ``TransportSettings.queued_bytes_max``, else a
+    follower that catches up would lose its link."""
     snapshot_log_entries: int = 50_000
     snapshot_log_bytes: int = 16 * 1024 * 1024
     """A snapshot is taken when the log exceeds either. The bytes must also exceed those of the last snapshot, so that a

@@ -18,13 +18,13 @@ from artemis import snapshot
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock, DiskQueue
 from artemis.consensus.messages import RejoinIndex, SnapshotChunk, SnapshotReply
 from artemis.consensus.raft.core import RaftCore
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.consensus.storage.recovery import REPLACE
 from artemis.consensus.storage.snapshot_store import SnapshotHeader, SnapshotReader, SnapshotStore
 from artemis.consensus.timer import Timer
-from artemis.consensus.world import Clock, DiskQueue
 from artemis.errors import DataDamaged
 from artemis.registry import Registry
 
@@ -60,7 +60,7 @@ class SnapshotManager:
     digests: StateDigests
     store: SnapshotStore
     queue: DiskQueue
-    bounds: Bounds
+    limits: Limits
     replace_state: Callable[[Registry, int], None]
     """Called with the registry and the index of an installed snapshot."""
     on_installed: Callable[[int], None]
@@ -108,7 +108,7 @@ class SnapshotManager:
         """Take a snapshot if the log has grown enough, and repeat unanswered chunks."""
         now = self.clock()
         grown = self.core.applied_index - self.index
-        too_long = grown >= self.bounds.snapshot_log_entries
+        too_long = grown >= self.limits.snapshot_log_entries
         if (too_long or (self._log_too_big() and grown > 1) or self._pending_rejoins) and now >= self._not_before:
             self.take()
         for peer, transfer in self._transfers.items():
@@ -146,12 +146,12 @@ class SnapshotManager:
             self.timer.wake()
 
     def _log_too_big(self) -> bool:
-        return self.core.journal.entry_bytes >= max(self.bounds.snapshot_log_bytes, self.store.size_bytes)
+        return self.core.journal.entry_bytes >= max(self.limits.snapshot_log_bytes, self.store.size_bytes)
 
     def _trailing(self, index: int) -> int:
         """Return how many entries below ``index`` to keep, so that briefly disconnected followers need no snapshot."""
-        journal, room = self.core.journal, self.bounds.snapshot_log_bytes // 4
-        most = min(self.bounds.snapshot_trailing_entries, index - journal.first_index)
+        journal, room = self.core.journal, self.limits.snapshot_log_bytes // 4
+        most = min(self.limits.snapshot_trailing_entries, index - journal.first_index)
         for count in range(most):
             room -= len(journal[index - 1 - count - journal.first_index][0])
             if room < 0:
@@ -240,7 +240,7 @@ class SnapshotManager:
                 self.outbox.send(peer, RejoinIndex(term, header.index, transfer.rejoins))
             self.outbox.send(peer, SnapshotChunk(term, header.index, header.term, transfer.reader.total, offset, data))
 
-        self.queue.submit(lambda: transfer.reader.read(offset, self.bounds.snapshot_chunk_bytes), sent)
+        self.queue.submit(lambda: transfer.reader.read(offset, self.limits.snapshot_chunk_bytes), sent)
 
     # -- receiving, as follower --------------------------------------------------------------------------------------
 

@@ -98,7 +98,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
 DURATION_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 
-class Durations:
+class DurationHistogram:
     """Counts durations by bucket since the start of this process."""
 
     __slots__ = ("bounds_s", "counts", "seconds")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from artemis.consensus.world import Clock, Scheduler, TimerHandle
+from artemis.consensus.environment import Clock, Scheduler, TimerHandle
 
 LONG_STALL_SECONDS = 1.0
 """Longer than an election timeout. The other members may have elected a new leader meanwhile."""

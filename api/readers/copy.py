@@ -18,7 +18,7 @@ from artemis.api.readers import messages
 from artemis.api.readers.messages import Applied, Batch, Loan, Question, Reply, Report, Wanted
 from artemis.api.server.request_age import CLOCK
 from artemis.commands import Command, RequestId, UseTokens, decode_entry
-from artemis.consensus.members import Change
+from artemis.consensus.members import ConfigChange
 from artemis.consensus.readiness import STATUS_SECONDS
 from artemis.consensus.status import UNKNOWN_MS, NodeStatus
 from artemis.errors import Unavailable
@@ -124,7 +124,7 @@ class Copy:
         """No look-up needs them."""
         raise ForNode
 
-    def change_members(self, change: Change, *, timeout_ms: int) -> NoReturn:
+    def change_members(self, change: ConfigChange, *, timeout_ms: int) -> NoReturn:
         """No look-up changes them."""
         raise ForNode
 

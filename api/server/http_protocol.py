@@ -37,7 +37,7 @@ from artemis.api.server.header_cache import HEAD_END
 from artemis.api.server.http_cycle import WHOLE_RESPONSE, BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CERTIFICATE, ELAPSED
 from artemis.api.server.runner import RequestRunner
-from artemis.consensus.links.tls import names_of
+from artemis.consensus.transport.tls import names_of
 
 HEAD_BYTES_MAX: Final = 32 * 1024
 """Limit for the URL and all headers of a request. Web servers usually allow 8 to 64 KiB."""

@@ -12,7 +12,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consistency import LAG_MS_MAX, ReadConsistency, ReadOptions, ReadResult, is_current
 from artemis.api.service.context import CallContext
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.consensus.members import Change
+from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import NodeStatus
 from artemis.errors import Unavailable
 from artemis.model import Member
@@ -65,7 +65,7 @@ class ClusterService:
             members = [each for each in members if (each.region_id, each.zone_id) == (region_id, zone_id)]
         return sorted(members, key=lambda member: (member.zone_id != settings.zone_id, member.node_id))
 
-    async def change_members(self, call: CallContext, change: Change) -> None:
+    async def change_members(self, call: CallContext, change: ConfigChange) -> None:
         """Commit a membership change, which is idempotent. Raises ``InvalidInput`` or ``Unavailable``."""
         await self._node.change_members(change, timeout_ms=call.deadline.remaining_ms())
 

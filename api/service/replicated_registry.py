@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from artemis.commands import Command, RequestId
-from artemis.consensus.members import Change
+from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, NodeStatus
 from artemis.outcomes import Outcome
 from artemis.registry import Registry
@@ -53,7 +53,7 @@ class ReplicatedRegistry(Protocol):
         """The members of the cluster, as this node knows them."""
         ...
 
-    def change_members(self, change: Change, *, timeout_ms: int) -> Awaitable[None]:
+    def change_members(self, change: ConfigChange, *, timeout_ms: int) -> Awaitable[None]:
         """Return when the change is committed. It is a state, so it may be asked for again.
 
         Raises ``InvalidInput`` if it cannot be made, or ``Unavailable``.

@@ -1,7 +1,7 @@
 """Elections, replication and the commit rule of one node: PySyncObj, with guards around its hazards.
 
-The library's encryption is unused (``links/`` authenticates peers). Its module is stubbed out here so that it does not
-import ``cryptography``, which would add 6 MB to each node.
+The library's encryption is unused (``transport/`` authenticates peers). Its module is stubbed out here so that it does
+not import ``cryptography``, which would add 6 MB to each node.
 """
 
 import sys

@@ -22,7 +22,8 @@ from collections.abc import Callable
 from typing import Any
 
 from artemis.consensus.durability import Outbox
-from artemis.consensus.members import MEMBERS, Members, founding
+from artemis.consensus.environment import Clock
+from artemis.consensus.members import MEMBERS, Configuration, initial_configuration
 from artemis.consensus.messages import VoteGranted, VoteRequest
 from artemis.consensus.raft.append_check import SafetyViolation
 from artemis.consensus.raft.elections import Elections
@@ -30,15 +31,14 @@ from artemis.consensus.raft.follower import Follower
 from artemis.consensus.raft.replication import Replication
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import PeerNode, TypedSyncObj
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.status import UNKNOWN_US, Role
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.world import Clock
 
 REGULAR = b"\x00"
 NO_OP = b"\x01"
 APPLY_ENTRY_BYTES = 256
-"""Fixed cost of an entry, counted against ``Bounds.apply_bytes``: even an empty entry takes time to apply."""
+"""Fixed cost of an entry, counted against ``Limits.apply_bytes``: even an empty entry takes time to apply."""
 APPLY_INSTANCE_BYTES = 128
 """Cost of each instance that an entry removed or scanned: about the size of a registration."""
 
@@ -54,7 +54,7 @@ class RaftCore(TypedSyncObj):
         outbox: Outbox,
         clock: Clock,
         timing: Timing,
-        bounds: Bounds,
+        limits: Limits,
         staleness: StalenessBound,
         *,
         apply: Callable[[int, bytes], None],
@@ -85,11 +85,11 @@ class RaftCore(TypedSyncObj):
         self._on_members_committed = on_members_committed
         self._quorum_until = float("-inf")  # a leader has a quorum at least until then
         self._elected_alone = False
-        self._apply_bytes = bounds.apply_bytes
+        self._apply_bytes = limits.apply_bytes
         self.elections = Elections(self, journal, outbox, clock, timing)
         self.follower = Follower(self, journal, outbox, clock, self.elections, staleness)
-        self.replication = Replication(self, journal, outbox, clock, staleness, self._leader_age_us, timing, bounds)
-        super().__init__(node_id, journal, timing, bounds, self._outgoing)
+        self.replication = Replication(self, journal, outbox, clock, staleness, self._leader_age_us, timing, limits)
+        super().__init__(node_id, journal, timing, limits, self._outgoing)
         self.apply_configuration()
 
     # -- state -------------------------------------------------------------------------------------------------------
@@ -123,27 +123,27 @@ class RaftCore(TypedSyncObj):
     # -- driving -----------------------------------------------------------------------------------------------------
 
     @property
-    def members(self) -> Members:
+    def configuration(self) -> Configuration:
         """The active cluster configuration: the newest one in the log, committed or not."""
         return self.journal.configurations.newest or self.founding
 
     @property
-    def founding(self) -> Members:
+    def founding(self) -> Configuration:
         """The bootstrap configuration, which applies while the log has no configuration entry."""
-        return founding(self.journal.founders or self._founders)
+        return initial_configuration(self.journal.founders or self._founders)
 
     @property
     def joined(self) -> bool:
         """Whether this node was added to the cluster after bootstrap."""
         return bool(self.journal.founders) and self.node_id not in self.journal.founders
 
-    def possible_configurations(self) -> list[Members]:
+    def possible_configurations(self) -> list[Configuration]:
         """Return the last committed configuration and all later ones in the log."""
         return [members or self.founding for members in self.journal.configurations.since(self.commit_index)]
 
     def apply_configuration(self) -> None:
         """Apply the active configuration to the library, the staleness bound and replication."""
-        self.set_members(self.members)
+        self.set_members(self.configuration)
         self._quorum_until = float("-inf")
         self._staleness.set_members(self.voters - {self.node_id}, self.quorum - 1)
         self.replication.set_members(self.peers())
@@ -267,7 +267,7 @@ class RaftCore(TypedSyncObj):
             self._on_members_committed()
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Apply committed entries, at most ``Bounds.apply_bytes`` per call.
+        """Apply committed entries, at most ``Limits.apply_bytes`` per call.
 
         A restarted node may have hundreds of thousands of registrations to apply, and would otherwise read no messages
         for seconds. The engine calls again while ``behind`` is true.

@@ -12,12 +12,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.messages import PreVoteGranted, PreVoteRequest, TermHint, VoteGranted, VoteRequest
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.settings import Timing
 from artemis.consensus.status import Role
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.world import Clock
 
 
 @dataclass(eq=False, repr=False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.messages import AppendEntries, AppendReply, Heartbeat, TermHint
 from artemis.consensus.raft import append_check
 from artemis.consensus.raft.append_check import AppendDecision, ReplyFields, SafetyViolation
@@ -16,7 +17,6 @@ from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.world import Clock
 
 NO_REPLY = ReplyFields(1, success=False, reset=False)
 

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.messages import AppendEntries, AppendReply, Heartbeat, TimeProof
 from artemis.consensus.raft.append_check import SafetyViolation
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.raft.syncobj import TypedSyncObj
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.world import Clock
 
 
 class Inflights:
@@ -88,7 +88,7 @@ class Replication:
     leader_age_us: Callable[[float], int]
     """Returns the leader's staleness bound at a given time, in microseconds."""
     timing: Timing
-    bounds: Bounds
+    limits: Limits
     _heartbeat_sent_at: dict[str, float] = field(default_factory=dict)
     _held_acks: dict[str, int] = field(default_factory=dict)
     _broadcasting: bool = False
@@ -97,7 +97,7 @@ class Replication:
 
     def __post_init__(self) -> None:
         self._pause_seconds = self.timing.heartbeat_ms / 2000
-        self.inflights = Inflights(self.bounds.append_window_bytes)
+        self.inflights = Inflights(self.limits.append_window_bytes)
 
     def clear(self) -> None:
         """Reset all per-leadership state, at a role change."""

@@ -21,12 +21,12 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION as _INSTALLED_VERSION
 
-from artemis.consensus.members import Members
+from artemis.consensus.environment import Clock, Random
+from artemis.consensus.members import Configuration
 from artemis.consensus.messages import LogEntry
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.status import Role
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.world import Clock, Random
 
 PYSYNCOBJ_VERSION: Final = "0.3.17"
 
@@ -188,7 +188,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         node_id: str,
         journal: Journal,
         timing: Timing,
-        bounds: Bounds,
+        limits: Limits,
         outgoing: Callable[[PeerNode, dict[str, Any]], None],
     ) -> None:
         """Recover term, vote and log from ``journal``. ``outgoing`` gets every message that the library sends.
@@ -206,7 +206,7 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,
-            appendEntriesBatchSizeBytes=bounds.append_batch_bytes,
+            appendEntriesBatchSizeBytes=limits.append_batch_bytes,
             appendEntriesPeriod=timing.heartbeat_ms / 1000,
             connectionTimeout=timing.election_timeout_ms_max / 1000 * 4,
             dynamicMembershipChange=False,
@@ -290,15 +290,18 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
 
     # -- changes -----------------------------------------------------------------------------------------------------
 
-    def set_members(self, members: Members) -> None:
+    def set_members(self, config: Configuration) -> None:
         """Switch the library to the configuration ``members``.
 
         The library counts ``otherNodes`` and this node towards quorums. It also replicates to ``readonlyNodes`` without
         counting them, so those are our learners. A leader is always a voter (``membership``).
         """
-        self.voters = members.voters
+        self.voters = config.voters
         self.quorum = len(self.voters) // 2 + 1
-        before, self._peers = self._peers, tuple(seat.node_id for seat in members.seats if seat.node_id != self.node_id)
+        before, self._peers = (
+            self._peers,
+            tuple(member.node_id for member in config.members if member.node_id != self.node_id),
+        )
         others = [self._nodes[peer] for peer in self._peers]
         self._SyncObj__otherNodes = NodeList(node for node in others if node.name in self.voters)
         self._SyncObj__readonlyNodes = NodeList(node for node in others if node.name not in self.voters)

@@ -1,4 +1,4 @@
-"""``world.Disk`` on a real directory, and ``world.DiskQueue`` on a thread."""
+"""``environment.Disk`` on a real directory, and ``environment.DiskQueue`` on a thread."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final, TypeVar
 
-from artemis.consensus.world import AppendFile
+from artemis.consensus.environment import AppendFile
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ def _sync_data(descriptor: int) -> None:
 
 
 class _File:
-    """``world.AppendFile`` on a descriptor."""
+    """``environment.AppendFile`` on a descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor

@@ -6,8 +6,8 @@ sequence number, ``lsn``. A vote or acknowledgement is held back until ``synced_
 (``durability``), so a crash loses only what no other node has been told.
 
 Limits: the journal stores no commit index, because one that is ahead of the log would let a node commit alone. It does
-not notice that its newest segment was deleted by hand; ``acknowledged`` does. The last batch is confirmed by the next
-one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn write and is
+not notice that its newest segment was deleted by hand; ``rollback_detection`` does. The last batch is confirmed by the
+next one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn write and is
 truncated.
 """
 
@@ -20,12 +20,12 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, overload
 
-from artemis.consensus.members import MEMBERS, Configurations, Members
+from artemis.consensus.environment import Disk, DiskQueue, Random
+from artemis.consensus.members import MEMBERS, Configuration, Configurations
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import recovery
 from artemis.consensus.storage.records import COMMAND_BYTES_MAX, Admit, Base, Record, Reset, Start, Truncate, Vote
 from artemis.consensus.storage.segments import SegmentWriter
-from artemis.consensus.world import Disk, DiskQueue, Random
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 
@@ -86,7 +86,7 @@ class Journal:
         self.incarnation = state.incarnation
         self.journal_id = state.journal_id
         self.founders = dict(state.founders)
-        """The journal id of each member at bootstrap. Empty until this member is admitted (``admission``)."""
+        """The journal id of each member at bootstrap. Empty until this member is admitted (``bootstrap``)."""
         self.configurations = Configurations()
         for command, index, _term in self._entries:
             if command[:1] == MEMBERS:
@@ -263,7 +263,7 @@ class Journal:
         position = index - self._entries[0][1]
         return self._entries[position][2] if 0 <= position < len(self._entries) else None
 
-    def reset(self, entries: list[LogEntry], members: Members | None = None) -> None:
+    def reset(self, entries: list[LogEntry], members: Configuration | None = None) -> None:
         """Replace the log by ``entries`` (two at most) after a snapshot was installed. Atomic, also in a crash.
 
         ``members``: the configuration in the snapshot.

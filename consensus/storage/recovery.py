@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from artemis.consensus.environment import Disk
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import records
 from artemis.consensus.storage.formats import UnsupportedFormat
@@ -40,7 +41,6 @@ from artemis.consensus.storage.segments import (
     segment_name,
     write_atomically,
 )
-from artemis.consensus.world import Disk
 from artemis.errors import DataDamaged, InvalidInput
 
 REPLACE: Final = (

@@ -10,10 +10,10 @@ from typing import Final
 from artemis import snapshot
 from artemis.backup import Beginning
 from artemis.commands import decode_entry
+from artemis.consensus.environment import Disk, Random
 from artemis.consensus.storage.formats import REGULAR
 from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.snapshot_store import SnapshotHeader, SnapshotStore, check_formats
-from artemis.consensus.world import Disk, Random
 from artemis.errors import DataDamaged, InvalidInput
 from artemis.registry import Registry
 

@@ -13,9 +13,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from artemis.consensus.environment import AppendFile, Disk
 from artemis.consensus.storage import formats, records
 from artemis.consensus.storage.records import Admit, Base, Record, Reset, SegmentHeader, Start, Truncate, Vote
-from artemis.consensus.world import AppendFile, Disk
 
 TEMPORARY: Final = "journal.tmp"
 

@@ -15,10 +15,10 @@ from typing import Final
 import msgspec
 
 from artemis import snapshot
-from artemis.consensus.members import Members
+from artemis.consensus.environment import Disk
+from artemis.consensus.members import Configuration
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage.formats import UnsupportedFormat
-from artemis.consensus.world import Disk
 from artemis.errors import DataDamaged, InvalidInput
 
 FORMAT_VERSION: Final = 1
@@ -43,7 +43,7 @@ class SnapshotHeader:
     term: int
     previous: LogEntry
     last: LogEntry
-    members: Members | None = None
+    members: Configuration | None = None
     """The configuration after entry ``index``. None if the log has named no members yet: versions before log format 4
     read such a header."""
 
@@ -63,7 +63,7 @@ class _Fields(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     term: int
     previous: LogEntry
     last: LogEntry
-    members: Members | None = None
+    members: Configuration | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(_Fields)

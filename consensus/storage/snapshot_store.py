@@ -14,12 +14,12 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from artemis.consensus.environment import Disk, DiskQueue
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage import formats, snapshot_file
 from artemis.consensus.storage.recovery import REPLACE
 from artemis.consensus.storage.snapshot_file import SnapshotFramer, SnapshotHeader
 from artemis.consensus.storage.snapshot_writer import WRITING, SnapshotReceiver, SnapshotWriter
-from artemis.consensus.world import Disk, DiskQueue
 from artemis.errors import DataDamaged, InvalidInput
 
 log = logging.getLogger("artemis.consensus")

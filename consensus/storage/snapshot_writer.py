@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
+from artemis.consensus.environment import AppendFile, Disk, DiskQueue
 from artemis.consensus.storage.snapshot_file import SnapshotFramer, SnapshotHeader
-from artemis.consensus.world import AppendFile, Disk, DiskQueue
 from artemis.errors import DataDamaged
 
 WRITING: Final = "snapshot-write.tmp"

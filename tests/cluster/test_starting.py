@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.consensus import acknowledged
+from artemis.consensus import rollback_detection
 from jepsen_lite.cluster import HOST, Cluster
 from tests.cluster.calls import calls_on, eventually
 
@@ -63,9 +63,9 @@ async def test_an_older_copy_of_a_data_directory_does_not_run(tmp_path: Path) ->
         async def written_and_remembered() -> None:
             await calls.register(victim, "orders", ["a"])
             for other in set(cluster.ids) - {victim}:
-                file = cluster.data_dir(other) / acknowledged.FILE
+                file = cluster.data_dir(other) / rollback_detection.FILE
                 assert file.exists()
-                assert acknowledged.decode(file.read_bytes())[1].get(victim, 0) > float(end[1])
+                assert rollback_detection.decode(file.read_bytes())[1].get(victim, 0) > float(end[1])
 
         async with calls_on(cluster) as calls:
             await eventually(written_and_remembered, "the others know how far the member is")

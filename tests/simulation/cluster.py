@@ -7,15 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from artemis.consensus import acknowledged, world
+from artemis.consensus import environment, rollback_detection
 from artemis.consensus.engine import Engine
-from artemis.consensus.members import Change, Verb
+from artemis.consensus.members import ChangeVerb, ConfigChange
 from artemis.consensus.settings import StartPolicy
 from artemis.consensus.status import REMOVED
 from artemis.errors import DataDamaged, InvalidInput, Unavailable
 from tests.simulation.disk import Crashed, SimDisk
 from tests.simulation.invariants import Invariants, ObservedEngine
-from tests.simulation.network import Network, SimLinks
+from tests.simulation.network import Network, SimTransport
 from tests.simulation.process import NodeClock, Process
 from tests.simulation.queues import DiskSpeed, VirtualDiskQueue
 from tests.simulation.settings import Settings
@@ -162,19 +162,19 @@ class Cluster:
                 node_id=machine.name,
                 members=machine.peers,
                 cluster=CLUSTER_NAME,
-                world=world.World(
+                env=environment.Environment(
                     clock=machine.clock,
                     rng=rng,
                     scheduler=process,
                     disk=machine.disk,
                     disk_queue=machine.queues[0],
                     snapshot_queue=machine.queues[1],
-                    links=SimLinks(self.network, process, machine.name),
+                    transport=SimTransport(self.network, process, machine.name),
                     addresses={peer: (peer, 1) for peer in machine.peers},
                     wall_ms=lambda: WALL_MS + int(self.world.now * 1000) + wall_error_ms,
                 ),
                 timing=self.settings.timing,
-                bounds=self.settings.bounds,
+                limits=self.settings.limits,
                 on_fatal=partial(self._fatal, machine, process),
                 policy=StartPolicy(bootstrap=machine.bootstrap, auto_rejoin=machine.auto_rejoin, rejoin=machine.rejoin),
             )
@@ -226,7 +226,7 @@ class Cluster:
     def end_stranded(self, removed: tuple[str, ...]) -> None:
         """An operator ends the removed members that nobody can tell: all whom they know were removed too."""
         for engine in list(self.engines()):
-            if engine.admission.done and {engine.node_id, *engine.membership._connected_to} <= set(removed):
+            if engine.bootstrap.done and {engine.node_id, *engine.membership._connected_to} <= set(removed):
                 self._end(engine.node_id, power=False)
                 self.members = tuple(name for name in self.members if name != engine.node_id)
 
@@ -239,17 +239,17 @@ class Cluster:
             self.machines[name].lives = lives
             self.watch.disk_replaced(name)
 
-    def change_members(self, verb: Verb, name: str) -> None:
+    def change_members(self, verb: ChangeVerb, name: str) -> None:
         """An operator asks a running member for it. Nobody waits for the answer."""
-        asked = next((engine for engine in self.engines() if engine.admission.done), None)
+        asked = next((engine for engine in self.engines() if engine.bootstrap.done), None)
         process = None if asked is None else self.machines[asked.node_id].process
         if asked is not None and process is not None:
             self.world.note(f"{verb} {name}, says {asked.node_id}'s operator")
-            change = Change(verb, name, (name, 1) if verb == "add" else None)
+            change = ConfigChange(verb, name, (name, 1) if verb == "add" else None)
 
             def ask() -> None:
                 with contextlib.suppress(Unavailable):  # it may have been removed a moment ago
-                    asked.changes.ask(change, CHANGE_MS, lambda _error: None)
+                    asked.changes.submit(change, CHANGE_MS, lambda _error: None)
 
             process.run(ask)
 
@@ -322,7 +322,7 @@ class Cluster:
                 self.stop(name)
                 self._restart_later(name)
 
-        process.run(partial(engine.leadership.resign, RESIGN_MS, lambda: self.world.soon(resigned)))
+        process.run(partial(engine.leadership.transfer_leadership, RESIGN_MS, lambda: self.world.soon(resigned)))
 
     def pause(self, name: str) -> None:
         process = self.machines[name].process
@@ -378,8 +378,10 @@ class Cluster:
 
     def remembered(self, name: str) -> int:
         """The entry up to which all other members know that ``name`` had its log, whatever happens to them."""
-        files = [machine.disk.durable(acknowledged.FILE) for machine in self.machines.values() if machine.name != name]
-        return min([acknowledged.decode(data)[1].get(name, 0) if data else 0 for data in files], default=0)
+        files = [
+            machine.disk.durable(rollback_detection.FILE) for machine in self.machines.values() if machine.name != name
+        ]
+        return min([rollback_detection.decode(data)[1].get(name, 0) if data else 0 for data in files], default=0)
 
     def fail_disk(self, name: str, operation: str) -> None:
         machine = self.machines[name]

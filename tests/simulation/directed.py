@@ -8,7 +8,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.consensus.engine import Engine
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.errors import Unavailable
 from tests.simulation.clients import FOREVER_MS, Answer, elements_of, register
 from tests.simulation.cluster import Cluster
@@ -20,13 +20,13 @@ from tests.simulation.world import World
 SERVICE = "s"
 
 
-def new_cluster(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cluster:
+def new_cluster(seed: str, members: int = 3, limits: Limits | None = None) -> Cluster:
     """Machines that are all off."""
-    return Cluster(World(seed), Settings(members=members, bounds=bounds or Bounds()))
+    return Cluster(World(seed), Settings(members=members, limits=limits or Limits()))
 
 
-def settled_cluster(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cluster:
-    cluster = new_cluster(seed, members, bounds)
+def settled_cluster(seed: str, members: int = 3, limits: Limits | None = None) -> Cluster:
+    cluster = new_cluster(seed, members, limits)
     cluster.start_all()
     settle(cluster)
     return cluster

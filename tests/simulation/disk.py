@@ -110,7 +110,7 @@ class SimFile:
 
 
 class SimDisk:
-    """``world.Disk`` in memory. One instance lives through any number of crashes of its node."""
+    """``environment.Disk`` in memory. One instance lives through any number of crashes of its node."""
 
     def __init__(self) -> None:
         self.life = 0
@@ -322,7 +322,7 @@ class SimDisk:
 
 
 class StepQueue:
-    """``world.DiskQueue`` that runs a job only when told to, on the same thread."""
+    """``environment.DiskQueue`` that runs a job only when told to, on the same thread."""
 
     def __init__(self) -> None:
         self._jobs: list[Callable[[], None]] = []

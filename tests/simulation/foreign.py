@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from artemis.consensus import world
 from artemis.consensus.engine import Engine
+from artemis.consensus.environment import Environment
 from tests.simulation.clients import FOREVER_MS, register
 from tests.simulation.cluster import CLUSTER_NAME, WALL_MS, Cluster, Machine
-from tests.simulation.network import SimLinks
+from tests.simulation.network import SimTransport
 from tests.simulation.process import Process
 from tests.simulation.queues import VirtualDiskQueue
 from tests.simulation.settings import Settings
@@ -51,14 +51,14 @@ class ForeignNodes:
         machine, rng = Machine(cluster, name), cluster.world.stream(f"foreign/{name}")
         disk = self._other.machines[name].disk.copy()
         self._process = process = Process(cluster.world, name, machine.clock, rng, 0.0, lambda: None)
-        environment = world.World(
+        environment = Environment(
             clock=machine.clock,
             rng=rng,
             scheduler=process,
             disk=disk,
             disk_queue=VirtualDiskQueue(process, disk, machine.speed),
             snapshot_queue=VirtualDiskQueue(process, disk, machine.speed),
-            links=SimLinks(cluster.network, process, name),
+            transport=SimTransport(cluster.network, process, name),
             addresses={peer: (peer, 1) for peer in self._other.members},
             wall_ms=lambda: WALL_MS,
         )
@@ -70,9 +70,9 @@ class ForeignNodes:
             node_id=name,
             members=self._other.members,
             cluster=CLUSTER_NAME,
-            world=environment,
+            env=environment,
             timing=settings.timing,
-            bounds=settings.bounds,
+            limits=settings.limits,
             on_fatal=lambda _reason: None,
         ).start()
 

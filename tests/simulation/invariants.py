@@ -193,7 +193,7 @@ class Invariants:
     def _has_what_it_had(self, engine: ObservedEngine, peer: str) -> None:
         """Nobody promises anything to a member that knows of entries which it had and has not any more."""
         receiver = self._nodes[peer].engine
-        had = 0 if receiver is None else receiver.acknowledged.indexes.get(engine.node_id, 0)
+        had = 0 if receiver is None else receiver.rollback_detector.indexes.get(engine.node_id, 0)
         if had > engine.journal.last_index:
             last = engine.journal.last_index
             self._violate(engine.node_id, f"makes a promise to {peer}, which knows that it had entry {had}, not {last}")

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 import pytest
 
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.simulation.network import NetworkSettings
 from tests.simulation.scenario import Run
 from tests.simulation.settings import FaultKind, Settings
@@ -92,12 +92,12 @@ def faults(
     length: float = 1.0,
     think: float = 0.1,
     ids: float = 0.6,
-    bounds: Bounds | None = None,
+    limits: Limits | None = None,
 ) -> Settings:
     """A busy small cluster with only these kinds of fault. Times in seconds."""
     return Settings(
         members=members,
-        bounds=bounds or Bounds(snapshot_log_entries=60, snapshot_trailing_entries=20),
+        limits=limits or Limits(snapshot_log_entries=60, snapshot_trailing_entries=20),
         network=NetworkSettings(latency_max=latency_max),
         clients=8,
         think=think,

@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 
 from artemis import snapshot
-from artemis.consensus import acknowledged
-from artemis.consensus.admission import Admission
+from artemis.consensus import rollback_detection
+from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.durability import Durability, Outbox
-from artemis.consensus.members import founding
+from artemis.consensus.environment import Disk, DiskQueue
+from artemis.consensus.members import initial_configuration
 from artemis.consensus.messages import Message, SnapshotChunk, SnapshotReply, StateDigest
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.elections import Elections
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.consensus.snapshotting import SnapshotManager
 from artemis.consensus.storage import journal, records, recovery, segments
 from artemis.consensus.storage.disk import FileDisk
@@ -23,16 +24,15 @@ from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.records import DecodeFailure, Record, Start, Vote
 from artemis.consensus.storage.segments import SegmentWriter
 from artemis.consensus.storage.snapshot_store import SnapshotStore
-from artemis.consensus.world import Disk, DiskQueue
 from artemis.state import FrozenState
 from tests.simulation.disk import SimFile
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
 DAMAGE = "property/test_journal_damage.py::test_"
 SNAPSHOTTING = "simulation/test_snapshotting.py::test_"
-ADMISSION = "simulation/test_admission.py::test_"
+ADMISSION = "simulation/test_bootstrap.py::test_"
 RESTORED = "simulation/test_restored.py::test_"
-OFTEN = Bounds(snapshot_log_entries=30, snapshot_trailing_entries=1, snapshot_chunk_bytes=512)
+OFTEN = Limits(snapshot_log_entries=30, snapshot_trailing_entries=1, snapshot_chunk_bytes=512)
 
 LOST = "refuses to start|had told others|lacks it|without the|on the disks of|stops itself"
 
@@ -130,7 +130,7 @@ def sync_again_in_place(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "D8",
-    "engine.Engine._take_part",
+    "engine.Engine._participate",
     Named("simulation/test_disk_faults.py::test_a_leader_with_a_failing_disk_makes_way_and_comes_back"),
 )
 def lead_with_a_disk_that_fails(patch: pytest.MonkeyPatch) -> None:
@@ -177,7 +177,7 @@ def let_two_processes_share_a_directory(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "D6",
     "snapshotting.SnapshotManager._on_written",
-    Seeds(faults("kill-in-disk-job", "snapshot", bounds=OFTEN, every=0.2), "refuses to start", known=2),
+    Seeds(faults("kill-in-disk-job", "snapshot", limits=OFTEN, every=0.2), "refuses to start", known=2),
 )
 def drop_the_log_before_its_snapshot_is_written(patch: pytest.MonkeyPatch) -> None:
     guarded = SnapshotManager.take
@@ -191,7 +191,7 @@ def drop_the_log_before_its_snapshot_is_written(patch: pytest.MonkeyPatch) -> No
     patch.setattr(SnapshotManager, "take", eager)
 
 
-@mutant("D6", "snapshotting.SnapshotManager.recover", Seeds(faults("kill", "snapshot", bounds=OFTEN), LOST))
+@mutant("D6", "snapshotting.SnapshotManager.recover", Seeds(faults("kill", "snapshot", limits=OFTEN), LOST))
 def drop_the_log_behind_the_snapshot_at_start(patch: pytest.MonkeyPatch) -> None:
     guarded = SnapshotManager.recover
 
@@ -261,41 +261,41 @@ def leave_the_sessions_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "J4",
-    "admission.Admission.done",
+    "bootstrap.Bootstrap.done",
     Named(ADMISSION + "a_rejoining_member_helps_nobody_who_lacks_what_it_acknowledged"),
 )
-def let_a_wiped_member_take_part(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Admission, "done", property(lambda self: True))
+def let_a_wiped_member_participate(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Bootstrap, "done", property(lambda self: True))
 
 
-@mutant("J4", "admission.Admission._may_rejoin", Named(ADMISSION + "a_member_whose_data_is_gone_does_not_start"))
+@mutant("J4", "bootstrap.Bootstrap._may_rejoin", Named(ADMISSION + "a_member_whose_data_is_gone_does_not_start"))
 def rejoin_without_the_operators_word(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Admission, "_may_rejoin", True)
+    patch.setattr(Bootstrap, "_may_rejoin", True)
 
 
 @mutant(
-    "P1", "admission.Admission._bootstrap_if_complete", Named(RESTORED + "members_without_this_backup_are_waited_for")
+    "P1", "bootstrap.Bootstrap._bootstrap_if_complete", Named(RESTORED + "members_without_this_backup_are_waited_for")
 )
 def found_a_cluster_with_members_that_lack_the_backup(patch: pytest.MonkeyPatch) -> None:
-    def with_anybody(self: Admission) -> None:
+    def with_anybody(self: Bootstrap) -> None:
         if all(peer in self._empty for peer in self.core.peers()):
             self.core.journal.admit({**self._empty, self.core.node_id: self.core.journal.journal_id})
 
-    patch.setattr(Admission, "_bootstrap_if_complete", with_anybody)
+    patch.setattr(Bootstrap, "_bootstrap_if_complete", with_anybody)
 
 
 @mutant(
     "J4",
-    "admission.Admission._is_of_another_generation",
+    "bootstrap.Bootstrap._is_of_another_generation",
     Named(RESTORED + "clusters_that_began_with_the_same_backup_are_told_apart"),
 )
 def believe_members_of_another_restored_cluster(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Admission, "_is_of_another_generation", lambda self, peer, term: False)
+    patch.setattr(Bootstrap, "_is_of_another_generation", lambda self, peer, term: False)
 
 
 @mutant(
     "J4",
-    "admission.Admission._join_if_complete",
+    "bootstrap.Bootstrap._join_if_complete",
     Named(ADMISSION + "a_rejoining_member_hears_of_all_before_it_has_a_vote"),
 )
 def rejoin_before_all_were_heard(patch: pytest.MonkeyPatch) -> None:
@@ -305,7 +305,7 @@ def rejoin_before_all_were_heard(patch: pytest.MonkeyPatch) -> None:
                 {**next(iter(self._replies.values())).founders, self.core.node_id: self.core.journal.journal_id}
             )
 
-    patch.setattr(Admission, "_join_if_complete", at_once)
+    patch.setattr(Bootstrap, "_join_if_complete", at_once)
 
 
 @mutant(
@@ -321,18 +321,18 @@ def rejoin_with_a_free_vote(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Elections, "adopt_term", adopt)
 
 
-@mutant("J4", "admission.Admission._stop_if_older_copy", Seeds(faults("older-copy", "kill"), "which knows that it had"))
+@mutant("J4", "bootstrap.Bootstrap._stop_if_older_copy", Seeds(faults("older-copy", "kill"), "which knows that it had"))
 def take_part_with_an_older_copy(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Admission, "_stop_if_older_copy", lambda self, peer: False)
+    patch.setattr(Bootstrap, "_stop_if_older_copy", lambda self, peer: False)
 
 
 @mutant(
     "J4",
-    "acknowledged.load",
+    "rollback_detection.load",
     Named("simulation/test_older_copies.py::test_an_older_copy_helps_nobody_who_lacks_what_it_acknowledged"),
 )
 def forget_the_others_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(acknowledged, "load", lambda disk, journal_id: {})
+    patch.setattr(rollback_detection, "load", lambda disk, journal_id: {})
 
 
 @mutant(
@@ -360,4 +360,4 @@ def number_starts_without_chance(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("I", "core.RaftCore.founding", Named(ADMISSION + "other_settings_do_not_change_the_members"))
 def let_settings_name_the_members(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RaftCore, "founding", property(lambda self: founding(self._founders)))
+    patch.setattr(RaftCore, "founding", property(lambda self: initial_configuration(self._founders)))

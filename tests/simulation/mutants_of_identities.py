@@ -5,10 +5,10 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from artemis.consensus import credentials, joins
-from artemis.consensus.admission import Admission
+from artemis.consensus.bootstrap import Bootstrap
 from artemis.consensus.identities import Identities
 from artemis.consensus.member_changes import MemberChanges
-from artemis.consensus.members import Members
+from artemis.consensus.members import Configuration
 from artemis.consensus.messages import Admitted
 from artemis.consensus.proposals import Proposals
 from tests.simulation.mutant import Named, Seeds, faults, mutant
@@ -35,9 +35,9 @@ def judge_identities_in_the_handshake_only(patch):
     patch.setattr(Identities, "_check", lambda self, peer: None)
 
 
-@mutant("J6", "members.Members.incarnation", Named(IDENTITIES + "an_earlier_incarnation_stays_locked_out"))
+@mutant("J6", "members.Configuration.incarnation", Named(IDENTITIES + "an_earlier_incarnation_stays_locked_out"))
 def take_a_predecessor_for_its_successor(patch):
-    patch.setattr(Members, "incarnation", lambda self, node_id: int(node_id in self.removed))
+    patch.setattr(Configuration, "incarnation", lambda self, node_id: int(node_id in self.removed))
 
 
 @mutant(
@@ -67,7 +67,7 @@ def replace_a_member_on_the_word_of_any_dialer(patch):
     guarded = joins.Joins.on_introduction
 
     def unguarded(self, peer, message):
-        links = self.membership.links
+        links = self.membership.transport
         with patch.context() as inner:
             inner.setattr(links, "listener", lambda _peer: SimpleNamespace(journal_id=message.journal_id))
             guarded(self, peer, message)
@@ -77,20 +77,20 @@ def replace_a_member_on_the_word_of_any_dialer(patch):
 
 @mutant(
     "P1",
-    "admission.Admission._may_bootstrap",
+    "bootstrap.Bootstrap._may_bootstrap",
     Named(IDENTITIES + "an_empty_node_that_may_not_bootstrap_waits_for_its_cluster"),
 )
 def bootstrap_whatever_the_settings_say(patch):
-    patch.setattr(Admission, "_may_bootstrap", True)
+    patch.setattr(Bootstrap, "_may_bootstrap", True)
 
 
 @mutant(
     "P8",
-    "member_changes.MemberChanges.awaits_vote",
+    "member_changes.MemberChanges.awaits_promotion",
     Named(IDENTITIES + "an_empty_member_rejoins_as_a_learner_and_is_ready_once_it_votes"),
 )
 def be_ready_before_the_vote_is_back(patch):
-    patch.setattr(MemberChanges, "awaits_vote", False)
+    patch.setattr(MemberChanges, "awaits_promotion", False)
 
 
 @mutant(

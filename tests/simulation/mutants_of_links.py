@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from artemis.consensus.links import frames, handshake
-from artemis.consensus.links.frames import FrameTagger
-from artemis.consensus.links.handshake import Identity
+from artemis.consensus.transport import frames, handshake
+from artemis.consensus.transport.frames import FrameTagger
+from artemis.consensus.transport.handshake import LocalIdentity
 from tests.simulation.mutant import Named, mutant
 
 HANDSHAKE = "unit/test_handshake.py::test_"
@@ -34,9 +34,9 @@ def prove_the_same_at_both_ends(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(handshake, "_mac", lambda secret, label, transcript: real(secret, b"", transcript))
 
 
-@mutant("I", "handshake.Identity.accepts", Named(HANDSHAKE + "both_ends_name_what_does_not_fit"))
+@mutant("I", "handshake.LocalIdentity.accepts", Named(HANDSHAKE + "both_ends_name_what_does_not_fit"))
 def compare_no_member_sets(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Identity, "accepts", lambda self, digest: True)
+    patch.setattr(LocalIdentity, "accepts", lambda self, digest: True)
 
 
 @mutant("K", "frames.FrameReader.next", Named(FRAMES + "frames_without_the_key_are_refused", REFUSED))

@@ -6,9 +6,8 @@ import pytest
 
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.joins import Joins
-from artemis.consensus.links.handshake import Identity, Reason
 from artemis.consensus.member_changes import MemberChanges
-from artemis.consensus.members import Configurations, Members
+from artemis.consensus.members import Configuration, Configurations
 from artemis.consensus.membership import Membership
 from artemis.consensus.messages import VoteGranted
 from artemis.consensus.raft.core import RaftCore
@@ -16,6 +15,7 @@ from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.storage.journal import Journal
+from artemis.consensus.transport.handshake import LocalIdentity, RefusalReason
 from tests.simulation.mutant import Named, mutant
 
 DIGESTS = "unit/test_digests.py::test_"
@@ -23,28 +23,32 @@ MEMBERS = "simulation/test_members.py::test_"
 
 
 @mutant(
-    "I", "membership.Membership.refusal", Named(MEMBERS + "a_leader_commits_an_entry_of_its_own_term_before_a_change")
+    "I",
+    "membership.Membership.change_blocker",
+    Named(MEMBERS + "a_leader_commits_an_entry_of_its_own_term_before_a_change"),
 )
 def change_members_before_the_terms_first_commit(patch: pytest.MonkeyPatch) -> None:
     """The published bug of single-server changes."""
-    guarded = Membership.refusal
+    guarded = Membership.change_blocker
 
     def unguarded(self: Membership) -> str | None:
         reason = guarded(self)
         return None if reason is not None and "of its term" in reason else reason
 
-    patch.setattr(Membership, "refusal", unguarded)
+    patch.setattr(Membership, "change_blocker", unguarded)
 
 
-@mutant("I", "membership.Membership.refusal", Named(MEMBERS + "the_next_change_waits_until_the_last_is_committed"))
+@mutant(
+    "I", "membership.Membership.change_blocker", Named(MEMBERS + "the_next_change_waits_until_the_last_is_committed")
+)
 def change_members_twice_at_once(patch: pytest.MonkeyPatch) -> None:
-    guarded = Membership.refusal
+    guarded = Membership.change_blocker
 
     def unguarded(self: Membership) -> str | None:
         reason = guarded(self)
         return None if reason is not None and "before is not committed" in reason else reason
 
-    patch.setattr(Membership, "refusal", unguarded)
+    patch.setattr(Membership, "change_blocker", unguarded)
 
 
 @mutant(
@@ -86,9 +90,9 @@ def leave_the_members_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
 def give_a_vote_at_once(patch: pytest.MonkeyPatch) -> None:
     follow = TypedSyncObj.set_members
 
-    def voting(self: TypedSyncObj, members: Members) -> None:
-        seats = [type(seat)(seat.node_id, True, seat.address, seat.journal_id) for seat in members.seats]
-        follow(self, Members(tuple(seats), members.removed))
+    def voting(self: TypedSyncObj, config: Configuration) -> None:
+        voters = [type(member)(member.node_id, True, member.address, member.journal_id) for member in config.members]
+        follow(self, Configuration(tuple(voters), config.removed))
 
     patch.setattr(TypedSyncObj, "set_members", voting)
 
@@ -114,16 +118,18 @@ def let_members_without_a_vote_campaign(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("J4", "joins.Joins._status", Named(MEMBERS + "an_added_member_whose_data_is_gone_does_not_start"))
 def admit_an_added_member_with_any_journal(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Joins, "_status", lambda self, members, seat, journal_id: "added")
+    patch.setattr(Joins, "_status", lambda self, members, member, journal_id: "added")
 
 
 @mutant("I", "member_changes.MemberChanges._begin", Named(MEMBERS + "a_change_that_would_leave_no_majority_is_refused"))
 def remove_whoever_is_named(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(MemberChanges, "_answers", lambda self, peer, now: True)
+    patch.setattr(MemberChanges, "_is_responsive", lambda self, peer, now: True)
 
 
 @mutant(
-    "I", "membership.Membership.connect", Named(MEMBERS + "a_member_that_the_followers_log_does_not_name_can_lead_it")
+    "I",
+    "membership.Membership.update_connections",
+    Named(MEMBERS + "a_member_that_the_followers_log_does_not_name_can_lead_it"),
 )
 def keep_the_own_address_secret(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Membership, "on_connected", lambda self, peer: None)
@@ -131,30 +137,30 @@ def keep_the_own_address_secret(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "I",
-    "links.handshake.Identity.check",
+    "transport.handshake.LocalIdentity.check",
     Named(MEMBERS + "a_removed_member_is_told_when_it_returns"),
 )
 def tell_removed_members_nothing(patch: pytest.MonkeyPatch) -> None:
-    check = Identity.check
-    patch.setattr(Identity, "check", lambda self, *dialer: check(self, *dialer) and Reason.MEMBERS)
+    check = LocalIdentity.check
+    patch.setattr(LocalIdentity, "check", lambda self, *dialer: check(self, *dialer) and RefusalReason.MEMBERS)
 
 
 @mutant(
     "I",
-    "membership.Membership.connect",
+    "membership.Membership.update_connections",
     Named(MEMBERS + "a_member_that_leaves_before_it_has_the_log_is_told"),
 )
 def look_only_for_members_that_the_log_names(patch: pytest.MonkeyPatch) -> None:
-    connect = Membership.connect
+    connect = Membership.update_connections
 
     def unguarded(self: Membership) -> None:
         addresses = self.addresses
-        if self.core.members.find(self.core.node_id) is None:
+        if self.core.configuration.find(self.core.node_id) is None:
             self.addresses = {}
         connect(self)
         self.addresses = addresses
 
-    patch.setattr(Membership, "connect", unguarded)
+    patch.setattr(Membership, "update_connections", unguarded)
 
 
 @mutant(

@@ -186,16 +186,16 @@ def count_the_leader_before_its_disk(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Replication, "_on_acknowledged", unguarded)
 
 
-@mutant("D1", "engine.Engine._take_part", Seeds(faults("power-cut", members=1), "on the disks of", budget=3))
+@mutant("D1", "engine.Engine._participate", Seeds(faults("power-cut", members=1), "on the disks of", budget=3))
 def a_lone_member_commits_before_its_disk(patch: pytest.MonkeyPatch) -> None:
-    guarded = Engine._take_part
+    guarded = Engine._participate
 
     def unguarded(self: Engine) -> None:
         if not self.core.peers():
             self.core.tick()
         guarded(self)
 
-    patch.setattr(Engine, "_take_part", unguarded)
+    patch.setattr(Engine, "_participate", unguarded)
 
 
 @mutant("D1", "core.RaftCore._SyncObj__onBecomeLeader", Seeds(faults("kill", members=1), "on the disks of", budget=3))

@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from artemis.consensus.dispatch import Dispatch
+from artemis.consensus.dispatch import Dispatcher
 from artemis.consensus.engine import Engine
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.messages import Forward, Message, ReadProbeReply, TimeProof
-from artemis.consensus.proposals import Session
+from artemis.consensus.proposals import ProposalSession
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.staleness import StalenessBound
 from artemis.consensus.reads import ReadBarriers, ReadIndexQueue
@@ -41,18 +41,18 @@ def read_before_the_first_commit(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "G4",
-    "dispatch.Dispatch.receive (ReadProbeReply)",
+    "dispatch.Dispatcher.receive (ReadProbeReply)",
     Named("simulation/test_worst_moments.py::test_an_answer_to_an_earlier_leadership_confirms_no_read"),
 )
 def count_answers_to_an_earlier_leadership(patch: pytest.MonkeyPatch) -> None:
-    guarded = Dispatch.receive
+    guarded = Dispatcher.receive
 
-    def trusting(self: Dispatch, peer: str, message: Message) -> None:
+    def trusting(self: Dispatcher, peer: str, message: Message) -> None:
         if isinstance(message, ReadProbeReply):
             message = msgspec.structs.replace(message, term=self.core.term)
         guarded(self, peer, message)
 
-    patch.setattr(Dispatch, "receive", trusting)
+    patch.setattr(Dispatcher, "receive", trusting)
 
 
 @mutant(
@@ -128,51 +128,51 @@ def number_read_rounds_from_zero(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "L",
-    "dispatch.Dispatch.receive (Forward)",
+    "dispatch.Dispatcher.receive (Forward)",
     Named("simulation/test_worst_moments.py::test_what_was_forwarded_for_another_term_is_not_taken"),
 )
 def take_forwards_of_other_terms(patch: pytest.MonkeyPatch) -> None:
-    guarded = Dispatch.receive
+    guarded = Dispatcher.receive
 
-    def trusting(self: Dispatch, peer: str, message: Message) -> None:
+    def trusting(self: Dispatcher, peer: str, message: Message) -> None:
         if isinstance(message, Forward):
             message = msgspec.structs.replace(message, term=self.core.term)
         guarded(self, peer, message)
 
-    patch.setattr(Dispatch, "receive", trusting)
+    patch.setattr(Dispatcher, "receive", trusting)
 
 
-@mutant("L", "proposals.Session.hand_over", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))
+@mutant("L", "proposals.ProposalSession.take_unsent", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))
 def hand_over_the_newest_first(patch: pytest.MonkeyPatch) -> None:
-    guarded = Session.hand_over
-    patch.setattr(Session, "hand_over", lambda self, target, now: guarded(self, target, now)[::-1])
+    guarded = ProposalSession.take_unsent
+    patch.setattr(ProposalSession, "take_unsent", lambda self, target, now: guarded(self, target, now)[::-1])
 
 
-@mutant("L", "proposals.Session.hand_over", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))
+@mutant("L", "proposals.ProposalSession.take_unsent", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))
 def hand_a_new_leader_only_what_is_new(patch: pytest.MonkeyPatch) -> None:
-    guarded = Session.hand_over
+    guarded = ProposalSession.take_unsent
 
-    def going_on(self: Session, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
-        self._handed_to = target
+    def going_on(self: ProposalSession, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
+        self._sent_to = target
         return guarded(self, target, now)
 
-    patch.setattr(Session, "hand_over", going_on)
+    patch.setattr(ProposalSession, "take_unsent", going_on)
 
 
 @mutant(
     "L",
-    "proposals.Session.expire",
+    "proposals.ProposalSession.expire",
     Seeds(faults("kill", "pause", latency_max=0.05), "definitely failed|lacks", known=10),
 )
 def call_unknown_writes_failed(patch: pytest.MonkeyPatch) -> None:
-    guarded = Session.expire
+    guarded = ProposalSession.expire
 
-    def optimistic(self: Session, now: float) -> None:
+    def optimistic(self: ProposalSession, now: float) -> None:
         for pending in self._pending.values():
-            pending.left = False
+            pending.sent = False
         guarded(self, now)
 
-    patch.setattr(Session, "expire", optimistic)
+    patch.setattr(ProposalSession, "expire", optimistic)
 
 
 @mutant("F", "engine.Engine._guarded", Named("simulation/test_worst_moments.py::test_a_node_whose_apply_raises_stops"))
@@ -191,11 +191,11 @@ def go_on_after_an_exception(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P7",
-    "leadership.Leadership.interrupted",
+    "leadership.Leadership.was_stalled",
     Named("simulation/test_worst_moments.py::test_a_forward_that_waited_for_a_stopped_leader_has_no_effect"),
 )
 def keep_leading_after_a_long_stall(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Leadership, "interrupted", False)
+    patch.setattr(Leadership, "was_stalled", False)
 
 
 @mutant(

@@ -1,4 +1,4 @@
-"""``world.Links`` over simulated TCP: one connection per direction, dialed by who speaks, as ``TcpLinks`` does it.
+"""``PeerTransport`` over simulated TCP: one connection per direction, dialed by its sender, as in ``TcpTransport``.
 
 What TCP does, and nothing it does not, so that what a run finds can happen:
 
@@ -19,9 +19,9 @@ from functools import partial
 
 from artemis.consensus import messages
 from artemis.consensus.credentials import LEGACY, Credentials, rejection
-from artemis.consensus.links.handshake import Identity, Reason
-from artemis.consensus.members import Roster
-from artemis.consensus.world import LinkEvents
+from artemis.consensus.environment import TransportEvents
+from artemis.consensus.members import PeerSet
+from artemis.consensus.transport.handshake import LocalIdentity, RefusalReason
 from tests.simulation.process import Process
 from tests.simulation.world import Event, World
 
@@ -52,7 +52,7 @@ class Network:
         self.messages = 0
         self.on_send: Callable[[str], None] | None = None
         """Told the sender of each message just before it leaves; may end the process (``Crashed``)."""
-        self.lives: dict[str, SimLinks] = {}
+        self.lives: dict[str, SimTransport] = {}
         """The links of each member's running process."""
         self._cut: set[tuple[str, str]] = set()
         self._connections: list[Connection] = []
@@ -127,7 +127,7 @@ class Network:
 class Connection:
     """One direction of talk between two processes."""
 
-    def __init__(self, network: Network, links: SimLinks, target: str) -> None:
+    def __init__(self, network: Network, links: SimTransport, target: str) -> None:
         self.source = links.name
         self.target = target
         self.up = True
@@ -135,7 +135,7 @@ class Connection:
         self._network = network
         self._world = network.world
         self._links = links
-        self._receiver: SimLinks | None = network.lives[target]
+        self._receiver: SimTransport | None = network.lives[target]
         self.credentials = links.credentials(target)
         """The dialer's, as of the last message delivered."""
         self.listener = network.lives[target].credentials(self.source)
@@ -276,33 +276,33 @@ class Connection:
             self._watch_stall()
 
 
-class SimLinks:
-    """``world.Links`` of one process."""
+class SimTransport:
+    """``PeerTransport`` of one process."""
 
     def __init__(self, network: Network, process: Process, name: str) -> None:
         self.name = name
         self.process = process
         self._network = network
         self._world = network.world
-        self._events: LinkEvents | None = None
+        self._events: TransportEvents | None = None
         self._out: dict[str, Connection] = {}
         self._dialing: dict[str, tuple[int, Event]] = {}
         self._closed = False
         self._peers: frozenset[str] = frozenset()
         self._reading: dict[str, Connection] = {}
-        self.identity = Identity(node_id=name, cluster="simulated", members=(name,), secret=None)
+        self.identity = LocalIdentity(node_id=name, cluster="simulated", members=(name,), secret=None)
 
-    # world.Links
+    # PeerTransport
 
-    def start(self, events: LinkEvents) -> None:
+    def start(self, events: TransportEvents) -> None:
         self._events = events
         self._network.lives[self.name] = self
         for peer in sorted(self._peers):
             self._redial(peer, 0)
 
-    def follow(self, roster: Roster) -> None:
-        self.identity.follow(roster)
-        before, self._peers = self._peers, frozenset(roster.peers)
+    def set_peers(self, peer_set: PeerSet) -> None:
+        self.identity.set_peers(peer_set)
+        before, self._peers = self._peers, frozenset(peer_set.peers)
         if self._events is None or self._closed:
             return
         for peer in sorted(before - self._peers):
@@ -385,11 +385,11 @@ class SimLinks:
         ours = self.credentials(peer)
         refused = listener.identity.check(self.name, self.identity.digest, ours)
         unwanted = rejection(ours, listener.credentials(self.name))
-        if refused is Reason.REMOVED and unwanted is None and self._events is not None:
+        if refused is RefusalReason.REMOVED and unwanted is None and self._events is not None:
             self._events.on_removed(peer)
             return
         if refused is not None or unwanted is not None:
-            if refused is Reason.FOREIGN and self._events is not None:
+            if refused is RefusalReason.FOREIGN and self._events is not None:
                 self._events.on_foreign(peer)
             self._redial(peer, min(self._dialing[peer][0] + 1, 5))
             return

@@ -57,8 +57,8 @@ FIELDS: Mapping[str, Callable[[ObservedEngine], Scalar]] = {
     "installing": lambda engine: engine.snapshots._installing is not None,
     "feeding": lambda engine: any(feed.offset for feed in engine.snapshots._transfers.values()),
     "waiting": lambda engine: len(engine.proposals.session),
-    "admitted": lambda engine: engine.admission.done,
-    "rejoining": lambda engine: engine.admission.rejoin_from is not None and not engine.admission.done,
+    "admitted": lambda engine: engine.bootstrap.done,
+    "rejoining": lambda engine: engine.bootstrap.rejoin_from is not None and not engine.bootstrap.done,
 }
 MACHINE_FIELDS: Mapping[str, Callable[[Machine], Scalar]] = {
     "running": lambda machine: machine.running,

@@ -1,4 +1,4 @@
-"""``world.DiskQueue`` in virtual time: each job takes effect some time after it was given, and is told of later still.
+"""``DiskQueue`` in virtual time: each job takes effect some time after it was given, and is told of later still.
 
 A crash in the first span loses the job, one in the second leaves its effect on the disk without anybody knowing; a
 crash armed on the disk (``SimDisk.crash_at``) ends the node between two operations of one job.

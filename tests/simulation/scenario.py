@@ -195,9 +195,9 @@ class Run:
         engine = None if leader is None else self.cluster.engine(leader)
         if engine is None or not engine.core.leader_ready:
             return False
-        known = engine.core.members
+        known = engine.core.configuration
         self.cluster.end_stranded(engine.core.possible_configurations()[0].removed)
-        waiting = {each.node_id for each in self.cluster.engines() if not each.admission.done}
+        waiting = {each.node_id for each in self.cluster.engines() if not each.bootstrap.done}
         wanted = [name for name in self.cluster.members if name in waiting or name not in known.removed]
         unknown = [name for name in wanted if known.find(name) is None]
         if unknown and engine.changes.idle:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Literal, get_args
 
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from tests.simulation.network import NetworkSettings
 
 FaultKind = Literal[
@@ -48,7 +48,7 @@ class Settings:
     upgraded_at: float = 0.0
     """Until then the cluster gets no id, as if a member ran version 0.2.0."""
     timing: Timing = field(default_factory=Timing)
-    bounds: Bounds = field(default_factory=Bounds)
+    limits: Limits = field(default_factory=Limits)
     network: NetworkSettings = field(default_factory=NetworkSettings)
     disk_job_min: float = 0.0002
     disk_job_max: float = 0.003
@@ -88,7 +88,7 @@ class Settings:
     def describe(self) -> str:
         faults = ", ".join(self.faults) or "none"
         return (
-            f"{self.members} nodes, {self.clients} clients, snapshot every {self.bounds.snapshot_log_entries} entries,"
+            f"{self.members} nodes, {self.clients} clients, snapshot every {self.limits.snapshot_log_entries} entries,"
             f" fault every {self.fault_pause:.1f} s for {self.fault_length:.1f} s: {faults}"
         )
 
@@ -109,7 +109,7 @@ def swarm(rng: Random, *, lulls: bool = True) -> Settings:
     drawn = Settings(
         members=rng.choice((3, 3, 3, 3, 3, 5)),
         timing=_timing(rng, lease_owners),
-        bounds=Bounds(
+        limits=Limits(
             entries_in_flight=rng.choice((1, 2, 2, 8)),
             entry_proposals=rng.choice((1, 4, 4096)),
             reread_records_per_second=20,
@@ -136,7 +136,7 @@ def swarm(rng: Random, *, lulls: bool = True) -> Settings:
         fault_length=log_uniform(rng, 0.2, 5.0),
     )
     if rng.random() < 0.5:
-        drawn.bounds = replace(drawn.bounds, entry_bytes=1024, command_bytes_max=2048, append_batch_bytes=4096)
+        drawn.limits = replace(drawn.limits, entry_bytes=1024, command_bytes_max=2048, append_batch_bytes=4096)
     focus = rng.choice((*[None] * 14, "snapshots", "stragglers"))
     if focus == "snapshots":
         _focus_on_snapshots(drawn, rng)
@@ -170,8 +170,8 @@ def _live_long(drawn: Settings, rng: Random) -> None:
 
 def _focus_on_snapshots(drawn: Settings, rng: Random) -> None:
     """Snapshots all the time, in many pieces over slow links that break: else hardly one is interrupted."""
-    drawn.bounds = replace(
-        drawn.bounds,
+    drawn.limits = replace(
+        drawn.limits,
         snapshot_log_entries=round(log_uniform(rng, 6, 40)),
         snapshot_trailing_entries=1,
         snapshot_chunk_bytes=rng.choice((200, 512)),

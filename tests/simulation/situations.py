@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 
 from artemis.commands import Proposal, decode_entry
-from artemis.consensus.members import Members
+from artemis.consensus.members import Configuration
 from artemis.consensus.messages import (
     AppendEntries,
     AppendReply,
@@ -106,8 +106,8 @@ class WatchfulEngine(ObservedEngine):
         if journal.recovery.cut_bytes:
             self._meet("torn end cut at start")
         admit, drop, reopen = windows.admit, journal.deleteEntriesTo, self.core.replication.on_synced
-        hand_over, after_stall, disk_failed = (
-            self.proposals.hand_over,
+        forward, after_stall, disk_failed = (
+            self.proposals.forward,
             self.timer.after_stall,
             self.outbox.drop,
         )
@@ -129,11 +129,11 @@ class WatchfulEngine(ObservedEngine):
                 self._meet("acknowledgement held for the leader's own disk")
             reopen()
 
-        def watched_hand_over() -> None:
-            before = self.proposals.session._handed_to
+        def watched_forward() -> None:
+            before = self.proposals.session._sent_to
             left = before is not None and self.outbox.links_up.get(before[1]) != before[2] and self._proposals_left()
-            hand_over()
-            after = self.proposals.session._handed_to
+            forward()
+            after = self.proposals.session._sent_to
             if left and before is not None and after is not None and before[:2] == after[:2] and before != after:
                 self._meet("proposal re-sent after a link reset")
 
@@ -161,10 +161,10 @@ class WatchfulEngine(ObservedEngine):
                     self._look_at_proposal(proposal, max(entry.clock_ms, self.state.registry.clock_ms))
             apply(index, payload)
 
-        def watched_change(members: Members) -> None:
-            before, seats = self.core.voters, len(self.core.members.seats)
-            change(members)
-            if self.core.voters < before and len(members.seats) == seats:
+        def watched_change(config: Configuration) -> None:
+            before, size = self.core.voters, len(self.core.configuration.members)
+            change(config)
+            if self.core.voters < before and len(config.members) == size:
                 self._meet("member replaced by its next incarnation")
             elif len(self.core.voters) != len(before):
                 self._meet("member removed" if self.core.voters < before else "new member gets its vote")
@@ -183,7 +183,7 @@ class WatchfulEngine(ObservedEngine):
         windows.admit = watched_admit  # type: ignore[method-assign]
         journal.deleteEntriesTo = watched_drop  # type: ignore[method-assign]
         self.core.replication.on_synced = watched_synced  # type: ignore[method-assign]
-        self.proposals.hand_over = watched_hand_over  # type: ignore[method-assign]
+        self.proposals.forward = watched_forward  # type: ignore[method-assign]
 
     def _meet(self, situation: str) -> None:
         self.watch.situations[situation] += 1
@@ -191,7 +191,7 @@ class WatchfulEngine(ObservedEngine):
     # messages
 
     def on_message(self, peer: str, message: Message) -> None:
-        if type(message) in LOOKED_AT and self.admission.done and not self.timer.stopped:
+        if type(message) in LOOKED_AT and self.bootstrap.done and not self.timer.stopped:
             self._look_at(message)
         super().on_message(peer, message)
 
@@ -244,7 +244,7 @@ class WatchfulEngine(ObservedEngine):
     def _notice_leadership(self) -> None:
         if self._reads_unanswered():
             self._meet("read barrier restarted by a leader change")
-        handed = self.proposals.session._handed_to
+        handed = self.proposals.session._sent_to
         if handed is not None and handed[1] != self.node_id and self._proposals_left():
             self._meet("leader change with forwarded proposals in flight")
         super()._notice_leadership()
@@ -253,7 +253,7 @@ class WatchfulEngine(ObservedEngine):
         return any(round_.index is None for round_ in self.reads.barriers._rounds.values())
 
     def _proposals_left(self) -> bool:
-        return any(pending.left for pending in self.proposals.session._pending.values())
+        return any(pending.sent for pending in self.proposals.session._pending.values())
 
     # links, time, disks
 
@@ -273,7 +273,7 @@ class WatchfulEngine(ObservedEngine):
         if self._disk_failed and self.durability.healthy:
             self._disk_failed = False
             self._meet("disk works again and the node comes back")
-        if self.admission.rejoined and not self._rejoined and self.admission.done:
+        if self.bootstrap.rejoined and not self._rejoined and self.bootstrap.done:
             self._rejoined = True
             self._meet("rejoined with a replaced disk")
 
@@ -311,9 +311,9 @@ def _ending(cluster: Cluster, machine: Machine, power: bool) -> None:
         met["power cut while the log is compacted"] += 1
     if power and len(engine.outbox):
         met["promise lost with the power before it left"] += 1
-    if len(engine.proposals.orderer) and engine.core.role == "leader":
+    if len(engine.proposals.batcher) and engine.core.role == "leader":
         met["leader ends with proposals in its queue"] += 1
-    if engine.admission.rejoin_from is not None and not engine.admission.done:
+    if engine.bootstrap.rejoin_from is not None and not engine.bootstrap.done:
         met["rejoin interrupted"] += 1
 
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar, Literal, NamedTuple
 
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.simulation.clients import SERVICES, Client
 from tests.simulation.cluster import Machine
 from tests.simulation.disk import Crashed
@@ -70,9 +70,9 @@ class Steps:
 
 
 def settings() -> Settings:
-    bounds = Bounds(snapshot_log_entries=6, snapshot_trailing_entries=1, snapshot_chunk_bytes=600)
+    limits = Limits(snapshot_log_entries=6, snapshot_trailing_entries=1, snapshot_chunk_bytes=600)
     return Settings(
-        bounds=bounds, timing=replace(RARE_STEPS, promotion_ms=100), clients=0, lease_owners=0, request_ids=1.0
+        limits=limits, timing=replace(RARE_STEPS, promotion_ms=100), clients=0, lease_owners=0, request_ids=1.0
     )
 
 

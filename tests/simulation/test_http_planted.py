@@ -16,7 +16,7 @@ from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadRe
 from artemis.api.service.feed import Batch, Behind, Subscription
 from artemis.commands import Command, Unregister
 from artemis.consensus.node import RegistryNode
-from artemis.consensus.proposals import Session
+from artemis.consensus.proposals import ProposalSession
 from artemis.model import Change
 from artemis.outcomes import Unregistered
 from tests.simulation.http_scenario import drawn
@@ -65,7 +65,7 @@ def claim_a_fresh_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def let_late_writes_wait(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Session, "expire", lambda self, now: None)
+    patch.setattr(ProposalSession, "expire", lambda self, now: None)
 
 
 def answer_before_it_is_ordered(patch: pytest.MonkeyPatch) -> None:

@@ -320,7 +320,7 @@ def test_a_successor_does_not_form_a_quorum_with_a_member_that_missed_the_change
     assert changed(cluster, leader, "add", name) is None
     cluster.add_machine(name)
     cluster.start(name)
-    assert cluster.world.run_until_true(lambda: engine_of(cluster, name).admission.done, within=10, step=0.0002)
+    assert cluster.world.run_until_true(lambda: engine_of(cluster, name).bootstrap.done, within=10, step=0.0002)
     isolate(cluster, stale, name)
     cluster.start(stale)
     cluster.world.run_for(10)
@@ -366,7 +366,7 @@ def test_an_empty_member_rejoins_as_a_learner_and_is_ready_once_it_votes():
     cluster.kill(name)
     cluster.replace_disk(name)
     cluster.start(name)
-    assert cluster.world.run_until_true(lambda: engine_of(cluster, name).admission.done, within=5, step=0.001)
+    assert cluster.world.run_until_true(lambda: engine_of(cluster, name).bootstrap.done, within=5, step=0.001)
     assert name not in voters_on(cluster, leader)
     assert cluster.world.run_until_true(lambda: status_of(cluster, name).ready, within=3, step=0.001)
     cluster.kill(leader)
@@ -393,7 +393,7 @@ def test_a_quorum_of_empty_members_does_not_replace_the_data_of_the_last():
     cluster.start_all()
     cluster.world.run_for(20)
     assert cluster.leader() is None
-    assert not any(engine_of(cluster, name).admission.done for name in ("n1", "n2"))
+    assert not any(engine_of(cluster, name).bootstrap.done for name in ("n1", "n2"))
     assert engine_of(cluster, "n3").journal.last_index > 1
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.digests import IDLE_REPORT_SECONDS
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from tests.simulation.cluster import Cluster
 from tests.simulation.directed import counted_steps, leader_of, settle
@@ -71,14 +71,14 @@ def test_a_read_that_nobody_confirms_ends_when_its_time_is_up(budget_ms: int) ->
 
 
 @pytest.mark.parametrize(
-    "bounds",
+    "limits",
     [
-        Bounds(append_batch_bytes=1024 * 1024),
-        Bounds(append_batch_bytes=8 * 1024 * 1024),
-        replace(Bounds(), entry_bytes=4 * 1024 * 1024),
+        Limits(append_batch_bytes=1024 * 1024),
+        Limits(append_batch_bytes=8 * 1024 * 1024),
+        replace(Limits(), entry_bytes=4 * 1024 * 1024),
     ],
 )
-def test_an_entry_that_fills_a_batch_is_refused_at_start(bounds: Bounds) -> None:
+def test_an_entry_that_fills_a_batch_is_refused_at_start(limits: Limits) -> None:
     """The library would cut it into pickled pieces."""
     with pytest.raises(InvalidInput, match="append_batch_bytes"):
-        bounds.validate()
+        limits.validate()

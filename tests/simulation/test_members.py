@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
-from artemis.consensus.members import Address, Change, Verb
+from artemis.consensus.members import Address, ChangeVerb, ConfigChange
 from artemis.consensus.messages import MembersReply, StateDigest, TimeoutNow, VoteGranted
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from tests.simulation.cluster import Cluster
 from tests.simulation.directed import (
@@ -26,34 +26,34 @@ from tests.simulation.directed import (
 )
 from tests.simulation.world import Violation
 
-SMALL_LOG = Bounds(snapshot_log_entries=10, snapshot_trailing_entries=1)
+SMALL_LOG = Limits(snapshot_log_entries=10, snapshot_trailing_entries=1)
 
 
-def cluster_of(seed: str, members: int = 3, bounds: Bounds | None = None) -> Cluster:
+def cluster_of(seed: str, members: int = 3, limits: Limits | None = None) -> Cluster:
     """A settled cluster that gives a vote after half a second."""
-    cluster = new_cluster(seed, members, bounds)
+    cluster = new_cluster(seed, members, limits)
     cluster.settings.timing = replace(cluster.settings.timing, promotion_ms=500)
     cluster.start_all()
     settle(cluster)
     return cluster
 
 
-def decided(cluster: Cluster, leader: str, change: Change) -> str:
+def decided(cluster: Cluster, leader: str, change: ConfigChange) -> str:
     """What the leader makes of a change at once."""
     replies: list[MembersReply] = []
     engine, process = engine_of(cluster, leader), cluster.machines[leader].process
     assert process is not None
-    process.run(lambda: replies.append(engine.changes.decide(1, change)))
+    process.run(lambda: replies.append(engine.changes.handle_request(1, change)))
     return f"{replies[0].result}: {replies[0].reason}"
 
 
-def changed(cluster: Cluster, via: str, verb: Verb, node: str, timeout_ms: int = 5_000) -> ArtemisError | None:
+def changed(cluster: Cluster, via: str, verb: ChangeVerb, node: str, timeout_ms: int = 5_000) -> ArtemisError | None:
     """Ask ``via`` for the change; its answer."""
     answers: list[ArtemisError | None] = []
     address: Address | None = (node, 1) if verb == "add" else None
     engine, process = engine_of(cluster, via), cluster.machines[via].process
     assert process is not None
-    process.run(partial(engine.changes.ask, Change(verb, node, address), timeout_ms, answers.append))
+    process.run(partial(engine.changes.submit, ConfigChange(verb, node, address), timeout_ms, answers.append))
     assert cluster.world.run_until_true(lambda: bool(answers), within=timeout_ms / 1000 + 1)
     return answers[0]
 
@@ -144,7 +144,7 @@ def test_a_member_without_a_vote_counts_for_nothing() -> None:
 
 
 def test_a_cluster_grows_from_three_to_five_and_shrinks_again() -> None:
-    cluster = cluster_of("3-5-3", bounds=SMALL_LOG)
+    cluster = cluster_of("3-5-3", limits=SMALL_LOG)
     names = []
     for step, node in enumerate(("n4", "n5", "n1", "n2")):
         for number in range(8):
@@ -170,7 +170,7 @@ def test_one_member_grows_to_three() -> None:
 
 
 def test_the_configuration_survives_a_restart_from_the_log_and_from_a_snapshot() -> None:
-    cluster = cluster_of("restart", bounds=SMALL_LOG)
+    cluster = cluster_of("restart", limits=SMALL_LOG)
     join(cluster, "n4")
     for number in range(2):
         cluster.power_cut(*cluster.members)
@@ -205,7 +205,7 @@ def test_a_configuration_counts_from_the_log_and_not_from_its_commit() -> None:
 
 
 def test_a_removed_member_is_told_when_it_returns() -> None:
-    cluster = cluster_of("told later", bounds=SMALL_LOG)
+    cluster = cluster_of("told later", limits=SMALL_LOG)
     join(cluster, "n4")
     cluster.kill("n2")
     assert cluster.world.run_until_true(lambda: cluster.leader() is not None, within=10)
@@ -227,7 +227,7 @@ def test_a_member_that_leaves_before_it_has_the_log_is_told() -> None:
     cluster.add_machine("n3")
     cluster.start("n3")
     cluster.world.run_for(0.01)
-    assert cluster.world.run_until_true(lambda: engine_of(cluster, "n3").admission.done, within=10, step=0.0002)
+    assert cluster.world.run_until_true(lambda: engine_of(cluster, "n3").bootstrap.done, within=10, step=0.0002)
     cluster.network.cut("n2", "n3")
     cluster.network.cut("n3", "n2")
     assert changed(cluster, "n2", "remove", "n3") is None
@@ -250,7 +250,7 @@ def test_the_leader_hands_over_before_it_leaves() -> None:
 
 
 @pytest.mark.parametrize("verb", ["remove", "promote"])
-def test_a_change_that_would_leave_no_majority_is_refused(verb: Verb) -> None:
+def test_a_change_that_would_leave_no_majority_is_refused(verb: ChangeVerb) -> None:
     """n1, n2 and n3 with n3 away: without n2 there is none."""
     cluster = cluster_of(f"majority {verb}")
     away, other = followers_of(cluster)
@@ -285,7 +285,7 @@ def test_a_member_that_was_never_added_waits() -> None:
     cluster.add_machine("n4")
     cluster.start("n4")
     cluster.world.run_for(3)
-    assert not engine_of(cluster, "n4").admission.done
+    assert not engine_of(cluster, "n4").bootstrap.done
     assert changed(cluster, "n1", "add", "n4") is None
     settle(cluster)
 
@@ -322,7 +322,7 @@ def test_a_leader_commits_an_entry_of_its_own_term_before_a_change() -> None:
     away, _ = (name for name in cluster.members if name not in (old, new))
     cluster.network.cut(away, new)
     cluster.network.cut(new, away)
-    assert "an entry of its term" in decided(cluster, new, Change("remove", old))
+    assert "an entry of its term" in decided(cluster, new, ConfigChange("remove", old))
     assert isinstance(changed(cluster, new, "remove", old, 300), Unavailable)
 
 
@@ -332,13 +332,13 @@ def test_the_next_change_waits_until_the_last_is_committed() -> None:
     first, second, *_ = followers_of(cluster)
     for name in followers_of(cluster):
         cluster.network.cut(leader, name)
-    assert "not committed yet" in decided(cluster, leader, Change("remove", first))
-    assert "change before is not committed" in decided(cluster, leader, Change("remove", second))
+    assert "not committed yet" in decided(cluster, leader, ConfigChange("remove", first))
+    assert "change before is not committed" in decided(cluster, leader, ConfigChange("remove", second))
     assert voters_on(cluster, leader) == set(cluster.members) - {first}
 
 
 def test_a_vote_of_a_member_without_one_elects_nobody() -> None:
-    cluster = cluster_of("vote", bounds=SMALL_LOG)
+    cluster = cluster_of("vote", limits=SMALL_LOG)
     candidate, other = followers_of(cluster)
     cluster.kill(other)
     cluster.kill(leader_of(cluster))
@@ -378,17 +378,17 @@ def test_an_added_member_whose_data_is_gone_does_not_start() -> None:
 
 def test_other_data_under_the_id_of_a_new_member_is_not_remembered() -> None:
     cluster = cluster_of("former")
-    engine_of(cluster, "n2").acknowledged.on_report("n4", StateDigest(1_000, 1, 4))
+    engine_of(cluster, "n2").rollback_detector.on_report("n4", StateDigest(1_000, 1, 4))
     assert changed(cluster, "n1", "add", "n4") is None
-    engine_of(cluster, "n1").acknowledged.on_report("n4", StateDigest(1_000, 1, 4))
+    engine_of(cluster, "n1").rollback_detector.on_report("n4", StateDigest(1_000, 1, 4))
     cluster.add_machine("n4")
     cluster.start("n4")
     cluster.world.run_for(8)
-    assert 0 < engine_of(cluster, followers_of(cluster)[0]).acknowledged.indexes["n4"] < 1_000
+    assert 0 < engine_of(cluster, followers_of(cluster)[0]).rollback_detector.indexes["n4"] < 1_000
 
 
 def test_an_added_member_rejoins() -> None:
-    cluster = cluster_of("rejoins", bounds=SMALL_LOG)
+    cluster = cluster_of("rejoins", limits=SMALL_LOG)
     join(cluster, "n4")
     assert write(cluster, "n1", "a")
     cluster.kill("n4")
@@ -423,7 +423,7 @@ def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
 @pytest.mark.parametrize("together", [False, True], ids=["one after the other", "together"])
 def test_members_with_different_settings_rejoin(lost: tuple[str, ...], together: bool) -> None:
     """Each must hear of the other, so their link must not depend on the members in their settings."""
-    cluster = cluster_of("two rejoin", bounds=SMALL_LOG)
+    cluster = cluster_of("two rejoin", limits=SMALL_LOG)
     join(cluster, "n4")
     join(cluster, "n5")
     assert write(cluster, "n1", "a")

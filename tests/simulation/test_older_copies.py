@@ -1,10 +1,10 @@
-"""A member that starts from an older copy of its data is stopped by those who remember it (``acknowledged``)."""
+"""A member that starts from an older copy of its data is stopped by those who remember it (``rollback_detection``)."""
 
 from __future__ import annotations
 
 import pytest
 
-from artemis.consensus import acknowledged
+from artemis.consensus import rollback_detection
 from artemis.consensus.messages import AppendEntries, TimeProof
 from artemis.consensus.raft.append_check import SafetyViolation
 from tests.simulation.cluster import Cluster
@@ -132,13 +132,13 @@ def test_a_log_without_its_end_is_noticed_by_its_own_member() -> None:
     """Its newest entries were deleted by hand, and the file beside them was not."""
     cluster = with_a_copy("deleted", "n2")
     disk = cluster.machines["n2"].disk
-    remembered = disk.durable(acknowledged.FILE)
+    remembered = disk.durable(rollback_detection.FILE)
     cluster.kill("n2")
     cluster.restore_copy("n2")
     disk = cluster.machines["n2"].disk
-    if acknowledged.FILE in disk.names():
-        disk.remove(acknowledged.FILE)
-    disk.append(acknowledged.FILE).write(remembered)
+    if rollback_detection.FILE in disk.names():
+        disk.remove(rollback_detection.FILE)
+    disk.append(rollback_detection.FILE).write(remembered)
     cluster.start("n2")
     with pytest.raises(Violation, match=r"the log ends at entry \d+, and this member had stored entry \d+: .*--rejoin"):
         cluster.world.run_for(1)

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.simulation.clients import SERVICES, Client
 from tests.simulation.history import Kind
 from tests.simulation.invariants import Invariants
@@ -54,8 +54,8 @@ class Partitions(RuleBasedStateMachine):
         latency_max=st.sampled_from((0.002, 0.05)),
     )
     def begin(self, seed: int, snapshot_every: int, latency_max: float) -> None:
-        bounds = Bounds(snapshot_log_entries=snapshot_every, snapshot_trailing_entries=5, snapshot_chunk_bytes=1024)
-        run_settings = Settings(bounds=bounds, clients=2, lease_owners=1)
+        limits = Limits(snapshot_log_entries=snapshot_every, snapshot_trailing_entries=5, snapshot_chunk_bytes=1024)
+        run_settings = Settings(limits=limits, clients=2, lease_owners=1)
         run_settings.network.latency_max = latency_max
         self.run = Run(seed, run_settings)
         self.cluster = self.run.cluster

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.simulation import plans
 from tests.simulation.actions import Actions
 from tests.simulation.cluster import Cluster
@@ -77,8 +77,8 @@ def test_a_trigger_fires_once_in_the_first_turn_in_which_it_holds() -> None:
 
 def test_a_leader_can_be_stopped_while_it_sends_a_snapshot() -> None:
     """The kind of moment that times do not hit."""
-    bounds = Bounds(snapshot_log_entries=20, snapshot_trailing_entries=1, snapshot_chunk_bytes=200)
-    settings = Settings(bounds=bounds)
+    limits = Limits(snapshot_log_entries=20, snapshot_trailing_entries=1, snapshot_chunk_bytes=200)
+    settings = Settings(limits=limits)
     events = (
         PlannedEvent(do="kill", args={"node": "n3"}, at=2.0),
         PlannedEvent(do="start", args={"node": "n3"}, at=6.0),
@@ -139,7 +139,7 @@ def test_bad_predicates_are_refused(text: str, complaint: str) -> None:
         ('{"format": 1, "seconds": 1}', "seed: is missing"),
         (HEAD + ', "colour": 1}', "plan: colour: only"),
         (HEAD + ', "settings": {"speed": 1}}', "settings: speed: only"),
-        (HEAD + ', "settings": {"bounds": {"entry_bytes": "many"}}}', "settings.bounds.entry_bytes: 'many'"),
+        (HEAD + ', "settings": {"limits": {"entry_bytes": "many"}}}', "settings.limits.entry_bytes: 'many'"),
         (HEAD + ', "settings": {"faults": ["rain"]}}', "settings.faults: rain"),
         (HEAD + ', "events": [{"do": "kill", "if": 1}]}', "events: if: only"),
         (HEAD + ', "events": [{"do": "kill", "when": "1 +"}]}', "when: "),

@@ -7,14 +7,14 @@ from random import Random
 import pytest
 
 from artemis.consensus import messages
-from artemis.consensus.members import Roster
+from artemis.consensus.members import PeerSet
 from artemis.consensus.messages import TimeProof
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.simulation.clients import FOREVER_MS, register
 from tests.simulation.cluster import Cluster
 from tests.simulation.directed import SERVICE, engine_of, followers_of, leader_of, settled_cluster
 from tests.simulation.disk import SimDisk
-from tests.simulation.network import Network, NetworkSettings, SimLinks
+from tests.simulation.network import Network, NetworkSettings, SimTransport
 from tests.simulation.process import FREE_READS_PER_TURN, READ_SECONDS, NodeClock, Process
 from tests.simulation.queues import DiskSpeed, VirtualDiskQueue
 from tests.simulation.world import World
@@ -30,10 +30,10 @@ class Node:
         self.world = network.world
         self.clock = NodeClock(self.world, 0.0, 1.0)
         self.process = Process(self.world, name, self.clock, Random(name), 0.0, lambda: None)
-        self.links = SimLinks(network, self.process, name)
+        self.links = SimTransport(network, self.process, name)
         self.arrived: list[tuple[float, int]] = []
         """(time, stamp)."""
-        self.links.follow(Roster(dict.fromkeys({"n1", "n2"} - {name}, ("", 1)), frozenset(("n1", "n2")), "founded"))
+        self.links.set_peers(PeerSet(dict.fromkeys({"n1", "n2"} - {name}, ("", 1)), frozenset(("n1", "n2")), "founded"))
         self.links.start(self)
 
     def on_connected(self, peer: str) -> None: ...
@@ -132,7 +132,7 @@ def test_a_leader_that_applies_a_long_log_in_one_call_knows_how_old_its_state_is
 
 def _cut_off_in_a_long_call(seed: int) -> bool:
     """Whether the restarted node, the only one with a log to apply, was elected. Raises ``Violation``."""
-    cluster = settled_cluster(f"age{seed}", bounds=Bounds(apply_bytes=1 << 20))
+    cluster = settled_cluster(f"age{seed}", limits=Limits(apply_bytes=1 << 20))
     cluster.watch.age_drift = cluster.settings.clock_drift
     restarted = leader_of(cluster)
     for number in range(600):

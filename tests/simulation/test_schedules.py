@@ -6,7 +6,7 @@ from typing import Literal
 
 import pytest
 
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.errors import Unavailable
 from artemis.outcomes import Registered
 from tests.simulation.clients import FOREVER_MS, Answer, elements_of, register
@@ -161,8 +161,8 @@ def test_linearizable_reads_work_however_long_a_round_trip_takes() -> None:
 
 
 def test_a_follower_catches_up_while_snapshots_are_taken_faster_than_one_travels() -> None:
-    bounds = Bounds(snapshot_log_entries=20, snapshot_trailing_entries=1, snapshot_chunk_bytes=64)
-    cluster = started(Settings(bounds=bounds))
+    limits = Limits(snapshot_log_entries=20, snapshot_trailing_entries=1, snapshot_chunk_bytes=64)
+    cluster = started(Settings(limits=limits))
     leader, (away, _) = leader_and_followers(cluster)
     cluster.kill(away)
     for number in range(40):

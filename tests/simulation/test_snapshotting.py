@@ -10,7 +10,7 @@ import pytest
 from artemis import snapshot
 from artemis.consensus import applied_state
 from artemis.consensus.messages import SnapshotChunk, SnapshotReply
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.registry import Registry
 from tests.simulation.cluster import Cluster
 from tests.simulation.directed import converge, engine_of, followers_of, leader_of, settle, settled_cluster, write
@@ -23,7 +23,7 @@ SNAPSHOT_PREFIX = "snapshot-"
 @pytest.fixture
 def cluster() -> Cluster:
     """Three nodes that snapshot only when told, keep nothing behind a snapshot, and send it in small pieces."""
-    return settled_cluster("snapshotting", bounds=Bounds(snapshot_trailing_entries=0, snapshot_chunk_bytes=200))
+    return settled_cluster("snapshotting", limits=Limits(snapshot_trailing_entries=0, snapshot_chunk_bytes=200))
 
 
 def write_all(cluster: Cluster, node: str, names: Iterable[str]) -> None:
@@ -158,7 +158,7 @@ def test_a_journal_without_its_snapshot_stops_the_start(cluster: Cluster) -> Non
 
 
 def test_a_restarted_node_applies_a_long_log_in_slices_and_becomes_ready() -> None:
-    cluster = settled_cluster("slices", bounds=Bounds(apply_bytes=1))
+    cluster = settled_cluster("slices", limits=Limits(apply_bytes=1))
     leader, follower = leader_of(cluster), followers_of(cluster)[0]
     write_all(cluster, leader, names(50))
     settle(cluster)
@@ -181,7 +181,7 @@ def test_a_restarted_node_applies_a_long_log_in_slices_and_becomes_ready() -> No
 
 def test_the_log_in_memory_is_bounded_in_bytes_and_by_the_snapshot_behind_it() -> None:
     log_bytes = 4_000
-    cluster = settled_cluster("bytes", bounds=Bounds(snapshot_log_bytes=log_bytes, snapshot_trailing_entries=1_000))
+    cluster = settled_cluster("bytes", limits=Limits(snapshot_log_bytes=log_bytes, snapshot_trailing_entries=1_000))
     leader = leader_of(cluster)
     engine = engine_of(cluster, leader)
     lengths: list[int] = []

@@ -13,7 +13,7 @@ def test_leadership_moves_within_a_heartbeat_and_waiting_writes_go_to_the_succes
     resigned: list[float] = []
     answers: list[Answer] = []
     started = cluster.world.now
-    engine.leadership.resign(500, lambda: resigned.append(cluster.world.now))
+    engine.leadership.transfer_leadership(500, lambda: resigned.append(cluster.world.now))
     for number in range(20):
         engine.proposals.propose(register("s", (f"i{number}",), FOREVER_MS), None, 2_000, answers.append)
     assert cluster.world.run_until_true(lambda: len(answers) == 20, within=5)
@@ -35,7 +35,7 @@ def test_without_a_complete_follower_the_leader_stays() -> None:
     engine.proposals.propose(register("s", ("i",), FOREVER_MS), None, 3_000, answers.append)
     cluster.world.run_for(0.05)
     resigned: list[float] = []
-    engine.leadership.resign(100, lambda: resigned.append(cluster.world.now))
+    engine.leadership.transfer_leadership(100, lambda: resigned.append(cluster.world.now))
     assert cluster.world.run_until_true(lambda: bool(resigned), within=1)
     for name in cluster.members:
         cluster.resume(name)
@@ -47,5 +47,5 @@ def test_a_follower_has_nothing_to_hand_over() -> None:
     cluster = settled_cluster("follower")
     engine = engine_of(cluster, followers_of(cluster)[0])
     done: list[bool] = []
-    engine.leadership.resign(500, lambda: done.append(True))
+    engine.leadership.transfer_leadership(500, lambda: done.append(True))
     assert done == [True]

@@ -11,11 +11,11 @@ from types import TracebackType
 import uvloop
 
 from artemis.consensus import messages
-from artemis.consensus.links.frames import FrameWriter
-from artemis.consensus.links.handshake import DialerHandshake, Identity
-from artemis.consensus.links.settings import LinkSettings
-from artemis.consensus.links.tcp import TcpLinks, fresh_nonce
-from artemis.consensus.links.tls import LinkTls
+from artemis.consensus.transport.frames import FrameWriter
+from artemis.consensus.transport.handshake import DialerHandshake, LocalIdentity
+from artemis.consensus.transport.settings import TransportSettings
+from artemis.consensus.transport.tcp import TcpTransport, fresh_nonce
+from artemis.consensus.transport.tls import LinkTls
 
 DEADLINE_S = 20.0
 SECRET = b"a shared secret for tests"
@@ -103,13 +103,13 @@ class Nodes:
         *names: str,
         started: tuple[str, ...] | None = None,
         secret: bytes | None = SECRET,
-        settings: LinkSettings | None = None,
+        settings: TransportSettings | None = None,
         tls: Mapping[str, LinkTls | None] | None = None,
     ) -> None:
         self.secret = secret
         self.tls = tls or {}
         self.settings = settings
-        self.links: dict[str, TcpLinks] = {}
+        self.links: dict[str, TcpTransport] = {}
         self.told: dict[str, Recorder] = {}
         self._started = names if started is None else started
         self.sockets = {name: bound_socket() for name in names}
@@ -135,11 +135,11 @@ class Nodes:
         cluster: str = "test",
         members: Mapping[str, tuple[str, int]] | None = None,
         secret: bytes | str | None = "same",
-        settings: LinkSettings | None = None,
+        settings: TransportSettings | None = None,
     ) -> None:
         """Also after ``stop``: on the same port, as a restarted process."""
         server_socket = self.sockets.pop(name, None) or bound_socket(self.members[name][1])
-        links = TcpLinks(
+        links = TcpTransport(
             node_id=name,
             cluster=cluster,
             members=members or self.members,
@@ -175,7 +175,7 @@ class RawDialer:
     @classmethod
     async def dial(cls, nodes: Nodes, listener: str, name: str) -> RawDialer:
         reader, writer = await asyncio.open_connection(*nodes.members[listener])
-        who = Identity(node_id=name, cluster="test", members=nodes.members, secret=nodes.secret)
+        who = LocalIdentity(node_id=name, cluster="test", members=nodes.members, secret=nodes.secret)
         handshake = DialerHandshake(who, listener, fresh_nonce())
         writer.write(handshake.hello())
         while not handshake.done:

@@ -23,7 +23,7 @@ from artemis.commands import (
     encode_entry,
     encode_proposal,
 )
-from artemis.consensus.members import Change, changed, founding, text_of
+from artemis.consensus.members import ConfigChange, apply_change, format_address, initial_configuration
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus
 from artemis.errors import InvalidInput, Unavailable
 from artemis.model import Member
@@ -49,7 +49,7 @@ class LoopbackCluster:
         """Lease time that passes between taking a proposal and ordering it."""
         self.sweeps = True
         """False: a sweep goes on only with ``advance``."""
-        self.members = founding(node_ids or ("n1",))
+        self.members = initial_configuration(node_ids or ("n1",))
         self.nodes = {node_id: LoopbackNode(self, node_id, limits) for node_id in node_ids or ("n1",)}
         for node_id in self.nodes:
             zone_id = "zone1" if node_id == "n1" else "zone2"
@@ -203,17 +203,17 @@ class LoopbackNode:
         configuration, leads = self.cluster.members, self.cluster.leader_id == self.node_id
         rows = [
             MemberStatus(
-                seat.node_id,
-                seat.voter,
-                text_of(seat.address or (f"{seat.node_id}.test", 9080)),
-                seat.node_id in self.cluster.nodes and seat.node_id not in self.disconnected,
-                (0 if seat.voter else len(self.cluster.log)) if leads else None,
+                member.node_id,
+                member.voter,
+                format_address(member.address or (f"{member.node_id}.test", 9080)),
+                member.node_id in self.cluster.nodes and member.node_id not in self.disconnected,
+                (0 if member.voter else len(self.cluster.log)) if leads else None,
             )
-            for seat in configuration.seats
+            for member in configuration.members
         ]
         return MemberList(tuple(rows), configuration.removed)
 
-    async def change_members(self, change: Change, *, timeout_ms: int) -> None:
+    async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
         await asyncio.sleep(0)
         if self.cut_off or self.cluster.leader_id is None:
             raise Unavailable(f"no majority within {timeout_ms} ms", definite=not self.cut_off)
@@ -222,7 +222,7 @@ class LoopbackNode:
                 raise InvalidInput("id", f"{change.node_id} has no vote")
             self.cluster.leader_id = change.node_id
         else:
-            self.cluster.members = changed(self.cluster.members, change, lambda name: (f"{name}.test", 9080))
+            self.cluster.members = apply_change(self.cluster.members, change, lambda name: (f"{name}.test", 9080))
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
         self._listeners.append(listener)

@@ -22,7 +22,7 @@ from artemis.consensus.messages import (
 from artemis.consensus.raft import syncobj
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.raft.staleness import StalenessBound
-from artemis.consensus.settings import Bounds, Timing
+from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.status import Role
 from artemis.consensus.storage.journal import Journal
 from tests.simulation.disk import SimDisk
@@ -46,7 +46,7 @@ class Immediate:
 class Member:
     """Node n1 of n1, n2, n3, and everything its core says."""
 
-    def __init__(self, members: tuple[str, ...] = ("n1", "n2", "n3"), bounds: Bounds | None = None) -> None:
+    def __init__(self, members: tuple[str, ...] = ("n1", "n2", "n3"), limits: Limits | None = None) -> None:
         self.time = 100.0
         self.sent: list[tuple[str, Message]] = []
         self.applied: list[tuple[int, bytes]] = []
@@ -65,7 +65,7 @@ class Member:
             self.outbox,
             self.now,
             Timing(),
-            bounds or Bounds(),
+            limits or Limits(),
             StalenessBound(len(members) // 2, 1, 0.0),
             apply=lambda index, payload: self.applied.append((index, payload)),
             work=lambda: self.work,

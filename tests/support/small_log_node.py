@@ -6,13 +6,13 @@ from __future__ import annotations
 import sys
 
 from artemis.api.cli.node import main
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 
 SMALL = {"snapshot_log_entries": 100, "snapshot_trailing_entries": 20, "snapshot_chunk_bytes": 4096}
 
 if __name__ == "__main__":
-    defaults = Bounds.__init__.__kwdefaults__ or {}
+    defaults = Limits.__init__.__kwdefaults__ or {}
     if missing := SMALL.keys() - defaults.keys():
-        sys.exit(f"Bounds has no {', '.join(sorted(missing))}")
+        sys.exit(f"Limits has no {', '.join(sorted(missing))}")
     defaults.update(SMALL)
     sys.exit(main())

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 
 from artemis.api.cli.node import main
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 
 PENDING_PROPOSALS = 100
 
 if __name__ == "__main__":
-    defaults = Bounds.__init__.__kwdefaults__ or {}
+    defaults = Limits.__init__.__kwdefaults__ or {}
     if "pending_proposals" not in defaults:
-        sys.exit("Bounds has no pending_proposals")
+        sys.exit("Limits has no pending_proposals")
     defaults["pending_proposals"] = PENDING_PROPOSALS
     sys.exit(main())

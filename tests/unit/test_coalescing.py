@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from artemis.commands import Renew, decode_entry
 from artemis.consensus.applied_state import AppliedState
-from artemis.consensus.proposals import Orderer, Session
-from artemis.consensus.settings import Bounds
+from artemis.consensus.proposals import ProposalBatcher, ProposalSession
+from artemis.consensus.settings import Limits
 from artemis.registry import Registry
 
 NODES = ("n1", "n2", "n3")
@@ -14,19 +14,19 @@ FOREVER_MS = 2**62
 
 def entries(commands_per_node: int, leases_each: int) -> list[bytes]:
     """What the leader makes of heartbeats that wait on three nodes, each naming other leases of a large registry."""
-    bounds = Bounds()
-    orderer = Orderer(bounds)
+    limits = Limits()
+    batcher = ProposalBatcher(limits)
     lease_id = 10_000_000
     for node in NODES:
-        session = Session(node, 1, AppliedState(Registry(), 0.0), bounds)
+        session = ProposalSession(node, 1, AppliedState(Registry(), 0.0), limits)
         for _ in range(commands_per_node):
             renew = Renew(lease_ids=tuple(range(lease_id, lease_id + leases_each)))
             session.add(renew, None, FOREVER_MS, 1e9, lambda result: None)
             lease_id += leases_each
-        orderer.add(node, 1, session.hand_over((1, "n1", 1), 0.0))
+        batcher.add(node, 1, session.take_unsent((1, "n1", 1), 0.0))
     made = []
-    while len(orderer):
-        made.append(orderer.next_entry(0))
+    while len(batcher):
+        made.append(batcher.next_entry(0))
     return made
 
 
@@ -52,10 +52,10 @@ def test_heartbeats_of_single_instances_share_an_entry_too() -> None:
 
 
 def test_an_entry_is_bounded_by_proposals_and_bytes_and_nothing_is_left_behind() -> None:
-    bounds = Bounds()
+    limits = Limits()
     many = entries(commands_per_node=5_000, leases_each=1)
-    assert [len(decode_entry(entry).proposals) for entry in many[:-1]] == [bounds.entry_proposals] * (len(many) - 1)
+    assert [len(decode_entry(entry).proposals) for entry in many[:-1]] == [limits.entry_proposals] * (len(many) - 1)
     assert sum(map(renewals, many)) == 15_000
     large = entries(commands_per_node=20, leases_each=10_000)
-    assert all(len(entry) <= bounds.entry_bytes + 16 for entry in large)
+    assert all(len(entry) <= limits.entry_bytes + 16 for entry in large)
     assert sum(map(renewals, large)) == 600_000

@@ -8,7 +8,7 @@ import pytest
 from artemis.consensus.messages import AppendEntries, AppendReply, Heartbeat, TermHint
 from artemis.consensus.raft.append_check import SafetyViolation
 from artemis.consensus.raft.core import APPLY_ENTRY_BYTES, NO_OP
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.support.member import NO_PROOF, Member
 
 
@@ -25,7 +25,7 @@ def test_a_shorter_resend_does_not_remove_what_was_acknowledged() -> None:
 @pytest.mark.parametrize(("work", "expected"), [(0, [3, 3, 3, 1]), (1_000, [1] * 10)])
 def test_what_is_committed_is_applied_in_slices_and_in_order(work: int, expected: list[int]) -> None:
     """A node that applied a long log in one turn would hear nobody meanwhile."""
-    member = Member(bounds=Bounds(apply_bytes=3 * APPLY_ENTRY_BYTES))
+    member = Member(limits=Limits(apply_bytes=3 * APPLY_ENTRY_BYTES))
     member.follow(1, (1, 0), [(i, 1) for i in range(2, 12)], commit=11)
     member.work, slices = work, []
     while member.core.behind:

@@ -15,7 +15,7 @@ from artemis.consensus.digests import (
     StateDigests,
 )
 from artemis.consensus.messages import Message, StateDigest
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from artemis.model import encode_instance
 from tests.support.replica import Replica, instance, register, unregister
 
@@ -35,7 +35,7 @@ class Node:
             self.state,
             lambda: self.time,
             lambda peer, message: self.sent.append((peer, message)),
-            Bounds(reread_records_per_second=10_000),
+            Limits(reread_records_per_second=10_000),
             self.quarantined.append,
         )
 

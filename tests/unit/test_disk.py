@@ -13,8 +13,8 @@ from random import Random
 
 import pytest
 
+from artemis.consensus.environment import Disk
 from artemis.consensus.storage.disk import FileDisk, ThreadDiskQueue
-from artemis.consensus.world import Disk
 from tests.simulation.disk import Crashed, SimDisk, StepQueue
 
 

@@ -31,10 +31,10 @@ from artemis.commands import (
     decode_entry,
     encode_entry,
 )
-from artemis.consensus import acknowledged, messages
-from artemis.consensus.links import handshake
+from artemis.consensus import messages, rollback_detection
 from artemis.consensus.storage import records, snapshot_file
 from artemis.consensus.storage.restore import restore
+from artemis.consensus.transport import handshake
 from artemis.errors import DataDamaged
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Edit
@@ -91,7 +91,7 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     yield "backup", snapshot.SNAPSHOT_FORMAT, "state", b"".join(saved)
     for kind in get_args(messages.Message):
         yield "link", handshake.FORMAT_VERSION, kind.__name__, messages.encode(example(kind))
-    identity = handshake.Identity(node_id="n1", cluster="lab", members=["n1", "n2"], secret=bytes(16))
+    identity = handshake.LocalIdentity(node_id="n1", cluster="lab", members=["n1", "n2"], secret=bytes(16))
     hello = handshake.DialerHandshake(identity, "n2", bytes(32)).hello()
     yield "link", handshake.FORMAT_VERSION, "hello", hello
     journal: list[records.Record] = [(b"\x00abc", 5, 2)]
@@ -103,8 +103,8 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     entries = [(b"\x00abc", index, 2) for index in (4, 5)]
     framer = snapshot_file.SnapshotFramer(snapshot_file.SnapshotHeader("lab", 5, 2, entries[0], entries[1]))
     yield "file", snapshot_file.FORMAT_VERSION, "SnapshotHeader", framer.start
-    indexes = acknowledged.encode(bytes(16), {"n2": 70_000})
-    yield "acknowledged", acknowledged.FORMAT_VERSION, "indexes", indexes
+    indexes = rollback_detection.encode(bytes(16), {"n2": 70_000})
+    yield "acknowledged", rollback_detection.FORMAT_VERSION, "indexes", indexes
 
 
 def filled(log_format: int = LOG_FORMAT) -> Registry:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from artemis.consensus.links.frames import FRAME_BYTES_MAX, FrameReader, FrameWriter
+from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameReader, FrameWriter
 from artemis.errors import DataDamaged
 
 KEY = b"k" * 32

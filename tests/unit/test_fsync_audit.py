@@ -6,7 +6,6 @@ from __future__ import annotations
 import pytest
 
 from artemis.consensus import messages
-from artemis.consensus.links.frames import FrameWriter
 from artemis.consensus.messages import (
     AppendEntries,
     AppendReply,
@@ -18,6 +17,7 @@ from artemis.consensus.messages import (
 )
 from artemis.consensus.storage import records
 from artemis.consensus.storage.records import Record, Reset, Truncate, Vote
+from artemis.consensus.transport.frames import FrameWriter
 from jepsen_lite.promises import Audit, Findings
 from jepsen_lite.strace import TraceError, calls
 

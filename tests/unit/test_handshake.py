@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.consensus.credentials import Credentials
-from artemis.consensus.links.handshake import (
+from artemis.consensus.members import PeerSet
+from artemis.consensus.transport.handshake import (
     HELLO_BYTES_MAX,
     MAGIC,
     NAME_BYTES_MAX,
@@ -18,14 +19,13 @@ from artemis.consensus.links.handshake import (
     PROCESS_MARK,
     DialerHandshake,
     HandshakeRefused,
-    Identity,
     ListenerHandshake,
-    Reason,
-    Running,
+    LocalIdentity,
+    PeerProcess,
+    RefusalReason,
     process_of,
 )
-from artemis.consensus.links.inbound import HANDSHAKE_BYTES_MAX
-from artemis.consensus.members import Roster
+from artemis.consensus.transport.inbound import HANDSHAKE_BYTES_MAX
 from artemis.errors import InvalidInput
 
 SECRET = b"sixteen bytes or more"
@@ -38,8 +38,8 @@ def identity(
     cluster: str = "blue",
     members: tuple[str, ...] = MEMBERS,
     secret: bytes | None = SECRET,
-) -> Identity:
-    return Identity(node_id=node_id, cluster=cluster, members=members, secret=secret)
+) -> LocalIdentity:
+    return LocalIdentity(node_id=node_id, cluster=cluster, members=members, secret=secret)
 
 
 def nonce(fill: int) -> bytes:
@@ -57,7 +57,9 @@ def converse(dialer: DialerHandshake, listener: ListenerHandshake) -> None:
     dialer.receive(listener.receive(proof))
 
 
-def refused(dialer: Identity, listener: Identity, dialed: str = "n2") -> tuple[Reason, Reason | None]:
+def refused(
+    dialer: LocalIdentity, listener: LocalIdentity, dialed: str = "n2"
+) -> tuple[RefusalReason, RefusalReason | None]:
     """What the listener found, and what the dialer learns from its reply (None: it was told nothing)."""
     handshake = DialerHandshake(dialer, dialed, nonce(1))
     with pytest.raises(HandshakeRefused) as found:
@@ -164,7 +166,7 @@ def test_a_recorded_dialer_proves_nothing_to_a_listener() -> None:
     again.receive(hello)
     with pytest.raises(HandshakeRefused) as refusal:
         again.receive(proof)
-    assert refusal.value.reason is Reason.PROOF
+    assert refusal.value.reason is RefusalReason.PROOF
     assert again.peer is None
 
 
@@ -176,7 +178,7 @@ def test_a_recorded_listener_proves_nothing_to_a_dialer() -> None:
     again.receive(challenge)
     with pytest.raises(HandshakeRefused) as refusal:
         again.receive(accepted)
-    assert refusal.value.reason is Reason.PROOF
+    assert refusal.value.reason is RefusalReason.PROOF
     assert not again.done
 
 
@@ -191,17 +193,19 @@ def test_a_reflected_proof_is_no_acceptance() -> None:
 @pytest.mark.parametrize(
     ("dialer", "listener", "reason"),
     [
-        (identity("n1", cluster="green"), identity("n2"), Reason.CLUSTER),
-        (identity("n1", members=("n1", "n2")), identity("n2"), Reason.MEMBERS),
-        (identity("n1", members=("n1", "n2", "n3", "n4")), identity("n2"), Reason.MEMBERS),
-        (identity("n1", secret=None), identity("n2"), Reason.SECRET_REQUIRED),
-        (identity("n1"), identity("n2", secret=None), Reason.SECRET_UNEXPECTED),
-        (identity("n1", secret=b"another secret of 16"), identity("n2"), Reason.PROOF),
-        (identity("n1"), identity("n3"), Reason.LISTENER_ID),
-        (identity("n2"), identity("n2"), Reason.DIALER_ID),
+        (identity("n1", cluster="green"), identity("n2"), RefusalReason.CLUSTER),
+        (identity("n1", members=("n1", "n2")), identity("n2"), RefusalReason.MEMBERS),
+        (identity("n1", members=("n1", "n2", "n3", "n4")), identity("n2"), RefusalReason.MEMBERS),
+        (identity("n1", secret=None), identity("n2"), RefusalReason.SECRET_REQUIRED),
+        (identity("n1"), identity("n2", secret=None), RefusalReason.SECRET_UNEXPECTED),
+        (identity("n1", secret=b"another secret of 16"), identity("n2"), RefusalReason.PROOF),
+        (identity("n1"), identity("n3"), RefusalReason.LISTENER_ID),
+        (identity("n2"), identity("n2"), RefusalReason.DIALER_ID),
     ],
 )
-def test_both_ends_name_what_does_not_fit(dialer: Identity, listener: Identity, reason: Reason) -> None:
+def test_both_ends_name_what_does_not_fit(
+    dialer: LocalIdentity, listener: LocalIdentity, reason: RefusalReason
+) -> None:
     assert refused(dialer, listener) == (reason, reason)
 
 
@@ -211,8 +215,8 @@ def test_a_secret_changes_in_steps_that_understand_each_other() -> None:
     for before, after in pairwise(steps):
         for ours, theirs in ((before, after), (after, before)):
             one, other = identity("n1"), identity("n2")
-            one.use(ours)
-            other.use(theirs)
+            one.set_secrets(ours)
+            other.set_secrets(theirs)
             dialer, listener = DialerHandshake(one, "n2", nonce(1)), ListenerHandshake(other, nonce(2))
             converse(dialer, listener)
             assert dialer.done
@@ -221,7 +225,7 @@ def test_a_secret_changes_in_steps_that_understand_each_other() -> None:
 
 def test_a_second_process_with_the_id_of_a_running_one_is_refused() -> None:
     one, two = (PROCESS_MARK + bytes([fill]) * (NONCE_BYTES - len(PROCESS_MARK)) for fill in (1, 2))
-    running = Running(process_of(one) or b"", "10.0.0.1:7000")
+    running = PeerProcess(process_of(one) or b"", "10.0.0.1:7000")
 
     def dial(nonce_of_dialer: bytes) -> None:
         dialer = DialerHandshake(identity("n1"), "n2", nonce_of_dialer)
@@ -231,20 +235,20 @@ def test_a_second_process_with_the_id_of_a_running_one_is_refused() -> None:
     dial(nonce(1))  # version 0.1.0 does not say which process it is
     with pytest.raises(HandshakeRefused, match=r"two processes run .* \('n1' runs at 10.0.0.1:7000\)") as refusal:
         dial(two)
-    assert refusal.value.reply == bytes([2, Reason.SECOND_PROCESS])
+    assert refusal.value.reply == bytes([2, RefusalReason.SECOND_PROCESS])
 
 
 def test_member_ids_cannot_be_shifted_between_names() -> None:
     split = identity("n1", members=("n1", "n2", "ab", "c"))
     shifted = identity("n2", members=("n1", "n2", "a", "bc"))
-    assert refused(split, shifted) == (Reason.MEMBERS, Reason.MEMBERS)
+    assert refused(split, shifted) == (RefusalReason.MEMBERS, RefusalReason.MEMBERS)
 
 
 def test_another_format_version_is_named_whatever_follows_it() -> None:
     _, listener = pair()
     with pytest.raises(HandshakeRefused) as refusal:
         listener.receive(MAGIC + b"\x00\x02\xff\xff" + b"?" * 50)
-    assert refusal.value.reason is Reason.VERSION
+    assert refusal.value.reason is RefusalReason.VERSION
     assert "theirs 2, ours 1" in str(refusal.value)
 
 
@@ -261,7 +265,7 @@ def test_frames_before_the_acceptance_are_refused(secret: bytes | None) -> None:
     proof = dialer.receive(listener.receive(dialer.hello()))
     with pytest.raises(HandshakeRefused) as refusal:
         listener.receive(proof + b"\x00")
-    assert refusal.value.reason is Reason.MALFORMED
+    assert refusal.value.reason is RefusalReason.MALFORMED
     assert listener.peer is None
 
 
@@ -299,13 +303,13 @@ def test_the_longest_names_fit_into_what_is_read_before_authentication() -> None
 def test_a_wrong_identity_is_refused_with_its_field(kwargs: dict[str, object], field: str) -> None:
     given_values: dict[str, object] = {"node_id": "n1", "cluster": "blue", "members": MEMBERS, "secret": SECRET}
     with pytest.raises(InvalidInput) as error:
-        Identity(**(given_values | kwargs))  # type: ignore[arg-type]
+        LocalIdentity(**(given_values | kwargs))  # type: ignore[arg-type]
     assert error.value.field == field
 
 
 def test_a_removed_member_cannot_return_under_another_name_of_its_certificate() -> None:
     grown = identity("n2", secret=None)
-    grown.follow(Roster({}, frozenset(MEMBERS), "grown", credentials=lambda _: Credentials(receiver_incarnation=1)))
+    grown.set_peers(PeerSet({}, frozenset(MEMBERS), "grown", credentials=lambda _: Credentials(receiver_incarnation=1)))
     listener = ListenerHandshake(grown, nonce(2))
     listener.names = frozenset({"n1", "host-1"})
     dialer = DialerHandshake(identity("host-1", members=("host-1", "n2"), secret=None), "n2", nonce(1))

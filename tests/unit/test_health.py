@@ -2,41 +2,41 @@
 
 from __future__ import annotations
 
-from artemis.consensus.readiness import STUCK_SECONDS, ApplyWatch
+from artemis.consensus.readiness import STUCK_SECONDS, ApplyMonitor
 from artemis.consensus.timer import LONG_STALL_SECONDS, STALL_NOT_READY_SECONDS, StallDetector
 
 
-def looked(watch: ApplyWatch, begin: float, seconds: float, committed: int, applied: int) -> float:
+def looked(watch: ApplyMonitor, begin: float, seconds: float, committed: int, applied: int) -> float:
     now = begin
     while now < begin + seconds:
         now += 0.1
-        watch.look(now, committed, applied)
+        watch.observe(now, committed, applied)
     return now
 
 
 def test_an_entry_that_is_not_applied_for_a_while_is_named() -> None:
-    watch = ApplyWatch()
+    watch = ApplyMonitor()
     now = looked(watch, 100.0, STUCK_SECONDS - 0.5, 8, 7)
     assert watch.reason(now) is None
     now = looked(watch, now, 1.0, 9, 7)
     assert "entry 8 is committed and has not been applied" in str(watch.reason(now))
-    watch.look(now + 0.1, 9, 9)
+    watch.observe(now + 0.1, 9, 9)
     assert watch.reason(now + 0.1) is None
 
 
 def test_a_backlog_that_moves_on_is_not_stuck() -> None:
-    watch = ApplyWatch()
+    watch = ApplyMonitor()
     now = 100.0
     for applied in range(200):
         now += 0.1
-        watch.look(now, 1_000, applied)
+        watch.observe(now, 1_000, applied)
         assert watch.reason(now) is None
 
 
 def test_a_time_in_which_nobody_looked_does_not_count() -> None:
-    watch = ApplyWatch()
-    watch.look(100.0, 8, 7)
-    watch.look(160.0, 8, 7)
+    watch = ApplyMonitor()
+    watch.observe(100.0, 8, 7)
+    watch.observe(160.0, 8, 7)
     assert watch.reason(160.0) is None
     now = looked(watch, 160.0, STUCK_SECONDS + 0.2, 8, 7)
     assert watch.reason(now) is not None

@@ -8,8 +8,8 @@ import socket
 
 import pytest
 
-from artemis.consensus.links import acceptor
-from artemis.consensus.links.settings import LinkSettings
+from artemis.consensus.transport import acceptor
+from artemis.consensus.transport.settings import TransportSettings
 from tests.support.links import Nodes, closed_by_peer, eventually, run_clean
 
 
@@ -63,7 +63,7 @@ def test_while_accepting_pauses_the_waiting_connection_does_not_spin_the_loop(mo
 
 def test_a_connection_that_cannot_join_is_closed_and_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        async with Nodes("n1", "n2", started=("n1",), settings=LinkSettings(unauthenticated_max=1)) as nodes:
+        async with Nodes("n1", "n2", started=("n1",), settings=TransportSettings(unauthenticated_max=1)) as nodes:
             failing = 2
 
             async def broken(*_: object) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry
 
 from artemis.api.metrics import Scraped, of_links
-from artemis.consensus.links.settings import LinkCounters
+from artemis.consensus.transport.settings import TransportCounters
 
 
 def test_the_counters_are_read_at_the_scrape_and_by_reason() -> None:
-    counters = LinkCounters()
+    counters = TransportCounters()
     registry = CollectorRegistry()
     registry.register(Scraped(of_links, counters))
     assert registry.get_sample_value("artemis_raft_link_connects_total") == 0

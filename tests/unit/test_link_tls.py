@@ -16,11 +16,11 @@ import pytest
 
 from artemis.api.cli.authority import Authority
 from artemis.consensus import messages
-from artemis.consensus.links.handshake import NONCE_BYTES, PROCESS_MARK
-from artemis.consensus.links.inbound import InboundConnection
-from artemis.consensus.links.tls import LinkTls
-from artemis.consensus.members import Roster
+from artemis.consensus.members import PeerSet
 from artemis.consensus.tls.certificates import Certificates, TlsFiles
+from artemis.consensus.transport.handshake import NONCE_BYTES, PROCESS_MARK
+from artemis.consensus.transport.inbound import InboundConnection
+from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
 from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, eventually, hint, run_clean
 
@@ -86,7 +86,7 @@ def test_a_second_process_is_refused_through_tls(member: Member, run: Run, monke
             monkeypatch.setattr(first, "_tls", member("n1", days=-1))
             await first.refuse_second_process()  # the link will say why it fails
 
-    monkeypatch.setattr("artemis.consensus.links.tcp.SECOND_PROCESS_SECONDS", 0.0)
+    monkeypatch.setattr("artemis.consensus.transport.tcp.SECOND_PROCESS_SECONDS", 0.0)
     run(scenario)
 
 
@@ -170,10 +170,10 @@ def test_much_garbage_at_once_is_refused_and_leaves_nothing(
 def test_a_grown_cluster_accepts_only_certificates_that_were_named(run: Run, member: Member) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", tls={"n1": member("n1"), "n2": member("n2")}) as nodes:
-            roster = Roster({}, frozenset({"n1"}), "grown")
-            nodes.links["n1"].follow(roster)
+            peer_set = PeerSet({}, frozenset({"n1"}), "grown")
+            nodes.links["n1"].set_peers(peer_set)
             await eventually(lambda: nodes.links["n2"].counters.lost["certificate"] > 0)
-            nodes.links["n1"].follow(roster._replace(named=frozenset({"n2"})))
+            nodes.links["n1"].set_peers(peer_set._replace(named=frozenset({"n2"})))
             await eventually(lambda: nodes.links["n2"].connected("n1"))
 
     run(scenario)

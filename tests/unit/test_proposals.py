@@ -8,8 +8,8 @@ import pytest
 
 from artemis.commands import Command, RequestId, Unregister, decode_entry
 from artemis.consensus.applied_state import AppliedState
-from artemis.consensus.proposals import Orderer, Session
-from artemis.consensus.settings import Bounds
+from artemis.consensus.proposals import ProposalBatcher, ProposalSession
+from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import InstanceKey
 from artemis.outcomes import Outcome, Unregistered
@@ -20,11 +20,13 @@ OUTCOME = Unregistered(7, (True,))
 Results = list[Outcome | ArtemisError]
 
 
-def session(bounds: Bounds | None = None) -> Session:
-    return Session("n1", 5, AppliedState(Registry(), 0.0), bounds or Bounds())
+def session(limits: Limits | None = None) -> ProposalSession:
+    return ProposalSession("n1", 5, AppliedState(Registry(), 0.0), limits or Limits())
 
 
-def propose(target: Session, results: Results, deadline: float = 10.0, request: RequestId | None = None) -> None:
+def propose(
+    target: ProposalSession, results: Results, deadline: float = 10.0, request: RequestId | None = None
+) -> None:
     sink: Callable[[Outcome | ArtemisError], None] = results.append
     target.add(COMMAND, request, 1000, deadline, sink)
 
@@ -37,13 +39,13 @@ def test_a_new_target_gets_everything_unfinished_oldest_first() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     for _ in range(3):
         propose(mine, results)
-    assert sequence(mine.hand_over((1, "n2", 1), 0.5)) == [1, 2, 3]
-    assert mine.hand_over((1, "n2", 1), 0.5) == []
+    assert sequence(mine.take_unsent((1, "n2", 1), 0.5)) == [1, 2, 3]
+    assert mine.take_unsent((1, "n2", 1), 0.5) == []
     propose(mine, results)
-    assert sequence(mine.hand_over((1, "n2", 1), 0.5)) == [4]
+    assert sequence(mine.take_unsent((1, "n2", 1), 0.5)) == [4]
     mine.resolve(1, OUTCOME)
-    assert sequence(mine.hand_over((1, "n2", 2), 0.5)) == [2, 3, 4], "a new link"
-    assert sequence(mine.hand_over((2, "n2", 2), 0.5)) == [2, 3, 4], "a new term of the same leader"
+    assert sequence(mine.take_unsent((1, "n2", 2), 0.5)) == [2, 3, 4], "a new link"
+    assert sequence(mine.take_unsent((2, "n2", 2), 0.5)) == [2, 3, 4], "a new term of the same leader"
 
 
 def test_an_outcome_resolves_once_and_lower_open_numbers_are_definitely_void() -> None:
@@ -61,14 +63,14 @@ def test_an_outcome_resolves_once_and_lower_open_numbers_are_definitely_void() -
 def test_what_never_left_is_definite_and_what_left_is_not() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
-    mine.hand_over((1, "n2", 1), 0.5)
+    mine.take_unsent((1, "n2", 1), 0.5)
     propose(mine, results, deadline=1.0)
     propose(mine, results, deadline=2.0)
     mine.expire(0.9)
     assert results == []
     mine.expire(1.0)
     assert [isinstance(r, Unavailable) and r.definite for r in results] == [False, True]
-    assert sequence(mine.hand_over((1, "n3", 2), 1.0)) == [3], "an abandoned proposal is not sent again"
+    assert sequence(mine.take_unsent((1, "n3", 2), 1.0)) == [3], "an abandoned proposal is not sent again"
     mine.expire(2.0)
     assert isinstance(results[2], Unavailable)
     assert not results[2].definite
@@ -78,7 +80,7 @@ def test_what_is_overdue_after_a_stall_stays_here_and_has_certainly_no_effect() 
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
     propose(mine, results, deadline=30.0)
-    assert sequence(mine.hand_over((1, "n2", 1), 20.0)) == [2]
+    assert sequence(mine.take_unsent((1, "n2", 1), 20.0)) == [2]
     mine.expire(20.0)
     assert [isinstance(r, Unavailable) and r.definite for r in results] == [True]
 
@@ -87,14 +89,14 @@ def test_a_snapshot_past_open_proposals_leaves_their_outcome_unknown() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     for _ in range(3):
         propose(mine, results)
-    mine.hand_over((1, "n2", 1), 0.5)
+    mine.take_unsent((1, "n2", 1), 0.5)
     mine.resolve_skipped(2)
     assert [isinstance(r, Unavailable) and r.definite for r in results] == [False, False]
     assert len(mine) == 1
 
 
 def test_a_full_session_refuses_without_taking() -> None:
-    mine, results = session(Bounds(pending_proposals=1)), list[Outcome | ArtemisError]()
+    mine, results = session(Limits(pending_proposals=1)), list[Outcome | ArtemisError]()
     propose(mine, results)
     with pytest.raises(Unavailable, match="too many writes") as refused:
         propose(mine, results)
@@ -103,54 +105,54 @@ def test_a_full_session_refuses_without_taking() -> None:
 
 
 def test_a_command_beyond_the_bound_is_refused_by_name() -> None:
-    mine, results = session(Bounds(command_bytes_max=10)), list[Outcome | ArtemisError]()
+    mine, results = session(Limits(command_bytes_max=10)), list[Outcome | ArtemisError]()
     with pytest.raises(InvalidInput, match="at most 10"):
         propose(mine, results)
     propose_next = session()
     propose(propose_next, results)
-    assert propose_next.hand_over((1, "n1", 0), 0.5)[0][0] == 1
+    assert propose_next.take_unsent((1, "n1", 0), 0.5)[0][0] == 1
 
 
 def test_the_orderer_drops_copies_and_keeps_order_per_origin() -> None:
-    orderer = Orderer(Bounds())
+    batcher = ProposalBatcher(Limits())
     mine, results = session(), list[Outcome | ArtemisError]()
     for _ in range(3):
         propose(mine, results)
-    batch = mine.hand_over((1, "n1", 0), 0.5)
-    orderer.add("n1", 5, batch[:2])
-    orderer.add("n1", 5, batch)
-    entry = decode_entry(orderer.next_entry(17))
+    batch = mine.take_unsent((1, "n1", 0), 0.5)
+    batcher.add("n1", 5, batch[:2])
+    batcher.add("n1", 5, batch)
+    entry = decode_entry(batcher.next_entry(17))
     assert entry.clock_ms == 17
     assert [proposal.seq for proposal in entry.proposals] == [1, 2, 3]
-    assert len(orderer) == 0
+    assert len(batcher) == 0
 
 
 def test_entries_close_at_their_bounds_and_a_large_proposal_fits_alone() -> None:
-    orderer = Orderer(Bounds(entry_bytes=100, entry_proposals=3))
-    orderer.add("n1", 1, [(1, b"\x90" * 60), (2, b"\x90" * 60), (3, b"\x90" * 500)])
+    batcher = ProposalBatcher(Limits(entry_bytes=100, entry_proposals=3))
+    batcher.add("n1", 1, [(1, b"\x90" * 60), (2, b"\x90" * 60), (3, b"\x90" * 500)])
     sizes = []
-    while len(orderer):
-        sizes.append(len(orderer.next_entry(0)))
+    while len(batcher):
+        sizes.append(len(batcher.next_entry(0)))
     assert [60 < size < 100 for size in sizes] == [True, True, False]
     assert sizes[2] > 500
 
 
 def test_entries_are_counted_and_timed_until_they_are_applied() -> None:
-    orderer = Orderer(Bounds())
-    orderer.on_appended(5, now=1.0)
-    orderer.on_appended(6, now=1.5)
-    assert orderer.in_flight == 2
-    orderer.on_applied(5, now=2.0)
-    assert orderer.in_flight == 1
-    orderer.on_applied(9, now=2.0)
-    assert orderer.in_flight == 0
-    assert (sum(orderer.commits.counts), orderer.commits.seconds) == (2, 1.5)
+    batcher = ProposalBatcher(Limits())
+    batcher.on_appended(5, now=1.0)
+    batcher.on_appended(6, now=1.5)
+    assert batcher.in_flight == 2
+    batcher.on_applied(5, now=2.0)
+    assert batcher.in_flight == 1
+    batcher.on_applied(9, now=2.0)
+    assert batcher.in_flight == 0
+    assert (sum(batcher.commits.counts), batcher.commits.seconds) == (2, 1.5)
 
 
 def test_a_proposal_past_its_deadline_is_not_sent_to_the_next_leader() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
-    mine.hand_over((1, "n2", 1), 0.5)
-    assert mine.hand_over((2, "n3", 2), 20.0) == []
+    mine.take_unsent((1, "n2", 1), 0.5)
+    assert mine.take_unsent((2, "n3", 2), 20.0) == []
     assert isinstance(results[0], Unavailable)
     assert not results[0].definite

@@ -6,7 +6,7 @@ import pytest
 
 from artemis.consensus.messages import AppendEntries, Heartbeat
 from artemis.consensus.raft.append_check import SafetyViolation
-from artemis.consensus.settings import Bounds
+from artemis.consensus.settings import Limits
 from tests.support.member import Member, reply
 
 
@@ -78,7 +78,7 @@ def test_an_acknowledgement_does_not_send_again_what_is_on_its_way() -> None:
 
 
 def test_a_closed_window_asks_where_the_follower_is_and_goes_on_from_the_gap() -> None:
-    member = Member(bounds=Bounds(append_window_bytes=10))
+    member = Member(limits=Limits(append_window_bytes=10))
     term = member.lead()
     first = member.core.append(b"a" * 20)
     member.core.replication.broadcast()
@@ -98,7 +98,7 @@ def test_a_closed_window_asks_where_the_follower_is_and_goes_on_from_the_gap() -
 def test_a_window_whose_answers_are_lost_opens_again() -> None:
     """They travel on the follower's link; when that breaks, the leader's own goes on and tells it nothing. The window
     stayed closed for ever: found by the simulator (lost-answers-keep-a-window-closed.json)."""
-    member = Member(bounds=Bounds(append_window_bytes=10))
+    member = Member(limits=Limits(append_window_bytes=10))
     term = member.lead()
     first = member.core.append(b"a" * 20)
     member.core.replication.broadcast()

@@ -11,12 +11,12 @@ from functools import partial
 import pytest
 
 from artemis.consensus import messages
-from artemis.consensus.links import tcp
-from artemis.consensus.links.frames import FRAME_BYTES_MAX
-from artemis.consensus.links.handshake import NONCE_BYTES, PROCESS_MARK
-from artemis.consensus.links.outbound import Backoff
-from artemis.consensus.links.settings import LinkSettings, PacedLog
-from artemis.consensus.links.tcp import TcpLinks
+from artemis.consensus.transport import tcp
+from artemis.consensus.transport.frames import FRAME_BYTES_MAX
+from artemis.consensus.transport.handshake import NONCE_BYTES, PROCESS_MARK
+from artemis.consensus.transport.outbound import Backoff
+from artemis.consensus.transport.settings import RateLimitedLog, TransportSettings
+from artemis.consensus.transport.tcp import TcpTransport
 from artemis.errors import InvalidInput
 from tests.support.links import (
     RUNNERS,
@@ -124,7 +124,7 @@ def test_a_restarted_peer_is_reported_and_reached_again(run: Run) -> None:
 
 
 def test_a_peer_that_shows_up_is_dialed_without_waiting_out_the_pause(run: Run) -> None:
-    patient = LinkSettings(redial_first_s=3600.0, redial_max_s=3600.0)
+    patient = TransportSettings(redial_first_s=3600.0, redial_max_s=3600.0)
 
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=("n1",), settings=patient) as nodes:
@@ -139,7 +139,7 @@ def test_a_peer_that_shows_up_is_dialed_without_waiting_out_the_pause(run: Run) 
 def test_a_newer_connection_ends_the_older_one_at_once(run: Run) -> None:
     # One frame per turn keeps most of the older connection's frames waiting while the newer one shakes hands.
     async def scenario() -> None:
-        async with Nodes("n1", "n2", started=("n1",), settings=LinkSettings(frames_per_turn=1)) as nodes:
+        async with Nodes("n1", "n2", started=("n1",), settings=TransportSettings(frames_per_turn=1)) as nodes:
             told = nodes.told["n1"]
             older = await RawDialer.dial(nodes, "n1", "n2")
             older.writer.write(b"".join(older.message(hint(term)) for term in range(5000)))
@@ -168,7 +168,7 @@ def test_a_second_process_of_a_node_is_refused_and_the_first_keeps_its_links(
             await nodes.all_up()
             own = bound_socket()
             members = {**nodes.members, "n1": own.getsockname()}
-            second = TcpLinks(
+            second = TcpTransport(
                 node_id="n1",
                 cluster="test",
                 members=members,
@@ -208,7 +208,7 @@ def test_versions_with_other_messages_say_so_once(
             await eventually(lambda: nodes.links["n1"].counters.connects > 5)
 
     monkeypatch.setattr("tests.support.links.Recorder", Greeter)
-    nodes = Nodes("n1", "n2", settings=LinkSettings(redial_max_s=0.05))
+    nodes = Nodes("n1", "n2", settings=TransportSettings(redial_max_s=0.05))
     run(scenario)
     assert len([line for line in caplog.messages if " is up" in line]) == 2
     assert len([line for line in caplog.messages if "this version does not know" in line]) == 2
@@ -216,7 +216,7 @@ def test_versions_with_other_messages_say_so_once(
 
 def test_a_burst_of_one_peer_leaves_turns_to_others(run: Run) -> None:
     async def scenario() -> None:
-        async with Nodes("n1", "n2", started=("n1",), settings=LinkSettings(frames_per_turn=10)) as nodes:
+        async with Nodes("n1", "n2", started=("n1",), settings=TransportSettings(frames_per_turn=10)) as nodes:
             told = nodes.told["n1"]
             at_turn: list[int] = []
             loop = asyncio.get_running_loop()
@@ -260,14 +260,14 @@ def test_callbacks_never_run_inside_a_call(run: Run) -> None:
                 super().on_disconnected(peer)
 
         async with Nodes("n1", "n2", started=("n2",)) as nodes:
-            links = TcpLinks(
+            links = TcpTransport(
                 node_id="n1",
                 cluster="test",
                 members=nodes.members,
                 secret=SECRET,
                 server_socket=nodes.sockets.pop("n1"),
                 rng=random.Random(1),
-                settings=LinkSettings(queued_bytes_max=1000),
+                settings=TransportSettings(queued_bytes_max=1000),
             )
             told = Strict()
             inside = True
@@ -309,7 +309,7 @@ def test_the_engine_may_send_and_close_from_within_callbacks(run: Run) -> None:
 
 def test_what_is_sent_in_on_connected_arrives(run: Run) -> None:
     class Greeter(Recorder):
-        links: TcpLinks
+        links: TcpTransport
 
         def on_connected(self, peer: str) -> None:
             super().on_connected(peer)
@@ -318,7 +318,7 @@ def test_what_is_sent_in_on_connected_arrives(run: Run) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=("n2",)) as nodes:
             greeter = Greeter()
-            greeter.links = TcpLinks(
+            greeter.links = TcpTransport(
                 node_id="n1",
                 cluster="test",
                 members=nodes.members,
@@ -350,7 +350,7 @@ def test_closing_at_any_moment_leaves_nothing_behind(run: Run) -> None:
 def test_links_that_never_started_close_their_socket() -> None:
     server_socket = bound_socket()
     members = {"n1": server_socket.getsockname(), "n2": ("127.0.0.1", 9)}
-    links = TcpLinks(
+    links = TcpTransport(
         node_id="n1", cluster="c", members=members, secret=None, server_socket=server_socket, rng=random.Random(1)
     )
     links.close()
@@ -359,7 +359,7 @@ def test_links_that_never_started_close_their_socket() -> None:
 
 def test_a_cluster_of_one_needs_no_socket(run: Run) -> None:
     async def scenario() -> None:
-        links = TcpLinks(
+        links = TcpTransport(
             node_id="n1", cluster="c", members={"n1": ("h", 1)}, secret=None, server_socket=None, rng=random.Random(1)
         )
         links.start(Recorder())
@@ -376,7 +376,7 @@ def test_a_cluster_of_one_needs_no_socket(run: Run) -> None:
 )
 def test_a_wrong_address_is_refused(address: tuple[str, int], rule: str) -> None:
     with pytest.raises(InvalidInput, match=rule) as error:
-        TcpLinks(
+        TcpTransport(
             node_id="n1",
             cluster="c",
             members={"n1": ("h", 1), "n2": address},
@@ -390,10 +390,10 @@ def test_a_wrong_address_is_refused(address: tuple[str, int], rule: str) -> None
 def test_other_members_need_a_socket_and_start_comes_first(run: Run) -> None:
     members = {"n1": ("h", 1), "n2": ("h", 2)}
     with pytest.raises(InvalidInput):
-        TcpLinks(node_id="n1", cluster="c", members=members, secret=None, server_socket=None, rng=random.Random(1))
+        TcpTransport(node_id="n1", cluster="c", members=members, secret=None, server_socket=None, rng=random.Random(1))
 
     async def scenario() -> None:
-        links = TcpLinks(
+        links = TcpTransport(
             node_id="n1", cluster="c", members={"n1": ("h", 1)}, secret=None, server_socket=None, rng=random.Random(1)
         )
         with pytest.raises(RuntimeError):
@@ -411,7 +411,7 @@ def test_pauses_between_dials_double_to_a_ceiling_with_full_jitter() -> None:
         def random(self) -> float:
             return 0.5
 
-    backoff = Backoff(LinkSettings(), Fixed())
+    backoff = Backoff(TransportSettings(), Fixed())
     assert [backoff.next_pause_s() for _ in range(7)] == [0.025, 0.05, 0.1, 0.2, 0.4, 0.5, 0.5]
     backoff.reset()
     assert backoff.next_pause_s() == 0.025
@@ -419,7 +419,7 @@ def test_pauses_between_dials_double_to_a_ceiling_with_full_jitter() -> None:
 
 def test_repeated_refusals_are_logged_at_a_bounded_rate(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    paced = PacedLog(logging.getLogger("test"), lambda: now)
+    paced = RateLimitedLog(logging.getLogger("test"), lambda: now)
     for _ in range(1000):
         paced.warn(("", "proof"), "refused")
     paced.warn(("n2", "proof"), "other")

@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 
 from artemis.consensus import messages
-from artemis.consensus.links import outbound
-from artemis.consensus.links.frames import FRAME_BYTES_MAX, FrameWriter
-from artemis.consensus.links.handshake import NONCE_BYTES, DialerHandshake, Identity, ListenerHandshake
-from artemis.consensus.links.settings import LinkSettings
-from artemis.consensus.links.tcp import fresh_nonce
+from artemis.consensus.transport import outbound
+from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameWriter
+from artemis.consensus.transport.handshake import NONCE_BYTES, DialerHandshake, ListenerHandshake, LocalIdentity
+from artemis.consensus.transport.settings import TransportSettings
+from artemis.consensus.transport.tcp import fresh_nonce
 from tests.support.links import (
     RUNNERS,
     SECRET,
@@ -120,7 +120,7 @@ def test_strangers_get_nothing_and_their_bytes_are_never_decoded(
 )
 def test_who_does_not_prove_itself_in_time_is_closed(run: Run, first: bytes) -> None:
     async def scenario() -> None:
-        async with Nodes("n1", "n2", started=("n1",), settings=LinkSettings(handshake_s=0.1)) as nodes:
+        async with Nodes("n1", "n2", started=("n1",), settings=TransportSettings(handshake_s=0.1)) as nodes:
             reader, writer = await asyncio.open_connection(*nodes.members["n1"])
             writer.write(first)
             assert await closed_by_peer(reader, writer) == b""
@@ -133,7 +133,7 @@ def test_a_listener_that_does_not_answer_in_time_is_given_up(run: Run) -> None:
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=()) as nodes:
             nodes.sockets["n2"].listen()
-            await nodes.start("n1", settings=LinkSettings(handshake_s=0.1))
+            await nodes.start("n1", settings=TransportSettings(handshake_s=0.1))
             await eventually(lambda: nodes.links["n1"].counters.lost["handshake_time"] >= 1)
             assert nodes.told["n1"].events == []
 
@@ -141,7 +141,7 @@ def test_a_listener_that_does_not_answer_in_time_is_given_up(run: Run) -> None:
 
 
 def test_of_too_many_unproven_connections_the_oldest_gives_way(run: Run) -> None:
-    settings = LinkSettings(unauthenticated_max=4, handshake_s=60.0)
+    settings = TransportSettings(unauthenticated_max=4, handshake_s=60.0)
 
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=("n1",)) as nodes:
@@ -163,13 +163,13 @@ def test_of_too_many_unproven_connections_the_oldest_gives_way(run: Run) -> None
 
 
 def test_a_connection_that_said_who_it_is_outlasts_silent_ones(run: Run) -> None:
-    settings = LinkSettings(unauthenticated_max=2, handshake_s=60.0)
+    settings = TransportSettings(unauthenticated_max=2, handshake_s=60.0)
 
     async def scenario() -> None:
         async with Nodes("n1", "n2", started=("n1",), secret=SECRET) as nodes:
             await nodes.stop("n1")
             await nodes.start("n1", settings=settings)
-            who = Identity(node_id="n2", cluster="test", members=nodes.members, secret=nodes.secret)
+            who = LocalIdentity(node_id="n2", cluster="test", members=nodes.members, secret=nodes.secret)
             dialer = DialerHandshake(who, "n1", fresh_nonce())
             reader, writer = await asyncio.open_connection(*nodes.members["n1"])
             writer.write(dialer.hello())
@@ -216,7 +216,7 @@ def test_a_bad_frame_closes_its_connection_and_no_other(run: Run, secret: bytes 
 
 def test_a_frame_that_never_ends_is_given_up(run: Run) -> None:
     async def scenario() -> None:
-        async with Nodes("n1", "n2", started=("n1",), settings=LinkSettings(frame_s=0.1)) as nodes:
+        async with Nodes("n1", "n2", started=("n1",), settings=TransportSettings(frame_s=0.1)) as nodes:
             raw = await RawDialer.dial(nodes, "n1", "n2")
             raw.writer.write(raw.message(hint(1)) + b"\x00\x10\x00\x00" + bytes(50))
             await raw.closed_by_peer()
@@ -232,7 +232,7 @@ def test_an_idle_link_stays_however_often_it_is_looked_at(run: Run) -> None:
             await nodes.all_up()
             nodes.links["n1"].send("n2", hint(1))
             await eventually(lambda: len(nodes.told["n2"].messages) == 1)
-            out = nodes.links["n1"]._links["n2"].connection
+            out = nodes.links["n1"]._dialers["n2"].connection
             inbound = nodes.links["n2"]._inbound
             assert out is not None
             assert inbound is not None
@@ -251,7 +251,7 @@ class DeafListener(asyncio.Protocol):
 
     def __init__(self, nodes: Nodes, name: str) -> None:
         self.dialer: str | None = None
-        who = Identity(node_id=name, cluster="test", members=nodes.members, secret=nodes.secret)
+        who = LocalIdentity(node_id=name, cluster="test", members=nodes.members, secret=nodes.secret)
         self._handshake = ListenerHandshake(who, fresh_nonce())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -264,7 +264,7 @@ class DeafListener(asyncio.Protocol):
             self.transport.pause_reading()
 
 
-async def with_deaf_n2(settings: LinkSettings, fill: int, expected: set[str], *, leaves: bool = False) -> None:
+async def with_deaf_n2(settings: TransportSettings, fill: int, expected: set[str], *, leaves: bool = False) -> None:
     """n1 sends at most ``fill`` times to a deaf n2 until the link is given up, and to a healthy n3 all the time.
 
     ``leaves``: n2 then says that it will send nothing more, as a process that ends does.
@@ -305,12 +305,12 @@ async def with_deaf_n2(settings: LinkSettings, fill: int, expected: set[str], *,
 
 
 def test_a_full_queue_ends_the_link_and_no_other(run: Run) -> None:
-    settings = LinkSettings(queued_bytes_max=1_000_000)
+    settings = TransportSettings(queued_bytes_max=1_000_000)
     run(partial(with_deaf_n2, settings, 1000, {"queue_full"}))
 
 
 # More than the kernel's buffers take (some MB), less than the queue's bound.
-STALL = LinkSettings(queued_bytes_max=200_000_000, stall_s=0.3)
+STALL = TransportSettings(queued_bytes_max=200_000_000, stall_s=0.3)
 
 
 def test_a_peer_that_stops_reading_is_given_up(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -323,13 +323,13 @@ def test_a_peer_that_stops_reading_is_given_up_by_the_kernel_or_by_us(run: Run) 
 
 
 def test_a_peer_that_leaves_ends_the_link_although_bytes_are_unsent(run: Run) -> None:
-    settings = LinkSettings(queued_bytes_max=200_000_000, stall_s=3600.0)
+    settings = TransportSettings(queued_bytes_max=200_000_000, stall_s=3600.0)
     run(partial(with_deaf_n2, settings, 100, {"closed"}, leaves=True))
 
 
 def test_proven_connections_do_not_count_as_unproven(run: Run) -> None:
     async def scenario() -> None:
-        async with Nodes("n1", "n2", "n3", started=("n1",), settings=LinkSettings(unauthenticated_max=1)) as nodes:
+        async with Nodes("n1", "n2", "n3", started=("n1",), settings=TransportSettings(unauthenticated_max=1)) as nodes:
             dialed = [await RawDialer.dial(nodes, "n1", name) for name in ("n2", "n3")]
             for raw in dialed:
                 raw.writer.write(raw.message(hint(1)))

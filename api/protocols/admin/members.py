@@ -19,7 +19,7 @@ from artemis.api.protocols.admin.bodies import parse_body
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.consensus.members import Change, Verb
+from artemis.consensus.members import ChangeVerb, ConfigChange
 from artemis.errors import ArtemisError
 
 
@@ -28,7 +28,7 @@ class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     id: Annotated[str, Meta(pattern=rf"^{NAME}\Z", description="Its `node_id`.")]
     change: Annotated[
-        Verb,
+        ChangeVerb,
         Meta(
             description="`add` it without a vote, `promote` it to one with a vote, `move` it to another address, "
             "`remove` it, or let it `lead`.",
@@ -74,13 +74,13 @@ async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResp
     return respond(deps.node, request, members_of(deps.node))
 
 
-def _change_of(wanted: ChangeMember) -> Change:
+def _change_of(wanted: ChangeMember) -> ConfigChange:
     if (wanted.address is UNSET) == (wanted.change in ("add", "move")):
         raise bad_request("address: belongs to add and move, and to no other change")
     if wanted.address is UNSET:
-        return Change(wanted.change, wanted.id)
+        return ConfigChange(wanted.change, wanted.id)
     try:
         address = Address(wanted.address)
     except ValueError as exc:
         raise bad_request(f"address: {exc}") from exc
-    return Change(wanted.change, wanted.id, (address.host, address.port))
+    return ConfigChange(wanted.change, wanted.id, (address.host, address.port))

@@ -8,11 +8,17 @@ from collections.abc import Callable
 from typing import cast
 
 from artemis.consensus import messages
-from artemis.consensus.links.frames import FrameReader
-from artemis.consensus.links.handshake import HandshakeRefused, ListenerHandshake, Reason, Running, refusal
-from artemis.consensus.links.settings import LinkContext, set_socket_options
-from artemis.consensus.links.tls import names_of
 from artemis.consensus.tls.connection import explained
+from artemis.consensus.transport.frames import FrameReader
+from artemis.consensus.transport.handshake import (
+    HandshakeRefused,
+    ListenerHandshake,
+    PeerProcess,
+    RefusalReason,
+    refusal,
+)
+from artemis.consensus.transport.settings import ConnectionContext, set_socket_options
+from artemis.consensus.transport.tls import names_of
 from artemis.errors import DataDamaged
 
 HANDSHAKE_BYTES_MAX = 1024
@@ -22,11 +28,11 @@ HANDSHAKE_BYTES_MAX = 1024
 class InboundConnection(asyncio.BufferedProtocol):
     """One accepted connection, from its first byte to its end."""
 
-    def __init__(self, links: InboundLinks, context: LinkContext, address: str) -> None:
+    def __init__(self, owner: InboundConnections, context: ConnectionContext, address: str) -> None:
         self.peer = ""
         """The peer's id after the handshake."""
         self.address = address
-        self._links = links
+        self._owner = owner
         self._settings = context.settings
         self._counters = context.counters
         self._events = context.events
@@ -35,7 +41,7 @@ class InboundConnection(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
-        self._handshake = ListenerHandshake(context.identity, context.nonce(), links.running)
+        self._handshake = ListenerHandshake(context.identity, context.nonce(), owner.running)
         self._hello = bytearray(HANDSHAKE_BYTES_MAX)
         self._hello_bytes = 0
         self._reader: FrameReader | None = None
@@ -60,7 +66,7 @@ class InboundConnection(asyncio.BufferedProtocol):
         settings = self._settings
         connection: socket.socket = transport.get_extra_info("socket")
         set_socket_options(connection, dead_after_s=settings.stall_s)
-        self._timer = self._loop.call_later(settings.handshake_s, self._on_handshake_late)
+        self._timer = self._loop.call_later(settings.handshake_s, self._on_handshake_timeout)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """See ``asyncio.BufferedProtocol``."""
@@ -75,7 +81,7 @@ class InboundConnection(asyncio.BufferedProtocol):
             return
         self._counters.bytes_in += nbytes
         if self._reader is None:
-            self._shake_hands(nbytes)
+            self._continue_handshake(nbytes)
         else:
             self._reader.received(nbytes)
             self._deliver_slice()
@@ -84,11 +90,11 @@ class InboundConnection(asyncio.BufferedProtocol):
         """See ``asyncio.BufferedProtocol``."""
         self.close()
         self._transport = None  # with TLS it refers to this, and both would wait for a full garbage collection
-        self._links.gone(self)
+        self._owner.gone(self)
 
     # The handshake.
 
-    def _shake_hands(self, count: int) -> None:
+    def _continue_handshake(self, count: int) -> None:
         assert self._transport is not None
         data = bytes(self._hello[self._hello_bytes : self._hello_bytes + count])
         self._hello_bytes += count
@@ -96,8 +102,8 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._check_tls()
             reply = self._handshake.receive(data)
         except HandshakeRefused as refused:
-            self._links.refused(self, refused.reason.name.lower(), str(refused))
-            self._leave(refused.reply)
+            self._owner.refused(self, refused.reason.name.lower(), str(refused))
+            self._close_with_reply(refused.reply)
             return
         if reply:
             self._transport.write(reply)
@@ -105,21 +111,21 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._cancel_timer()
             self.peer = self._handshake.peer
             self._reader = FrameReader(self._handshake.frame_key)
-            self._links.proven(self)
+            self._owner.on_authenticated(self)
             self._events.on_credentials(self.peer, self._handshake.credentials)
 
     def check_certificate(self) -> None:
         """Refuse one that names no member, such as that of a client, before anything else is read."""
         if not self._closed:
-            self._shake_hands(0)
+            self._continue_handshake(0)
 
     def _check_tls(self) -> None:
         if self._tls is not None and self._transport is not None and not self._handshake.introduced:
             self._handshake.names = names_of(self._transport)
             if self._handshake.names is None and self._tls.mode == "require":
-                raise refusal(Reason.PLAIN)
+                raise refusal(RefusalReason.PLAIN)
 
-    def _leave(self, reply: bytes) -> None:
+    def _close_with_reply(self, reply: bytes) -> None:
         """Close after telling a misconfigured peer the reason, so that both nodes log it."""
         assert self._transport is not None
         self._closed = True
@@ -129,9 +135,9 @@ class InboundConnection(asyncio.BufferedProtocol):
         else:
             self.close()
 
-    def _on_handshake_late(self) -> None:
+    def _on_handshake_timeout(self) -> None:
         if not self._closed:
-            self._links.refused(self, "handshake_time", f"handshake not finished within {self._settings.handshake_s} s")
+            self._owner.refused(self, "handshake_time", f"handshake not finished within {self._settings.handshake_s} s")
         self.close()
 
     # Frames.
@@ -186,7 +192,7 @@ class InboundConnection(asyncio.BufferedProtocol):
     # The end.
 
     def _refuse(self, reason: str, text: str) -> None:
-        self._links.refused(self, reason, text)
+        self._owner.refused(self, reason, text)
         self.close()
 
     def close(self) -> None:
@@ -202,54 +208,54 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._timer = None
 
 
-class InboundLinks:
+class InboundConnections:
     """All inbound connections of this node."""
 
     def __init__(
-        self, context: LinkContext, seen: Callable[[str], None], running: Callable[[str], Running | None]
+        self, context: ConnectionContext, on_peer: Callable[[str], None], running: Callable[[str], PeerProcess | None]
     ) -> None:
         """``seen`` gets each peer whose handshake succeeded. ``running``: see ``ListenerHandshake``."""
         self.running = running
-        self.of_peer: dict[str, InboundConnection] = {}
+        self.by_peer: dict[str, InboundConnection] = {}
         self._context = context
-        self._seen = seen
+        self._on_peer = on_peer
         self._open: set[InboundConnection] = set()
-        self._unproven: dict[InboundConnection, None] = {}
+        self._unauthenticated: dict[InboundConnection, None] = {}
         """Connections in their handshake, oldest first."""
         self._gone = asyncio.Event()
 
     def new_connection(self, address: str) -> InboundConnection:
         """Create the protocol for an accepted connection from ``address``."""
-        if len(self._unproven) >= self._context.settings.unauthenticated_max:
-            self._make_room()
+        if len(self._unauthenticated) >= self._context.settings.unauthenticated_max:
+            self._evict_oldest_handshake()
         connection = InboundConnection(self, self._context, address)
         self._open.add(connection)
-        self._unproven[connection] = None
+        self._unauthenticated[connection] = None
         return connection
 
-    def _make_room(self) -> None:
+    def _evict_oldest_handshake(self) -> None:
         """Close the oldest connection in its handshake, preferably one that has not sent a hello.
 
         Refusing the new connection instead would let silent strangers occupy all places and lock members out.
         """
-        waiting = self._unproven
+        waiting = self._unauthenticated
         oldest = next((one for one in waiting if not one.introduced), None) or next(iter(waiting))
         self.refused(oldest, "too_many", f"{len(waiting)} connections are still in their handshake")
         oldest.close()
         waiting.pop(oldest, None)
 
-    def proven(self, connection: InboundConnection) -> None:
+    def on_authenticated(self, connection: InboundConnection) -> None:
         """The handshake of ``connection`` succeeded."""
         peer = connection.peer
         self._context.counters.accepted += 1
-        self._unproven.pop(connection, None)
-        older = self.of_peer.get(peer)
+        self._unauthenticated.pop(connection, None)
+        older = self.by_peer.get(peer)
         if older is not None:
             # Its remaining messages are older than those of the new connection. Delivering them would break the order.
             self.refused(older, "replaced", f"{peer} opened a newer connection from {connection.address}")
             older.close()
-        self.of_peer[peer] = connection
-        self._seen(peer)
+        self.by_peer[peer] = connection
+        self._on_peer(peer)
 
     def secured(self, connection: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
         """The connection, behind TLS if this node has it."""
@@ -272,22 +278,22 @@ class InboundLinks:
     def gone(self, connection: asyncio.BaseProtocol) -> None:
         """The connection has ended, or could not start."""
         assert isinstance(connection, InboundConnection)
-        self._unproven.pop(connection, None)
-        if self.of_peer.get(connection.peer) is connection:
-            del self.of_peer[connection.peer]
+        self._unauthenticated.pop(connection, None)
+        if self.by_peer.get(connection.peer) is connection:
+            del self.by_peer[connection.peer]
         self._open.discard(connection)
         self._gone.set()
 
     def drop(self, peer: str) -> None:
         """Close the connection from ``peer``. It connects again, and the handshake tells it why it is rejected."""
-        connection = self.of_peer.get(peer)
+        connection = self.by_peer.get(peer)
         if connection is not None:
             self.refused(connection, "removed", f"{peer} is not a member of this cluster")
             connection.close()
 
     def sweep(self, now: float) -> None:
         """Close stalled connections."""
-        for connection in tuple(self.of_peer.values()):
+        for connection in tuple(self.by_peer.values()):
             connection.sweep(now)
 
     def close(self) -> None:

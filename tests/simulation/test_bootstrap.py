@@ -1,4 +1,4 @@
-"""Who may take part (``artemis.consensus.admission``): nobody whose promises can be gone."""
+"""Who may take part (``artemis.consensus.bootstrap``): nobody whose promises can be gone."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
-from artemis.consensus.admission import Admission
-from artemis.consensus.members import Change
+from artemis.consensus.bootstrap import Bootstrap
+from artemis.consensus.members import ConfigChange
 from artemis.consensus.messages import IntroductionReply
 from artemis.errors import Unavailable
 from tests.simulation.clients import FOREVER_MS, register
@@ -47,7 +47,7 @@ def test_a_member_that_waits_for_admission_refuses_within_the_time_budget(kind: 
         "write": partial(engine.proposals.propose, register("s", ("x",), FOREVER_MS), None),
         "barrier": engine.reads.barrier,
         "revision": partial(engine.reads.applied, 1),
-        "members": partial(engine.changes.ask, Change("remove", "n2")),
+        "members": partial(engine.changes.submit, ConfigChange("remove", "n2")),
     }
     for budget_ms in range(10, 500, 35):
         ask[kind](budget_ms, answers.append)
@@ -140,16 +140,16 @@ def test_the_state_may_come_before_the_names_of_the_founders(monkeypatch: pytest
     with itself as the only founder ran on, and refused its next start: its members were others."""
     cluster = legacy_cluster("state before names")
     assert write(cluster, "n1", "a")
-    held: list[tuple[Admission, str, IntroductionReply]] = []
-    heard = Admission.on_introduction_reply
+    held: list[tuple[Bootstrap, str, IntroductionReply]] = []
+    heard = Bootstrap.on_introduction_reply
     with monkeypatch.context() as patch:
-        patch.setattr(Admission, "on_introduction_reply", lambda *reply: held.append(reply))
+        patch.setattr(Bootstrap, "on_introduction_reply", lambda *reply: held.append(reply))
         cluster.kill("n2")
         cluster.replace_disk("n2", rejoin=True)
         cluster.start("n2")
         cluster.world.run_for(3)
         assert held
-        assert not engine_of(cluster, "n2").admission.done
+        assert not engine_of(cluster, "n2").bootstrap.done
     for reply in held:
         heard(*reply)
     settle(cluster)

@@ -40,7 +40,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import astuple
 
 from artemis.consensus.credentials import LEGACY, Credentials, rejection
-from artemis.consensus.members import Roster
+from artemis.consensus.members import PeerSet
 from artemis.errors import InvalidInput
 
 FORMAT_VERSION = 1
@@ -78,7 +78,7 @@ _LABELS = {_ACCEPTED: b"listener", _REMOVED: b"removed", _FOREIGN: b"foreign"}
 """The label in the MAC of each authenticated reply."""
 
 
-class Reason(IntEnum):
+class RefusalReason(IntEnum):
     """Why a handshake failed. The value is the byte in REFUSED. The name in lower case is the counter's label."""
 
     MALFORMED = 0
@@ -98,20 +98,20 @@ class Reason(IntEnum):
 
 
 _EXPLANATIONS = {
-    Reason.MALFORMED: "the bytes are not those of a link handshake",
-    Reason.VERSION: "the two nodes speak different link format versions",
-    Reason.CLUSTER: "the two nodes have different cluster names",
-    Reason.SECRET_REQUIRED: "the dialed node has a shared secret and the dialing node has none",
-    Reason.SECRET_UNEXPECTED: "the dialing node has a shared secret and the dialed node has none",
-    Reason.MEMBERS: "the two nodes are configured with different sets of member ids",
-    Reason.LISTENER_ID: "the address belongs to another node than the one that was dialed",
-    Reason.DIALER_ID: "the dialing node is not another member of this cluster",
-    Reason.PROOF: "the two nodes have different shared secrets, or the handshake was altered on its way",
-    Reason.SECOND_PROCESS: "two processes run with the node id of the dialing node",
-    Reason.CERTIFICATE: "the certificate does not name the node id",
-    Reason.PLAIN: "the dialed node accepts links with TLS only",
-    Reason.REMOVED: "the dialing node was removed from the cluster",
-    Reason.FOREIGN: "the two nodes belong to different clusters with the same name",
+    RefusalReason.MALFORMED: "the bytes are not those of a link handshake",
+    RefusalReason.VERSION: "the two nodes speak different link format versions",
+    RefusalReason.CLUSTER: "the two nodes have different cluster names",
+    RefusalReason.SECRET_REQUIRED: "the dialed node has a shared secret and the dialing node has none",
+    RefusalReason.SECRET_UNEXPECTED: "the dialing node has a shared secret and the dialed node has none",
+    RefusalReason.MEMBERS: "the two nodes are configured with different sets of member ids",
+    RefusalReason.LISTENER_ID: "the address belongs to another node than the one that was dialed",
+    RefusalReason.DIALER_ID: "the dialing node is not another member of this cluster",
+    RefusalReason.PROOF: "the two nodes have different shared secrets, or the handshake was altered on its way",
+    RefusalReason.SECOND_PROCESS: "two processes run with the node id of the dialing node",
+    RefusalReason.CERTIFICATE: "the certificate does not name the node id",
+    RefusalReason.PLAIN: "the dialed node accepts links with TLS only",
+    RefusalReason.REMOVED: "the dialing node was removed from the cluster",
+    RefusalReason.FOREIGN: "the two nodes belong to different clusters with the same name",
 }
 
 
@@ -121,7 +121,7 @@ class HandshakeRefused(Exception):
     ``by_peer``: the other end refused. It is not authenticated, so use its reason only for the log.
     """
 
-    def __init__(self, reason: Reason, detail: str = "", *, reply: bytes = b"", by_peer: bool = False) -> None:
+    def __init__(self, reason: RefusalReason, detail: str = "", *, reply: bytes = b"", by_peer: bool = False) -> None:
         super().__init__(_EXPLANATIONS[reason] + (f" ({detail})" if detail else ""))
         self.reason = reason
         self.reply = reply
@@ -133,14 +133,14 @@ def process_of(nonce: bytes) -> bytes | None:
     return nonce[:PROCESS_BYTES] if nonce.startswith(PROCESS_MARK) else None
 
 
-class Running(NamedTuple):
+class PeerProcess(NamedTuple):
     """The process to which this node's own link to a member leads."""
 
     process: bytes
     address: str
 
 
-class Identity:
+class LocalIdentity:
     """The configuration that both ends compare: cluster, node id, founders and shared secret."""
 
     __slots__ = ("_founders_digest", "_state", "accepted", "certified", "cluster", "credentials", "members", "node_id")
@@ -154,29 +154,29 @@ class Identity:
                 raise InvalidInput(field, f"{name!r}: 1 to {NAME_BYTES_MAX} bytes are allowed")
         if node_id not in self.members:
             raise InvalidInput("node_id", f"{node_id!r} must be one of the members {', '.join(self.members)}")
-        self.use(() if secret is None else (secret,))
-        self.follow(Roster({}, frozenset(self.members), "founded"))
+        self.set_secrets(() if secret is None else (secret,))
+        self.set_peers(PeerSet({}, frozenset(self.members), "founded"))
 
-    def follow(self, roster: Roster) -> None:
+    def set_peers(self, peer_set: PeerSet) -> None:
         """Apply a change of the members."""
-        self.members = tuple(sorted(roster.founders))
+        self.members = tuple(sorted(peer_set.founders))
         # Only ids, because nodes may use different addresses for the same member.
         self._founders_digest = hashlib.sha256(b"".join(map(_packed, self.members))).digest()
-        self._state = roster.state
-        self.credentials = roster.credentials
-        self.certified = roster.founders.union(roster.peers, roster.named, roster.removed)
+        self._state = peer_set.state
+        self.credentials = peer_set.credentials
+        self.certified = peer_set.founders.union(peer_set.peers, peer_set.named, peer_set.removed)
         """The names that count in a dialer's certificate."""
 
-    def check(self, dialer: str, digest: bytes, theirs: Credentials) -> Reason | None:
+    def check(self, dialer: str, digest: bytes, theirs: Credentials) -> RefusalReason | None:
         """Return why ``dialer`` does not belong to this cluster, or None."""
         rejected = None if self.credentials is None else rejection(self.credentials(dialer), theirs)
         if rejected == "foreign":
-            return Reason.FOREIGN
+            return RefusalReason.FOREIGN
         if not self.accepts(digest):
-            return Reason.MEMBERS
+            return RefusalReason.MEMBERS
         if not self.knows(dialer, digest):
-            return Reason.DIALER_ID
-        return None if rejected is None else Reason.REMOVED
+            return RefusalReason.DIALER_ID
+        return None if rejected is None else RefusalReason.REMOVED
 
     @property
     def digest(self) -> bytes:
@@ -196,7 +196,7 @@ class Identity:
         """True if ``dialer`` may be a member. Only the settings can tell that none will ever have its id."""
         return dialer in self.members or self._state in ("grown", "rejoining") or digest.endswith(GROWN)
 
-    def use(self, secrets: Sequence[bytes]) -> None:
+    def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Dial with the first secret, and accept all of them. So members can change theirs one by one."""
         for secret in secrets:
             if len(secret) < SECRET_BYTES_MIN:
@@ -218,7 +218,7 @@ class ListenerHandshake:
     """The listening side. Pass received bytes to ``receive`` until ``peer`` is set."""
 
     def __init__(
-        self, identity: Identity, nonce: bytes, running: Callable[[str], Running | None] = lambda _member: None
+        self, identity: LocalIdentity, nonce: bytes, running: Callable[[str], PeerProcess | None] = lambda _member: None
     ) -> None:
         """``running``: the process of a member, if this node has a link to it. Others with its id are refused."""
         self.peer: str | None = None
@@ -250,17 +250,17 @@ class ListenerHandshake:
     def _receive_hello(self) -> bytes:
         received = self._received
         if self.names is not None and self.names.isdisjoint(self._identity.certified):
-            raise refusal(Reason.CERTIFICATE, f"it names {', '.join(sorted(self.names))}, and no member")
+            raise refusal(RefusalReason.CERTIFICATE, f"it names {', '.join(sorted(self.names))}, and no member")
         if not MAGIC.startswith(received[: len(MAGIC)]):
-            raise HandshakeRefused(Reason.MALFORMED)
+            raise HandshakeRefused(RefusalReason.MALFORMED)
         if len(received) < _PREFIX.size:
             return b""
         _, version, body_bytes = _PREFIX.unpack_from(received)
         if version != FORMAT_VERSION:
-            raise refusal(Reason.VERSION, f"theirs {version}, ours {FORMAT_VERSION}")
+            raise refusal(RefusalReason.VERSION, f"theirs {version}, ours {FORMAT_VERSION}")
         end = _PREFIX.size + body_bytes
         if body_bytes > _BODY_BYTES_MAX or len(received) > end:
-            raise HandshakeRefused(Reason.MALFORMED, "hello of a wrong length")
+            raise HandshakeRefused(RefusalReason.MALFORMED, "hello of a wrong length")
         if len(received) < end:
             return b""
         self._hello = hello = _checked_hello(received[_PREFIX.size :], self._identity)
@@ -276,28 +276,30 @@ class ListenerHandshake:
         self._received = b""
         return challenge
 
-    def _check_dialer(self) -> Reason | None:
+    def _check_dialer(self) -> RefusalReason | None:
         """Refuse a dialer that is no member. A reason that may stop the dialer is returned, to be sent with a MAC."""
         dialer, process = self._hello.dialer, process_of(self._hello.nonce)
         reason = self._identity.check(dialer, self._hello.digest, self.credentials)
-        if reason is Reason.FOREIGN and not self._identified:
-            raise HandshakeRefused(reason, f"{dialer!r} dialed; {_LEGACY_HINT}", reply=refusal(Reason.VERSION).reply)
-        if reason is Reason.MEMBERS:
+        if reason is RefusalReason.FOREIGN and not self._identified:
+            raise HandshakeRefused(
+                reason, f"{dialer!r} dialed; {_LEGACY_HINT}", reply=refusal(RefusalReason.VERSION).reply
+            )
+        if reason is RefusalReason.MEMBERS:
             raise refusal(reason, f"{dialer!r} dialed; this node's are {', '.join(self._identity.members)}")
-        if reason in (Reason.REMOVED, Reason.FOREIGN):
+        if reason in (RefusalReason.REMOVED, RefusalReason.FOREIGN):
             return reason
         if reason is not None:
             raise refusal(reason, f"{dialer!r}")
         running = self._running(dialer)
         if running is not None and process is not None and process != running.process:
-            raise refusal(Reason.SECOND_PROCESS, f"{dialer!r} runs at {running.address}")
+            raise refusal(RefusalReason.SECOND_PROCESS, f"{dialer!r} runs at {running.address}")
         return None
 
     def _receive_proof(self) -> bytes:
         size = _CREDENTIALS.size if self._identified else 0
         # The dialer sends no frame before it gets ACCEPTED, so additional bytes are an error.
         if self.peer is not None or len(self._received) > size + _PROOF_BYTES:
-            raise HandshakeRefused(Reason.MALFORMED, "bytes after the proof")
+            raise HandshakeRefused(RefusalReason.MALFORMED, "bytes after the proof")
         if len(self._received) < size + _PROOF_BYTES:
             return b""
         credentials, proof = self._received[:size], self._received[size:]
@@ -306,11 +308,11 @@ class ListenerHandshake:
             if hmac.compare_digest(proof, _mac(secret, b"dialer", transcript)):
                 break
         else:
-            raise refusal(Reason.PROOF)
+            raise refusal(RefusalReason.PROOF)
         if credentials:
             self.credentials = _unpacked_credentials(credentials)
         if (reason := self._check_dialer()) is not None:
-            kind = _REMOVED if reason is Reason.REMOVED else _FOREIGN
+            kind = _REMOVED if reason is RefusalReason.REMOVED else _FOREIGN
             reply = bytes([kind]) + _mac(secret, _LABELS[kind], transcript)
             raise HandshakeRefused(reason, self._hello.dialer, reply=reply)
         self.peer = self._hello.dialer
@@ -321,7 +323,7 @@ class ListenerHandshake:
 class DialerHandshake:
     """The dialing side. Send ``hello()``, then pass received bytes to ``receive`` until ``done``."""
 
-    def __init__(self, identity: Identity, listener: str, nonce: bytes) -> None:
+    def __init__(self, identity: LocalIdentity, listener: str, nonce: bytes) -> None:
         self.done = False
         self.removed = False
         """True if the listener has proven who it is, and that the cluster removed this node."""
@@ -356,26 +358,26 @@ class DialerHandshake:
         kind = received[0]
         expected = tuple(_LABELS) if self._transcript else (_CHALLENGE, _IDENTIFIED_CHALLENGE)
         if self.done or kind not in (*expected, _REFUSED) or len(received) > _REPLY_BYTES[kind]:
-            raise HandshakeRefused(Reason.MALFORMED, "not the answer of a listener")
+            raise HandshakeRefused(RefusalReason.MALFORMED, "not the answer of a listener")
         if len(received) < _REPLY_BYTES[kind]:
             return b""
         self._received = b""
         if kind == _REFUSED:
-            if received[1] == Reason.SECOND_PROCESS:
+            if received[1] == RefusalReason.SECOND_PROCESS:
                 self._check_listener()
             raise _refused_by_peer(received[1])
         if not self._transcript:
             return self._answer_challenge(received)
         secret = self._identity.secret
         if not hmac.compare_digest(received[1:], _mac(secret, _LABELS[kind], self._transcript)):
-            raise HandshakeRefused(Reason.PROOF)
+            raise HandshakeRefused(RefusalReason.PROOF)
         if kind == _FOREIGN:
             self.foreign = True
-            raise HandshakeRefused(Reason.FOREIGN, by_peer=True)
+            raise HandshakeRefused(RefusalReason.FOREIGN, by_peer=True)
         self._check_listener()
         if kind == _REMOVED:
             self.removed = True
-            raise HandshakeRefused(Reason.REMOVED, by_peer=True)
+            raise HandshakeRefused(RefusalReason.REMOVED, by_peer=True)
         self.frame_key = None if secret is None else _mac(secret, b"frames", self._transcript)
         self.done = True
         return b""
@@ -396,9 +398,11 @@ class DialerHandshake:
         own = self._identity.credentials
         rejected = None if own is None else rejection(own(self._listener), self.credentials)
         if rejected == "foreign":
-            raise HandshakeRefused(Reason.FOREIGN, _LEGACY_HINT if self.credentials is LEGACY else "")
+            raise HandshakeRefused(RefusalReason.FOREIGN, _LEGACY_HINT if self.credentials is LEGACY else "")
         if rejected == "removed":
-            raise HandshakeRefused(Reason.LISTENER_ID, f"a removed incarnation of {self._listener!r} listens there")
+            raise HandshakeRefused(
+                RefusalReason.LISTENER_ID, f"a removed incarnation of {self._listener!r} listens there"
+            )
 
 
 class _Hello(NamedTuple):
@@ -432,26 +436,26 @@ def _packed(name: str) -> bytes:
     return bytes([len(encoded)]) + encoded
 
 
-def _hello(identity: Identity, listener: str, nonce: bytes) -> bytes:
+def _hello(identity: LocalIdentity, listener: str, nonce: bytes) -> bytes:
     names = _packed(identity.cluster) + _packed(identity.node_id) + _packed(listener)
     body = _BODY.pack(identity.mode, identity.digest, nonce) + names
     return _PREFIX.pack(MAGIC, FORMAT_VERSION, len(body)) + body
 
 
-def _checked_hello(body: bytes, identity: Identity) -> _Hello:
+def _checked_hello(body: bytes, identity: LocalIdentity) -> _Hello:
     """Parse a hello, and check the parts that do not depend on the members."""
     if len(body) < _BODY.size:
-        raise HandshakeRefused(Reason.MALFORMED, "hello too short")
+        raise HandshakeRefused(RefusalReason.MALFORMED, "hello too short")
     mode, digest, nonce = _BODY.unpack_from(body)
     cluster, dialer, listener = _unpacked_names(body[_BODY.size :])
     if cluster != identity.cluster:
-        raise refusal(Reason.CLUSTER, f"theirs {cluster!r}, ours {identity.cluster!r}")
+        raise refusal(RefusalReason.CLUSTER, f"theirs {cluster!r}, ours {identity.cluster!r}")
     if mode != identity.mode:
-        raise refusal(Reason.SECRET_UNEXPECTED if identity.secret is None else Reason.SECRET_REQUIRED)
+        raise refusal(RefusalReason.SECRET_UNEXPECTED if identity.secret is None else RefusalReason.SECRET_REQUIRED)
     if listener != identity.node_id:
-        raise refusal(Reason.LISTENER_ID, f"{dialer!r} dialed {listener!r}, this is {identity.node_id!r}")
+        raise refusal(RefusalReason.LISTENER_ID, f"{dialer!r} dialed {listener!r}, this is {identity.node_id!r}")
     if dialer == identity.node_id:
-        raise refusal(Reason.DIALER_ID, f"{dialer!r}")
+        raise refusal(RefusalReason.DIALER_ID, f"{dialer!r}")
     return _Hello(dialer, digest, nonce)
 
 
@@ -460,28 +464,28 @@ def _unpacked_names(data: bytes) -> tuple[str, str, str]:
     for _ in range(3):
         size = data[0] if data else 0
         if not 1 <= size <= len(data) - 1:
-            raise HandshakeRefused(Reason.MALFORMED, "a name of a wrong length")
+            raise HandshakeRefused(RefusalReason.MALFORMED, "a name of a wrong length")
         try:
             names.append(data[1 : 1 + size].decode())
         except UnicodeDecodeError as exc:
-            raise HandshakeRefused(Reason.MALFORMED, "a name that is not UTF-8") from exc
+            raise HandshakeRefused(RefusalReason.MALFORMED, "a name that is not UTF-8") from exc
         data = data[1 + size :]
     if data:
-        raise HandshakeRefused(Reason.MALFORMED, "bytes after the names")
+        raise HandshakeRefused(RefusalReason.MALFORMED, "bytes after the names")
     return names[0], names[1], names[2]
 
 
 def _check_certificate(node_id: str, names: frozenset[str] | None) -> None:
     if names is not None and node_id not in names:
-        raise refusal(Reason.CERTIFICATE, f"{node_id!r} shows one for {', '.join(sorted(names))}")
+        raise refusal(RefusalReason.CERTIFICATE, f"{node_id!r} shows one for {', '.join(sorted(names))}")
 
 
-def refusal(reason: Reason, detail: str = "") -> HandshakeRefused:
+def refusal(reason: RefusalReason, detail: str = "") -> HandshakeRefused:
     """A refusal that tells the other end the reason."""
     return HandshakeRefused(reason, detail, reply=bytes([_REFUSED, reason]))
 
 
 def _refused_by_peer(code: int) -> HandshakeRefused:
-    known = code in Reason.__members__.values()
-    reason = Reason(code) if known else Reason.MALFORMED
+    known = code in RefusalReason.__members__.values()
+    reason = RefusalReason(code) if known else RefusalReason.MALFORMED
     return HandshakeRefused(reason, "" if known else f"unknown reason {code}", by_peer=True)

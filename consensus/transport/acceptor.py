@@ -11,7 +11,7 @@ import logging
 import socket
 from collections.abc import Callable
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("artemis.consensus.links.acceptor")
 
 _ACCEPT_BATCH_SIZE = 16
 _RETRY_S = 1.0

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from artemis.consensus.credentials import Credentials
-from artemis.consensus.members import Address, Roster
+from artemis.consensus.members import Address, PeerSet
 from artemis.consensus.messages import Message
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class Scheduler(Protocol):
         """Call ``callback`` in ``delay`` seconds."""
 
 
-class LinkEvents(Protocol):
+class TransportEvents(Protocol):
     """The callbacks of the links."""
 
     def on_message(self, peer: str, message: Message) -> None:
@@ -62,17 +62,17 @@ class LinkEvents(Protocol):
         """The address of ``peer`` leads to a node of another cluster, so there is no link."""
 
 
-class Links(Protocol):
+class PeerTransport(Protocol):
     """Authenticated, ordered message links to the other members, one per direction.
 
     While a link is up it delivers in order and without gaps. A link that cannot (slow peer, full queue, damaged bytes)
     is closed and opened again. Bytes of the old link may still arrive after the new one is up, as with TCP.
     """
 
-    def start(self, events: LinkEvents) -> None:
+    def start(self, events: TransportEvents) -> None:
         """Connect to the other members."""
 
-    def follow(self, roster: Roster) -> None:
+    def set_peers(self, peer_set: PeerSet) -> None:
         """Have links to exactly these peers. No callback follows for a link that is closed here."""
 
     def send(self, peer: str, message: Message) -> None:
@@ -162,7 +162,7 @@ class Random(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class World:
+class Environment:
     """Everything that one engine needs from outside."""
 
     clock: Clock
@@ -173,7 +173,7 @@ class World:
     """For the journal. Its jobs are short: one write and one fsync each."""
     snapshot_queue: DiskQueue
     """For snapshots. Their long jobs must not delay those of the journal."""
-    links: Links
+    transport: PeerTransport
     addresses: Mapping[str, Address] = field(default_factory=dict)
     """Where each member listens for links, by the settings of this node."""
     wall_ms: Callable[[], int]

@@ -7,7 +7,7 @@ leader that lacks acknowledged writes, and cannot notice that itself. So the oth
   disk. A leader also knows it from the acknowledgements.
 - Only committed entries count. A member keeps those for ever, while a new leader may truncate others.
 - The first message on each new link tells the receiver how far it was (``RejoinIndex``). Links keep the order, so a
-  returning member reads it before any vote request, pre-vote or entry of the same sender. ``Admission`` stops it if its
+  returning member reads it before any vote request, pre-vote or entry of the same sender. ``Bootstrap`` stops it if its
   log ends earlier.
 
 The indexes are stored once per second at most, in a file of their own, which older versions ignore. This member's own
@@ -25,11 +25,11 @@ import google_crc32c
 import msgspec
 
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock, Disk, DiskQueue
 from artemis.consensus.messages import RejoinIndex, StateDigest
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.storage.recovery import REPLACE
 from artemis.consensus.storage.segments import write_atomically
-from artemis.consensus.world import Clock, Disk, DiskQueue
 from artemis.errors import DataDamaged
 
 log = logging.getLogger("artemis.consensus")
@@ -42,7 +42,7 @@ STORE_SECONDS: Final = 1.0
 """Shortest time between two writes of the file. A member that is killed forgets what it learned since."""
 
 GENERATION: Final = 1 << 32
-"""Terms of a restored cluster are its generation times this and more (``admission``). Others have generation 0."""
+"""Terms of a restored cluster are its generation times this and more (``bootstrap``). Others have generation 0."""
 
 RETRY_SECONDS: Final = 10.0
 """Pause after a write that failed, for example because the disk is full."""
@@ -88,7 +88,7 @@ def load(disk: Disk, journal_id: bytes) -> dict[str, int]:
 
 
 @dataclass(eq=False, repr=False)
-class Acknowledged:
+class RollbackDetector:
     """The last committed entry that is known to be on the disk of each member."""
 
     core: RaftCore
@@ -116,14 +116,14 @@ class Acknowledged:
     def on_report(self, peer: str, message: StateDigest) -> None:
         """``peer`` has applied entry ``message.index``, and has stored the log up to there."""
         # Links are open to nodes that want to join. One of them may hold the log of another cluster.
-        seat = self.core.members.find(peer)
-        is_admitted = peer in self.core.journal.founders or (seat is not None and bool(seat.journal_id))
+        member = self.core.configuration.find(peer)
+        is_admitted = peer in self.core.journal.founders or (member is not None and bool(member.journal_id))
         if is_admitted and message.format >= DURABLE_FORMAT:
-            self._note(peer, message.index)
+            self._record(peer, message.index)
 
     def on_connected(self, peer: str) -> None:
         """The link to ``peer`` is up. Call it before anything else is sent."""
-        self._ask_core()
+        self._update_from_core()
         index = self.indexes.get(peer, 0)
         if index or self.core.term >= GENERATION:
             self.outbox.send(peer, RejoinIndex(self.core.term, index, b""))
@@ -132,7 +132,7 @@ class Acknowledged:
         """Store the indexes if they have changed. Call it several times per second."""
         if self._writing or self.clock() < self._not_before:
             return
-        self._ask_core()
+        self._update_from_core()
         if self.indexes == self._stored:
             return
         self._writing = True
@@ -151,7 +151,7 @@ class Acknowledged:
 
     def close(self) -> None:
         """Store the indexes now. Close the disk queue first."""
-        self._ask_core()
+        self._update_from_core()
         if self.indexes != self._stored:
             try:
                 self._write(self.indexes)
@@ -163,14 +163,14 @@ class Acknowledged:
             self.disk.remove(TEMPORARY)
         write_atomically(self.disk, FILE, encode(self.core.journal.journal_id, indexes), TEMPORARY)
 
-    def _ask_core(self) -> None:
+    def _update_from_core(self) -> None:
         core = self.core
         if not core.alone:
-            self._note(core.node_id, min(core.journal.synced_index, core.commit_index))
+            self._record(core.node_id, min(core.journal.synced_index, core.commit_index))
         if core.role == "leader":
             for peer in core.peers():
-                self._note(peer, min(core.match_index(peer), core.commit_index))
+                self._record(peer, min(core.match_index(peer), core.commit_index))
 
-    def _note(self, peer: str, index: int) -> None:
+    def _record(self, peer: str, index: int) -> None:
         if index > self.indexes.get(peer, 0):
             self.indexes[peer] = index

@@ -9,35 +9,35 @@ import ssl
 from contextlib import suppress
 from typing import cast
 
-from artemis.consensus import world
+from artemis.consensus import environment
 from artemis.consensus.credentials import LEGACY, Credentials
-from artemis.consensus.links.frames import FRAME_BYTES_MAX, FrameWriter
-from artemis.consensus.links.handshake import DialerHandshake, HandshakeRefused, Running
-from artemis.consensus.links.settings import LinkContext, LinkSettings, set_socket_options
-from artemis.consensus.links.tls import names_of
 from artemis.consensus.tls.connection import explained
+from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameWriter
+from artemis.consensus.transport.handshake import DialerHandshake, HandshakeRefused, PeerProcess
+from artemis.consensus.transport.settings import ConnectionContext, TransportSettings, set_socket_options
+from artemis.consensus.transport.tls import names_of
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("artemis.consensus.links.outbound")
 
-_ANSWER_BYTES_MAX = 1024
+_REPLY_BYTES_MAX = 1024
 
 
 class OutboundConnection(asyncio.BufferedProtocol):
     """One connection to a peer, from its first byte to its end."""
 
-    def __init__(self, link: PeerLink, context: LinkContext) -> None:
+    def __init__(self, dialer: PeerDialer, context: ConnectionContext) -> None:
         self.up = False
         """True after the handshake and before the end. Messages then arrive in order, or the connection ends."""
         self.up_since: float | None = None
         self.failure = ("closed", "the peer closed the connection")
         """Why the connection ended, as (label, text)."""
         self.gone = asyncio.Event()
-        self._link = link
+        self._dialer = dialer
         self._settings = context.settings
         self._counters = context.counters
         self._loop = context.loop
-        self._handshake = DialerHandshake(context.identity, link.peer, context.nonce())
-        self._answer = bytearray(_ANSWER_BYTES_MAX)
+        self._handshake = DialerHandshake(context.identity, dialer.peer, context.nonce())
+        self._reply = bytearray(_REPLY_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._ended = False
@@ -73,12 +73,12 @@ class OutboundConnection(asyncio.BufferedProtocol):
             return
         connection: socket.socket = transport.get_extra_info("socket")
         set_socket_options(connection, dead_after_s=self._settings.stall_s)
-        self._timer = self._loop.call_later(self._settings.handshake_s, self._on_handshake_late)
+        self._timer = self._loop.call_later(self._settings.handshake_s, self._on_handshake_timeout)
         transport.write(self._handshake.hello())
 
     def get_buffer(self, sizehint: int) -> bytearray:
         """See ``asyncio.BufferedProtocol``."""
-        return self._answer
+        return self._reply
 
     def buffer_updated(self, nbytes: int) -> None:
         """See ``asyncio.BufferedProtocol``."""
@@ -86,12 +86,12 @@ class OutboundConnection(asyncio.BufferedProtocol):
             return
         self._handshake.names = names_of(self._transport)
         try:
-            reply = self._handshake.receive(bytes(self._answer[:nbytes]))
+            reply = self._handshake.receive(bytes(self._reply[:nbytes]))
         except HandshakeRefused as refused:
             if self._handshake.removed:
-                self._link.on_removed()
+                self._dialer.on_removed()
             elif self._handshake.foreign:
-                self._link.on_foreign()
+                self._dialer.on_foreign()
             said = "the peer refused: " if refused.by_peer else ""
             self.abort(refused.reason.name.lower(), f"{said}{refused}")
             return
@@ -102,7 +102,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
             self._writer = FrameWriter(self._handshake.frame_key)
             self.up = True
             self.up_since = self._loop.time()
-            self._link.on_up()
+            self._dialer.on_up()
 
     def eof_received(self) -> None:
         """See ``asyncio.BufferedProtocol``."""
@@ -113,7 +113,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
         """See ``asyncio.BufferedProtocol``."""
         self.abort(*(("closed", str(exc)) if exc else self.failure))
         if self.up_since is not None:
-            self._link.on_down()
+            self._dialer.on_down()
         self.gone.set()
 
     # Sending.
@@ -184,14 +184,14 @@ class OutboundConnection(asyncio.BufferedProtocol):
         """TLS ends the connection for this reason."""
         self.failure = ("tls", explained(error))
 
-    def _on_handshake_late(self) -> None:
+    def _on_handshake_timeout(self) -> None:
         self.abort("handshake_time", f"handshake not finished within {self._settings.handshake_s} s")
 
 
 class Backoff:
     """Pauses between attempts to connect: random below a limit that doubles (full jitter)."""
 
-    def __init__(self, settings: LinkSettings, rng: world.Random) -> None:
+    def __init__(self, settings: TransportSettings, rng: environment.Random) -> None:
         self._settings = settings
         self._rng = rng
         self._ceiling_s = settings.redial_first_s
@@ -207,29 +207,31 @@ class Backoff:
         self._ceiling_s = self._settings.redial_first_s
 
 
-class PeerLink:
+class PeerDialer:
     """Keeps this node connected to one peer until its task is cancelled."""
 
-    def __init__(self, context: LinkContext, peer: str, address: tuple[str, int], rng: world.Random) -> None:
+    def __init__(
+        self, context: ConnectionContext, peer: str, address: tuple[str, int], rng: environment.Random
+    ) -> None:
         self.peer = peer
         self.connection: OutboundConnection | None = None
         self._context = context
         self._address = address
         self._name = f"{peer} at {address[0]}:{address[1]}"
         self._backoff = Backoff(context.settings, rng)
-        self._hint = asyncio.Event()
+        self._redial = asyncio.Event()
         self._once_up = False
         self._closed = False
 
     @property
-    def running(self) -> Running | None:
+    def running(self) -> PeerProcess | None:
         """The process to which this link leads."""
         process = None if self.connection is None else self.connection.process
-        return None if process is None else Running(process, f"{self._address[0]}:{self._address[1]}")
+        return None if process is None else PeerProcess(process, f"{self._address[0]}:{self._address[1]}")
 
-    def hint(self) -> None:
+    def redial_now(self) -> None:
         """Connect without waiting for the pause: the peer is alive."""
-        self._hint.set()
+        self._redial.set()
 
     def close(self) -> None:
         """Close the connection. No callback follows. Cancel the task too."""
@@ -267,10 +269,10 @@ class PeerLink:
         self._context.counters.lost[reason] += 1
         self._context.log.warn((self.peer, reason), f"no link to {self._name}: {text}")
 
-    async def keep_dialed(self) -> None:
+    async def run(self) -> None:
         """Connect, and connect again after each end."""
         while True:
-            self._hint.clear()
+            self._redial.clear()
             refused = await self._dial_once()
             pause_s = self._backoff.next_pause_s()
             if refused:
@@ -279,7 +281,7 @@ class PeerLink:
                 continue
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
-                    await self._hint.wait()
+                    await self._redial.wait()
 
     async def _dial_once(self) -> bool:
         """Open one connection, and wait for its end. Returns True if the peer accepted it and closed it soon."""

@@ -20,7 +20,7 @@ import google_crc32c
 from artemis.errors import DataDamaged
 
 FRAME_BYTES_MAX = 8 * 1024 * 1024
-"""Largest payload of a frame. An append_entries batch has 2 MiB (``Bounds.append_batch_bytes``)."""
+"""Largest payload of a frame. An append_entries batch has 2 MiB (``Limits.append_batch_bytes``)."""
 
 
 KEYED_TAG_BYTES = 16

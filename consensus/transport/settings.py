@@ -9,13 +9,13 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from artemis.consensus.links.handshake import Identity
-from artemis.consensus.links.tls import LinkTls
-from artemis.consensus.world import LinkEvents
+from artemis.consensus.environment import TransportEvents
+from artemis.consensus.transport.handshake import LocalIdentity
+from artemis.consensus.transport.tls import LinkTls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LinkSettings:
+class TransportSettings:
     """Timeouts in seconds, and limits."""
 
     connect_s: float = 2.0
@@ -46,7 +46,7 @@ class LinkSettings:
 
 
 @dataclass(slots=True)
-class LinkCounters:
+class TransportCounters:
     """Counters since the start of this process."""
 
     accepted: int = 0
@@ -72,7 +72,7 @@ class LinkCounters:
 LONGEST_PAUSE_S = 600.0
 
 
-class PacedLog:
+class RateLimitedLog:
     """Logs at most one line per key in ``every_s`` seconds, and fewer while it goes on: the pause doubles up to
     ``LONGEST_PAUSE_S``. Strangers must not be able to fill the disk."""
 
@@ -105,15 +105,15 @@ class PacedLog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LinkContext:
+class ConnectionContext:
     """What all connections of one node share."""
 
-    identity: Identity
+    identity: LocalIdentity
     nonce: Callable[[], bytes]
-    settings: LinkSettings
-    counters: LinkCounters
-    events: LinkEvents
-    log: PacedLog
+    settings: TransportSettings
+    counters: TransportCounters
+    events: TransportEvents
+    log: RateLimitedLog
     loop: asyncio.AbstractEventLoop
     tls: LinkTls | None = None
 

@@ -28,18 +28,18 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from artemis.backup import JUMP
-from artemis.consensus.acknowledged import GENERATION
 from artemis.consensus.durability import Outbox
+from artemis.consensus.environment import Clock
 from artemis.consensus.identities import Identities
 from artemis.consensus.messages import Admitted, Introduction, IntroductionReply, JoinReply, JoinStatus, RejoinIndex
 from artemis.consensus.raft.core import RaftCore
+from artemis.consensus.rollback_detection import GENERATION
 from artemis.consensus.settings import StartPolicy
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.world import Clock
 
 log = logging.getLogger("artemis.consensus")
 
-ASK_AGAIN_SECONDS: Final = 0.1
+RETRY_SECONDS: Final = 0.1
 
 DISCOVERY_SECONDS: Final = 2.5
 """How long an empty node waits for members that have not answered. They redial at least once per second."""
@@ -50,20 +50,20 @@ GENERATIONS: Final = 1 << 20
 REJOIN_ADVICE: Final = "empty data_dir, and start this member once with --rejoin to copy the others' state"
 
 
-def warn_of_settings(journal: Journal, node_id: str, members: tuple[str, ...]) -> None:
+def warn_if_peers_changed(journal: Journal, node_id: str, members: tuple[str, ...]) -> None:
     """Log a warning if ``peers`` was edited in an attempt to change the members.
 
     After the first membership change, ``peers`` only says how to find the cluster, and may be older or newer.
     """
     founders, newest = set(journal.founders), journal.configurations.newest
-    is_unchanged = newest is None or (not newest.removed and {seat.node_id for seat in newest.seats} == founders)
+    is_unchanged = newest is None or (not newest.removed and {member.node_id for member in newest.members} == founders)
     if node_id in founders and founders != set(members) and is_unchanged:
         ours, theirs = ", ".join(sorted(founders)), ", ".join(members)
         log.warning("peers names %s, but the members are %s: only artemis member can change them", theirs, ours)
 
 
 @dataclass(frozen=True, slots=True)
-class _Reply:
+class _ClusterReply:
     """What a member of a running cluster says about this node."""
 
     status: JoinStatus
@@ -72,7 +72,7 @@ class _Reply:
 
 
 @dataclass(eq=False, repr=False)
-class Admission:
+class Bootstrap:
     """The admission of this node. Until it is ``done``, the Raft core receives no messages."""
 
     core: RaftCore
@@ -93,9 +93,9 @@ class Admission:
     _has_state: bool = False
     _empty: dict[str, bytes] = field(default_factory=dict)
     """The journal id of each peer that is not admitted either."""
-    _replies: dict[str, _Reply] = field(default_factory=dict)
+    _replies: dict[str, _ClusterReply] = field(default_factory=dict)
     _terms: dict[str, int] = field(default_factory=dict)
-    _asked_at: float = float("-inf")
+    _introduced_at: float = float("-inf")
     _stop_at: float = float("inf")
     foreign: set[str] = field(default_factory=set)
     """Peers of another restored cluster, while neither has an id."""
@@ -160,19 +160,19 @@ class Admission:
 
     def _cluster_ids(self) -> set[bytes]:
         """The ids of the clusters to which this node is connected."""
-        listeners = (self.identities.links.listener(peer) for peer in self.outbox.links_up)
+        listeners = (self.identities.transport.listener(peer) for peer in self.outbox.links_up)
         return {each.cluster_id for each in (*listeners, *self._replies.values())} - {b""}
 
     @property
     def due_at(self) -> float:
         """When ``tick`` repeats the introduction, in monotonic seconds."""
-        return self._asked_at + ASK_AGAIN_SECONDS
+        return self._introduced_at + RETRY_SECONDS
 
     def tick(self) -> None:
         """Introduce this node to its peers again. A lone node bootstraps its cluster at once."""
-        if self.done or self.clock() - self._asked_at < ASK_AGAIN_SECONDS:
+        if self.done or self.clock() - self._introduced_at < RETRY_SECONDS:
             return
-        self._asked_at = self.clock()
+        self._introduced_at = self.clock()
         self._bootstrap_if_complete()
         self._stop_if_unwanted()
         # The configured peers may have been removed since. The current members know this node and connect to it.
@@ -216,7 +216,7 @@ class Admission:
             return
         self._terms[peer] = reply.term
         self._empty.pop(peer, None)
-        self._replies[peer] = _Reply(reply.status, reply.founders, self.identities.of(peer).cluster_id)
+        self._replies[peer] = _ClusterReply(reply.status, reply.founders, self.identities.of(peer).cluster_id)
         self.rejoined |= reply.status == "lost" and self._wants_state(peer)
         self._join_if_complete()
 
@@ -225,7 +225,7 @@ class Admission:
         if self.done or message.journal_id != self.core.journal.journal_id:
             return
         if self._is_restored:
-            self._replies[peer] = _Reply("added", message.founders, b"")
+            self._replies[peer] = _ClusterReply("added", message.founders, b"")
         else:
             log.info("joined the cluster")
             self._admit(message.founders)
@@ -316,16 +316,16 @@ class Admission:
         replies = [reply for reply in self._replies.values() if reply.cluster_id == cluster_id]
         if not self._has_state or not replies:
             return
-        founders, seat = dict(replies[0].founders), core.members.find(core.node_id)
+        founders, member = dict(replies[0].founders), core.configuration.find(core.node_id)
         if not cluster_id:
             if not all(peer in self._terms for peer in core.peers()):
                 return
             core.elections.adopt_term(max(self._terms.values()), core.node_id)
-            if seat is not None and seat.journal_id:
-                founders.pop(seat.node_id, None)  # it was added after the bootstrap
+            if member is not None and member.journal_id:
+                founders.pop(member.node_id, None)  # it was added after the bootstrap
             else:
                 founders[core.node_id] = core.journal.journal_id
-        elif seat is None or seat.journal_id != core.journal.journal_id:
+        elif member is None or member.journal_id != core.journal.journal_id:
             # The member was removed or replaced while its snapshot was on the way.
             self._has_state, self.rejoin_from = False, None
             return

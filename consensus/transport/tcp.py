@@ -15,29 +15,29 @@ import secrets
 import socket
 from collections.abc import Callable, Mapping, Sequence
 
-from artemis.consensus import messages, world
+from artemis.consensus import environment, messages
 from artemis.consensus.credentials import LEGACY, Credentials
-from artemis.consensus.links.acceptor import Acceptor
-from artemis.consensus.links.handshake import (
+from artemis.consensus.members import PeerSet
+from artemis.consensus.tls.connection import TlsConnection
+from artemis.consensus.transport.acceptor import Acceptor
+from artemis.consensus.transport.handshake import (
     HELLO_BYTES_MAX,
     NONCE_BYTES,
     PROCESS_BYTES,
     PROCESS_MARK,
     DialerHandshake,
     HandshakeRefused,
-    Identity,
-    Reason,
-    Running,
+    LocalIdentity,
+    PeerProcess,
+    RefusalReason,
 )
-from artemis.consensus.links.inbound import InboundLinks
-from artemis.consensus.links.outbound import PeerLink
-from artemis.consensus.links.settings import LinkContext, LinkCounters, LinkSettings, PacedLog
-from artemis.consensus.links.tls import LinkTls
-from artemis.consensus.members import Roster
-from artemis.consensus.tls.connection import TlsConnection
+from artemis.consensus.transport.inbound import InboundConnections
+from artemis.consensus.transport.outbound import PeerDialer
+from artemis.consensus.transport.settings import ConnectionContext, RateLimitedLog, TransportCounters, TransportSettings
+from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("artemis.consensus.links.tcp")
 
 
 SECOND_PROCESS_SECONDS = 10.0
@@ -52,8 +52,8 @@ def fresh_nonce() -> bytes:
     return _PROCESS + secrets.token_bytes(NONCE_BYTES - PROCESS_BYTES)
 
 
-class TcpLinks:
-    """``world.Links`` on asyncio. All calls and callbacks use the loop's thread.
+class TcpTransport:
+    """``environment.PeerTransport`` on asyncio. All calls and callbacks use the loop's thread.
 
     ``members``: (host, port) of every member, including this one. ``server_socket``: bound, but not listening yet; None
     only in a cluster of one. ``secret``: at least ``handshake.SECRET_BYTES_MIN`` bytes, the same on all nodes; None
@@ -71,49 +71,49 @@ class TcpLinks:
         members: Mapping[str, tuple[str, int]],
         secret: bytes | None,
         server_socket: socket.socket | None,
-        rng: world.Random,
+        rng: environment.Random,
         nonce: Callable[[], bytes] = fresh_nonce,
-        settings: LinkSettings | None = None,
+        settings: TransportSettings | None = None,
         tls: LinkTls | None = None,
     ) -> None:
-        self.settings = settings or LinkSettings()
-        self.counters = LinkCounters()
-        self._identity = Identity(node_id=node_id, cluster=cluster, members=members, secret=secret)
-        self._addresses = {peer: _checked(peer, address) for peer, address in members.items() if peer != node_id}
+        self.settings = settings or TransportSettings()
+        self.counters = TransportCounters()
+        self._identity = LocalIdentity(node_id=node_id, cluster=cluster, members=members, secret=secret)
+        self._addresses = {peer: _validated(peer, address) for peer, address in members.items() if peer != node_id}
         if server_socket is None and self._addresses:
             raise InvalidInput("server_socket", "is required when there are other members")
         self._server_socket = server_socket
         self._tls = tls
         self._rng = rng
         self._nonce = nonce
-        self._links: dict[str, PeerLink] = {}
-        self._context: LinkContext | None = None
-        self._inbound: InboundLinks | None = None
+        self._dialers: dict[str, PeerDialer] = {}
+        self._context: ConnectionContext | None = None
+        self._inbound: InboundConnections | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._acceptor: Acceptor | None = None
         self._sweeper: asyncio.TimerHandle | None = None
         self._closed = False
 
-    def use(self, secrets: Sequence[bytes]) -> None:
+    def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Dial with the first secret, and accept all. Open links begin anew, as those settings say now."""
-        self._identity.use(secrets)
-        for link in self._links.values():
-            if link.connection is not None:
-                link.connection.abort("closed", "the settings of links have changed")
-        for connection in () if self._inbound is None else tuple(self._inbound.of_peer.values()):
+        self._identity.set_secrets(secrets)
+        for dialer in self._dialers.values():
+            if dialer.connection is not None:
+                dialer.connection.abort("closed", "the settings of links have changed")
+        for connection in () if self._inbound is None else tuple(self._inbound.by_peer.values()):
             connection.close()
 
     async def refuse_second_process(self) -> None:
         """Raise ``InvalidInput`` if a peer is connected to another process with this node's id."""
         loop = asyncio.get_running_loop()
-        log, deadline = PacedLog(_log, loop.time), loop.time() + SECOND_PROCESS_SECONDS
-        while Reason.SECOND_PROCESS in await asyncio.gather(*map(self._refusal, self._addresses)):
+        log, deadline = RateLimitedLog(_log, loop.time), loop.time() + SECOND_PROCESS_SECONDS
+        while RefusalReason.SECOND_PROCESS in await asyncio.gather(*map(self._refusal, self._addresses)):
             if loop.time() >= deadline:
                 raise InvalidInput("node_id", "another process runs with this id; the other members log its address")
             log.warn(("", "second_process"), "another process runs with this node's id; waiting for its end")
             await asyncio.sleep(self.settings.redial_max_s)
 
-    async def _refusal(self, peer: str) -> Reason | None:
+    async def _refusal(self, peer: str) -> RefusalReason | None:
         """Why ``peer`` refuses this node, if it answers at once."""
         handshake = DialerHandshake(self._identity, peer, self._nonce())
         reader = asyncio.StreamReader()
@@ -135,66 +135,66 @@ class TcpLinks:
             return None
         return None
 
-    # world.Links
+    # world.PeerTransport
 
-    def start(self, events: world.LinkEvents) -> None:
+    def start(self, events: environment.TransportEvents) -> None:
         """Connect to the other members. Needs a running loop. No callback comes before this call returns."""
         if self._inbound is not None or self._closed:
             raise RuntimeError("links start once")
         self._loop = loop = asyncio.get_running_loop()
-        self._context = context = LinkContext(
+        self._context = context = ConnectionContext(
             identity=self._identity,
             nonce=self._nonce,
             settings=self.settings,
             counters=self.counters,
             events=events,
-            log=PacedLog(_log, loop.time),
+            log=RateLimitedLog(_log, loop.time),
             loop=loop,
             tls=self._tls,
         )
-        self._inbound = InboundLinks(context, self._hint, self._running)
+        self._inbound = InboundConnections(context, self._redial_now, self._running)
         for peer, address in self._addresses.items():
             self._connect(context, peer, address)
         self._sweeper = loop.call_later(self.settings.sweep_s, self._sweep)
 
-    def follow(self, roster: Roster) -> None:
-        """See ``world.Links``. An address that cannot be used gets no link: the log must not stop this node."""
-        self._identity.follow(roster)
+    def set_peers(self, peer_set: PeerSet) -> None:
+        """An address that cannot be used gets no connection: the log must not stop this node."""
+        self._identity.set_peers(peer_set)
         before = self._addresses
-        self._addresses = {peer: address for peer, address in roster.peers.items() if _fault(address) is None}
+        self._addresses = {peer: address for peer, address in peer_set.peers.items() if _address_error(address) is None}
         if self._context is None or self._inbound is None or self._closed:
             return
         for peer, address in before.items():
             if self._addresses.get(peer) != address:
                 self._tasks.pop(peer).cancel()
-                self._links.pop(peer).close()
+                self._dialers.pop(peer).close()
         for peer, address in self._addresses.items():
-            if peer not in self._links:
+            if peer not in self._dialers:
                 self._connect(self._context, peer, address)
 
     def listener(self, peer: str) -> Credentials:
-        """See ``world.Links``."""
-        link = self._links.get(peer)
-        return LEGACY if link is None or link.connection is None else link.connection.credentials
+        """See ``environment.PeerTransport``."""
+        dialer = self._dialers.get(peer)
+        return LEGACY if dialer is None or dialer.connection is None else dialer.connection.credentials
 
     def disconnect(self, peer: str) -> None:
-        """See ``world.Links``."""
-        link = self._links.get(peer)
-        if link is not None and link.connection is not None:
-            link.connection.abort("closed", f"{peer} is not a member of this cluster")
+        """See ``environment.PeerTransport``."""
+        dialer = self._dialers.get(peer)
+        if dialer is not None and dialer.connection is not None:
+            dialer.connection.abort("closed", f"{peer} is not a member of this cluster")
         if self._inbound is not None:
             self._inbound.drop(peer)
 
-    def _connect(self, context: LinkContext, peer: str, address: tuple[str, int]) -> None:
-        self._links[peer] = link = PeerLink(context, peer, address, self._rng)
-        self._tasks[peer] = self._loop.create_task(link.keep_dialed(), name=f"link to {peer}")
+    def _connect(self, context: ConnectionContext, peer: str, address: tuple[str, int]) -> None:
+        self._dialers[peer] = dialer = PeerDialer(context, peer, address, self._rng)
+        self._tasks[peer] = self._loop.create_task(dialer.run(), name=f"link to {peer}")
 
-    def _hint(self, peer: str) -> None:
-        if peer in self._links:
-            self._links[peer].hint()
+    def _redial_now(self, peer: str) -> None:
+        if peer in self._dialers:
+            self._dialers[peer].redial_now()
 
-    def _running(self, peer: str) -> Running | None:
-        return self._links[peer].running if peer in self._links else None
+    def _running(self, peer: str) -> PeerProcess | None:
+        return self._dialers[peer].running if peer in self._dialers else None
 
     async def start_server(self) -> None:
         """Accept connections. Call it after ``start``."""
@@ -209,8 +209,8 @@ class TcpLinks:
 
     def send(self, peer: str, message: messages.Message) -> None:
         """Queue a message, or drop it if the link is down."""
-        link = self._links.get(peer)
-        connection = None if link is None else link.connection
+        dialer = self._dialers.get(peer)
+        connection = None if dialer is None else dialer.connection
         if connection is None or not connection.up:
             self.counters.messages_dropped += 1
             return
@@ -218,8 +218,8 @@ class TcpLinks:
 
     def connected(self, peer: str) -> bool:
         """True if the link to ``peer`` is up."""
-        link = self._links.get(peer)
-        return link is not None and link.connection is not None and link.connection.up
+        dialer = self._dialers.get(peer)
+        return dialer is not None and dialer.connection is not None and dialer.connection.up
 
     def close(self) -> None:
         """Close all connections. No callback follows."""
@@ -234,8 +234,8 @@ class TcpLinks:
             self._server_socket.close()
         for task in self._tasks.values():
             task.cancel()
-        for link in self._links.values():
-            link.close()
+        for dialer in self._dialers.values():
+            dialer.close()
         if self._inbound is not None:
             self._inbound.close()
 
@@ -251,21 +251,21 @@ class TcpLinks:
     def _sweep(self) -> None:
         now = self._loop.time()
         self._sweeper = self._loop.call_later(self.settings.sweep_s, self._sweep)
-        for link in self._links.values():
-            if link.connection is not None:
-                link.connection.sweep(now)
+        for dialer in self._dialers.values():
+            if dialer.connection is not None:
+                dialer.connection.sweep(now)
         if self._inbound is not None:
             self._inbound.sweep(now)
 
 
-def _checked(peer: str, address: tuple[str, int]) -> tuple[str, int]:
-    fault = _fault(address)
-    if fault is not None:
-        raise InvalidInput("members", f"{peer}={address[0]}:{address[1]}: {fault}")
+def _validated(peer: str, address: tuple[str, int]) -> tuple[str, int]:
+    error = _address_error(address)
+    if error is not None:
+        raise InvalidInput("members", f"{peer}={address[0]}:{address[1]}: {error}")
     return address
 
 
-def _fault(address: tuple[str, int]) -> str | None:
+def _address_error(address: tuple[str, int]) -> str | None:
     """Why nobody can connect to this address, or None."""
     host, port = address
     if not host or not 1 <= port <= 65535:
