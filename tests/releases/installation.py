@@ -33,7 +33,8 @@ class Installation:
     """The programs in ``bin``, run with the extra variables in ``environment``."""
 
     bin: Path = Path(sys.executable).parent
-    environment: dict = field(default_factory=dict)
+    environment: dict = field(default_factory=lambda: {"PYTHONPATH": ""})
+    """An inherited ``PYTHONPATH`` could make a release run the current code."""
 
     def run(self, program, *arguments, cwd=None, **environment):
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}

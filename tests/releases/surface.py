@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.releases import reads
 from tests.releases.installation import Installation
 from tests.releases.writes import Writer, instance
+from tools.local_cluster import free_ports
 
 FILTER = """\
 def hide(service_id, instances):
@@ -107,7 +108,9 @@ def observe_writes(installation, directory, ports):
     path = ":".join(filter(None, (installation.environment.get("PYTHONPATH"), str(package.parent))))
     filtering = Installation(installation.bin, {"PYTHONPATH": path})
     filtering.declared = installation.declared
-    with filtering.node(directory, ports) as node:
+    has_dns = "flag artemis-node --dns-listen" in installation.declared
+    flags = [f"--dns-listen=127.0.0.1:{free_ports(1)[0]}"] if has_dns else []
+    with filtering.node(directory, ports, *flags) as node:
         writer = Writer(node)
         writer.register(instance("filtered", "shown"), instance("filtered", "hidden", metadata={"draining": "yes"}))
         facts = {"entry point artemis.discovery_filters"} if writer.listed("filtered") == {"shown"} else set()

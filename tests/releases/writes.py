@@ -265,7 +265,7 @@ class Writer:
 
     def mass_expiry(self):
         """Let so many renewed leases lapse at once that protection holds them."""
-        fleet = [instance("silent", str(n), lease_ttl_ms=3000) for n in range(60)]
+        fleet = [instance("silent", str(n), lease_ttl_ms=5000) for n in range(60)]
         self.register(*fleet)
         self.by_key("heartbeat", fleet)
 
