@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from starlette.exceptions import HTTPException
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.http import json_bounds as bounds
 from artemis.api.http.json_bounds import VALUES_BESIDE_ITEMS, VALUES_PER_ITEM, bounded
-from artemis.api.protocols.artemis.dialects import bounds
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
