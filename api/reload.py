@@ -17,10 +17,13 @@ from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
 from artemis.api.service.audit import AuditLog
-from artemis.commands import ClusterSetting, SetProtection, SetQuota, SetRetention
+from artemis.catalog.commands import SetQuota
+from artemis.commands import ClusterSetting
 from artemis.consensus.node import Node
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.tls import LinkTls
+from artemis.leases.part import SetProtection
+from artemis.management.edits import SetRetention
 from artemis.model import Member
 
 logger = logging.getLogger(__name__)

@@ -1,67 +1,135 @@
-"""The most recent changes, for readers that ask for the changes after a revision.
+"""Change events, and the ring of the most recent ones from which watches and deltas are served.
 
-Revisions have no gaps, so the position of a revision in the ring is a subtraction. The bounds of the ring are part of
-the replicated state: all nodes must keep the same changes.
+Every event has its own revision and revisions have no gaps, so the position of a revision in the ring is a subtraction.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
+from typing import ClassVar, Literal, NamedTuple
 
-from artemis.model import Change, Compacted
+import msgspec
+
+from artemis.errors import DataDamaged
+from artemis.model import Cause, ChangeType, Instance, InstanceKey, decode_instance, encode_instance
+from artemis.part import Part, Section, SnapshotReader, State
 
 CHANGE_OVERHEAD_BYTES = 64
 """Size that each change counts in addition to its encoded instance."""
 
+InstanceChangeType = Literal["new", "change", "delete"]
+
+
+class InstanceChange(msgspec.Struct, frozen=True, gc=False):
+    """An instance appeared in lookups, changed, or disappeared from them."""
+
+    revision: int
+    type: InstanceChangeType
+    key: InstanceKey
+    encoded: bytes
+    """The instance, as in ``Record.encoded``."""
+    clock_ms: int
+    """Lease time of the log entry."""
+    because: Cause | None = None
+    """None for an ordinary registration, and for every change before log format 4."""
+    address: str | None = None
+    """IP address of the client that made the change."""
+    hidden: bool = False
+    """The instance is hidden before and after this change, so lookups and watches do not see the change."""
+    at_ms: int = 0
+    """Wall clock of the log entry, in milliseconds since 1970. 0 before log format 4."""
+
+    @property
+    def service_id(self) -> str:
+        """Canonical id of the instance's service."""
+        return self.key.service_id
+
+    @property
+    def instance(self) -> Instance:
+        """The instance, decoded on each access in about 1 µs."""
+        return decode_instance(self.encoded)
+
+
+class RoutesChange(msgspec.Struct, frozen=True, gc=False):
+    """The routes or logical instances of a service changed. Fields are as in ``InstanceChange``."""
+
+    type: ClassVar[Literal["reload"]] = "reload"
+    because: ClassVar[None] = None
+    hidden: ClassVar[bool] = False
+
+    revision: int
+    service_id: str
+    clock_ms: int
+    address: str | None = None
+    at_ms: int = 0
+
+
+Change = InstanceChange | RoutesChange
+
+
+class Compacted(NamedTuple):
+    """The result of asking for changes that are no longer retained."""
+
+    oldest: int
+    """The smallest revision whose later changes are all retained."""
+
+
+def reload_of(service_id: str) -> Instance:
+    """The placeholder that stands for a whole service in a ``reload`` message of the Java and Rust servers."""
+    return Instance(service_id=service_id, instance_id="reload", ip="0.0.0.0", url="http://serviceId/reload")
+
+
+def wire_instance(change: Change) -> Instance:
+    """The instance of a change, or the placeholder, for formats in which every change must have an instance."""
+    return change.instance if isinstance(change, InstanceChange) else reload_of(change.service_id)
+
+
+def encoded_wire_instance(change: Change) -> bytes:
+    """``wire_instance`` as msgpack. Snapshots store it, and its size counts towards the bound of the ring."""
+    return change.encoded if isinstance(change, InstanceChange) else encode_instance(reload_of(change.service_id))
+
 
 class ChangeRing:
-    """Changes in order of revision, bounded in number and bytes. Drops the oldest first."""
+    """Changes in order of revision, bounded in number and bytes. The oldest are dropped first."""
 
-    __slots__ = ("_bytes", "_bytes_max", "_changes", "_count_max", "_oldest", "hidden")
+    __slots__ = ("_bytes_max", "_changes", "_count_max", "_sizes", "hidden_count", "oldest", "size_bytes")
 
     def __init__(self, count_max: int, bytes_max: int, oldest: int = 0, changes: Iterable[Change] = ()) -> None:
-        """``changes`` follow revision ``oldest`` without a gap."""
+        """``changes`` must follow revision ``oldest`` without a gap."""
         self._count_max = count_max
         self._bytes_max = bytes_max
-        self._oldest = oldest
         self._changes: deque[Change] = deque()
-        self._bytes = 0
-        self.hidden = 0
-        """Number of changes of instances that are out of traffic. Read only."""
+        self._sizes: deque[int] = deque()
+        self.oldest = oldest
+        """The smallest revision whose later changes are all retained."""
+        self.size_bytes = 0
+        self.hidden_count = 0
         for change in changes:
             self.append(change)
 
     def __len__(self) -> int:
         return len(self._changes)
 
-    @property
-    def oldest(self) -> int:
-        """The smallest revision whose later changes are all kept."""
-        return self._oldest
-
-    @property
-    def size_bytes(self) -> int:
-        """Size of all changes, as it counts towards the bound."""
-        return self._bytes
-
     def append(self, change: Change) -> None:
-        """Add the change that follows the newest one."""
+        """Add the change with the next revision."""
+        size = len(encoded_wire_instance(change)) + CHANGE_OVERHEAD_BYTES
         self._changes.append(change)
-        self._bytes += len(change.encoded) + CHANGE_OVERHEAD_BYTES
-        self.hidden += change.hidden
-        while self._bytes > self._bytes_max or len(self._changes) > self._count_max:
+        self._sizes.append(size)
+        self.size_bytes += size
+        self.hidden_count += change.hidden
+        while self.size_bytes > self._bytes_max or len(self._changes) > self._count_max:
             dropped = self._changes.popleft()
-            self._bytes -= len(dropped.encoded) + CHANGE_OVERHEAD_BYTES
-            self._oldest = dropped.revision
-            self.hidden -= dropped.hidden
+            self.size_bytes -= self._sizes.popleft()
+            self.oldest = dropped.revision
+            self.hidden_count -= dropped.hidden
 
     def since(self, revision: int) -> Sequence[Change] | Compacted:
-        """Changes with a greater revision, in order. None if ``revision`` is the newest or not reached yet."""
-        if revision < self._oldest:
-            return Compacted(self._oldest)
-        skip = revision - self._oldest
+        """The changes after ``revision``, in order. Empty if ``revision`` is the newest or has not been reached."""
+        if revision < self.oldest:
+            return Compacted(self.oldest)
+        skip = revision - self.oldest
         wanted = len(self._changes) - skip
         if wanted <= 0:
             return ()
@@ -73,5 +141,85 @@ class ChangeRing:
         return list(islice(self._changes, skip, None))
 
     def copy(self) -> list[Change]:
-        """A copy of all changes, the oldest first."""
+        """All retained changes, the oldest first."""
         return list(self._changes)
+
+
+class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A change in a snapshot. The fields after ``clock_ms`` exist since format 4."""
+
+    revision: int
+    type: ChangeType
+    instance: msgspec.Raw
+    clock_ms: int
+    because: Cause | None = None
+    address: str | None = None
+    hidden: bool = False
+    at_ms: int = 0
+
+
+class ChangeHistory(Part):
+    """The part that assigns revisions and retains the most recent changes."""
+
+    name = "changes"
+
+    def __init__(self, state: State) -> None:
+        self.clear(state)
+
+    def clear(self, state: State) -> None:
+        """Drop all changes, so that every revision before the current one is compacted."""
+        self.ring = ChangeRing(state.limits.changes_max, state.limits.change_bytes_max, state.revision)
+
+    def instance_changed(
+        self,
+        kind: InstanceChangeType,
+        key: InstanceKey,
+        encoded: bytes,
+        cause: Cause | None,
+        hidden: bool,
+        state: State,
+    ) -> int:
+        """Publish an ``InstanceChange`` and return its revision."""
+        revision = state.revision = state.revision + 1
+        because = cause if state.log_format >= 4 else None
+        self.ring.append(
+            InstanceChange(revision, kind, key, encoded, state.clock_ms, because, state.address, hidden, state.at_ms)
+        )
+        return revision
+
+    def routes_changed(self, service_id: str, state: State) -> int:
+        """Publish a ``RoutesChange`` and return its revision."""
+        state.revision += 1
+        self.ring.append(RoutesChange(state.revision, service_id, state.clock_ms, state.address, state.at_ms))
+        return state.revision
+
+    def freeze(self, state: State) -> Section:
+        header = {"changes_oldest": self.ring.oldest, "change_count": len(self.ring)}
+        return Section(_rows(deque(self.ring.copy()), state.log_format), header)
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        oldest, count = reader.header("changes_oldest", int), reader.header("change_count", int)
+        if oldest + count != state.revision:
+            raise DataDamaged("snapshot: its changes do not end at its revision")
+        changes = (_change_of(reader.row(_Row)) for _ in range(count))
+        self.ring = ChangeRing(state.limits.changes_max, state.limits.change_bytes_max, oldest, changes)
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        self.clear(state)
+
+
+def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
+    while changes:
+        change = changes.popleft()
+        row = change.revision, change.type, msgspec.Raw(encoded_wire_instance(change)), change.clock_ms
+        yield (*row, change.because, change.address, change.hidden, change.at_ms) if log_format >= 4 else row
+
+
+def _change_of(row: _Row) -> Change:
+    encoded = bytes(row.instance)
+    key = decode_instance(encoded).key
+    if row.type == "reload":
+        return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms)
+    return InstanceChange(
+        row.revision, row.type, key, encoded, row.clock_ms, row.because, row.address, row.hidden, row.at_ms
+    )

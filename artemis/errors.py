@@ -4,7 +4,7 @@
 
     ArtemisError                 abstract; carries ``definite``
     ├── InvalidInput             the caller's data breaks a rule (definite)
-    ├── Unavailable              no leader, no majority, not ready, overload, timeout (definite or not)
+    ├── Unavailable              no leader, no quorum, not ready, overload, timeout (definite or not)
     ├── RequestIdReused          the request id belongs to another request (definite)
     └── DataDamaged              stored or received bytes are corrupt (definite)
 
@@ -29,11 +29,11 @@ class ArtemisError(Exception):
         return str(self)
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Errors travel from a process pool to its owner. Their constructors take other arguments than the message."""
-        return _again, (type(self), self.args), vars(self)
+        """Support pickling, for process pools. The default fails because constructors take more than the message."""
+        return _unpickle, (type(self), self.args), vars(self)
 
 
-def _again(kind: type[ArtemisError], arguments: tuple[object, ...]) -> ArtemisError:
+def _unpickle(kind: type[ArtemisError], arguments: tuple[object, ...]) -> ArtemisError:
     error = kind.__new__(kind)
     error.args = arguments
     return error

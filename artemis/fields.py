@@ -1,4 +1,4 @@
-"""The fields of the data classes for applications: as a dictionary, and for pydantic, which FastAPI uses."""
+"""Conversion of public structs to dictionaries, and their schema for pydantic, which FastAPI uses."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ class SchemaHandler(Protocol):
 
 
 class Fields(msgspec.Struct, frozen=True, gc=False):
-    """Base of structs that applications put into their own answers."""
+    """Base of structs that applications put into their own responses."""
 
     def to_dict(self) -> dict[str, object]:
         """All fields by name, ready for ``json.dumps``."""
         return msgspec.structs.asdict(self)
 
     def __iter__(self) -> Iterator[tuple[str, object]]:
-        """Pairs for ``dict(instance)``, which is how FastAPI encodes an answer without a declared type."""
+        """Pairs for ``dict(instance)``, which is how FastAPI encodes a response without a declared type."""
         return iter(self.to_dict().items())
 
     @classmethod

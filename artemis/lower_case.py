@@ -4,7 +4,7 @@
 whether two identifiers are equal. This table is that of Unicode 14.0 and never changes: letters that later versions add
 have no lower case here.
 
-One letter at a time, so a capital sigma always becomes σ, also at the end of a word.
+Letters are mapped one at a time, so a capital sigma always becomes σ, also at the end of a word.
 
 ``str.lower`` is ten times faster than a table, and a request may have two megabytes of identifiers. So it does the work
 wherever it agrees with the table.
@@ -55,7 +55,7 @@ _TABLE = _table()
 
 
 CASED_LETTERS_END = 0x20000
-"""Above are Chinese characters and others without case."""
+"""No code point from here on has case."""
 
 
 @cache

@@ -10,7 +10,7 @@ loop.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import msgspec
 
@@ -21,11 +21,11 @@ from artemis.lower_case import lower_case
 _encoder = msgspec.msgpack.Encoder()
 
 ChangeType = Literal["new", "change", "delete", "reload"]
-"""``reload``: the routes of a service changed. Its instance stands for the whole service."""
+"""The type of a change as clients see it. ``reload``: the routes of a service changed."""
 
 Cause = Literal["expired", "unregistered", "replaced", "pulled-out", "brought-back"]
-"""Why an instance went, came or changed, where the type of the change does not say it. ``replaced``: it is at another
-address since, so it is probably another process."""
+"""Why an instance disappeared, appeared or changed, where the type of the change does not tell. ``replaced``: it was
+registered again at another address, so probably by another process."""
 
 
 class InstanceKey(Fields, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -69,12 +69,12 @@ class Instance(
         return msgspec.structs.replace(self, **changes)
 
     def __hash__(self) -> int:
-        """For sets of clients. Metadata has no hash, and equal instances have equal keys."""
+        """Hash only the key, because the metadata is not hashable. Applications keep instances in sets."""
         return key_of(self).__hash__()
 
 
 class Member(Fields, frozen=True, kw_only=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """Address and place of a cluster member, as it announced them in the log."""
+    """URL, region and zone of a cluster member, as it announced them in the log."""
 
     node_id: str
     url: str
@@ -93,7 +93,7 @@ class Record(msgspec.Struct, gc=False):
     place: InstanceKey
     """Region and service, without an instance id. Records share it."""
     instance_id: str
-    """In lower case."""
+    """Canonical instance id."""
     lease_id: int
     """Also the lease epoch. Every registration gets a new one, so a renewal of an older registration fails."""
     revision: int
@@ -102,53 +102,22 @@ class Record(msgspec.Struct, gc=False):
     granted_ms: int
     """Time of the registration. Only for display."""
     deadline_ms: int
-    """Time at which the lease ends unless renewed."""
+    """Time at which the lease expires unless renewed."""
+
+    @property
+    def service_id(self) -> str:
+        """Canonical id of the instance's service."""
+        return self.place.service_id
 
     @property
     def key(self) -> InstanceKey:
-        """Identity of the instance, made anew each time."""
+        """Identity of the instance, created on each access."""
         return InstanceKey(self.place.region_id, self.place.service_id, self.instance_id)
 
     @property
     def instance(self) -> Instance:
-        """The instance, decoded each time: about 1 µs."""
+        """The instance, decoded on each access in about 1 µs."""
         return decode_instance(self.encoded)
-
-
-class Change(msgspec.Struct, frozen=True, gc=False):
-    """One change of the registry. Revisions count up by one over the whole cluster."""
-
-    revision: int
-    type: ChangeType
-    key: InstanceKey
-    encoded: bytes
-    """The instance, as in ``Record``."""
-    clock_ms: int
-    """Lease time of its log entry, in milliseconds."""
-    because: Cause | None = None
-    address: str | None = None
-    """IP address of the client that asked for it."""
-    hidden: bool = False
-    """The instance is out of traffic before and after this change, so look-ups and watches do not see it."""
-    at_ms: int = 0
-    """Wall clock of its log entry, in milliseconds since 1970. 0 before log format 4."""
-
-    @property
-    def instance(self) -> Instance:
-        """The instance, decoded each time: about 1 µs."""
-        return decode_instance(self.encoded)
-
-
-class Compacted(NamedTuple):
-    """The answer to "changes since r" when changes after r are no longer kept."""
-
-    oldest: int
-    """The smallest revision whose later changes are all kept."""
-
-
-def reload_of(service_id: str) -> Instance:
-    """The instance of a ``reload``, as the earlier servers wrote it. Clients read only its service id."""
-    return Instance(service_id=service_id, instance_id="reload", ip="0.0.0.0", url="http://serviceId/reload")
 
 
 def is_available(instance: Instance, *, pulled_out: bool = False, silent: bool = False) -> bool:
@@ -175,12 +144,12 @@ _decoder = msgspec.msgpack.Decoder(Instance)
 
 def encode_instance(instance: Instance) -> bytes:
     """The instance as msgpack. The bytes are the same on every node, so sizes and checksums can depend on them."""
-    # Copied, because memory next to what the encoder returns stays unused: 250 bytes for each record.
+    # The encoder over-allocates its result. Copying it saves 250 bytes for each record.
     return bytes(memoryview(_encoder.encode(instance)))
 
 
 def decode_instance(encoded: bytes) -> Instance:
-    """Raises ``msgspec.DecodeError`` and ``ValueError``."""
+    """Decode what ``encode_instance`` made. Raises ``msgspec.DecodeError`` or ``ValueError``."""
     return _decoder.decode(encoded)
 
 
@@ -195,8 +164,8 @@ def check_encoding() -> None:
 
 
 def key_of(instance: Instance) -> InstanceKey:
-    """The key of an instance."""
-    return identity(instance.region_id, instance.service_id, instance.instance_id)
+    """The identity of an instance, in canonical form."""
+    return InstanceKey(canonical(instance.region_id), canonical(instance.service_id), canonical(instance.instance_id))
 
 
 def identity(region_id: str | None, service_id: str | None, instance_id: str | None) -> InstanceKey:

@@ -21,7 +21,7 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 class Registered(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
     """Outcome of ``Register``: the cluster revision after it, and a lease id and ``created`` flag for each instance.
 
-    Both are in the order of the command. They are 0 and False for an instance in ``refused``.
+    Ids and flags are in the order of the command. They are 0 and False for an instance in ``refused``.
     """
 
     revision: int
@@ -72,7 +72,7 @@ RefusalReason = Literal["expired", "request-id-reused", "superseded", "quota", "
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
     """Outcome of a proposal that was not executed and never will be.
 
-    ``expired``: the timeout of the request passed before the proposal was in the log. ``request-id-reused``: the id
+    ``expired``: the deadline of the request passed before the proposal was in the log. ``request-id-reused``: the id
     belongs to another request. ``superseded``: the node that accepted the proposal has restarted since.
     ``quota``: the registry would exceed its quota, or the management plane its maximum size. ``instance-size``: an
     instance exceeds the quota of one instance.

@@ -1,37 +1,47 @@
-"""Memory of applied proposals, so that each is applied once and a retried request gets its first answer."""
+"""Deduplication: each proposal is applied once, and a retried request gets the outcome of its first attempt."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
 
-from artemis.commands import RequestId
+from artemis.errors import DataDamaged
 from artemis.outcomes import Outcome, Refused, Registered, Renewed, Unregistered
+from artemis.part import Part, Section, SnapshotReader, State
 
-PARTS_MAX = 1_000_000
-"""Limit for the parts of all remembered outcomes: about 50 MB. Since log format 3. All nodes must forget the same."""
+WEIGHT_MAX = 1_000_000
+"""Limit for the total ``weight`` of cached outcomes, about 50 MB. Part of the log format since 3."""
+
+
+class RequestId(NamedTuple):
+    """The idempotency key that a client gave a write, by which any node recognizes a retry."""
+
+    id: str
+    fingerprint: bytes
+    """An 8-byte hash of the request, to detect an id that is reused for another request."""
 
 
 class Session(NamedTuple):
-    """The newest applied proposal of one node. Older ones that are missing will never be applied."""
+    """The newest applied proposal of one node. Older proposals that are still missing will never be applied."""
 
     incarnation: int
     seq: int
 
 
-class Remembered(msgspec.Struct, frozen=True, gc=False):
-    """The outcome of a request, and the lease time of its log entry in milliseconds."""
+class CachedOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The outcome of a request, with the lease time of its log entry."""
 
+    id: str
     fingerprint: bytes
     clock_ms: int
     outcome: Outcome
 
 
-def parts_of(outcome: Outcome) -> int:
-    """The size of an outcome, in units of some 50 bytes: one for each instance, and three for each refused one."""
+def weight(outcome: Outcome) -> int:
+    """The size of an outcome in units of about 50 bytes: one per instance, and three per conflict."""
     match outcome:
         case Registered():
             return 1 + len(outcome.lease_ids) + 3 * len(outcome.refused)
@@ -43,54 +53,70 @@ def parts_of(outcome: Outcome) -> int:
             return 1
 
 
-class RequestWindow:
-    """Outcomes by request id, kept for ``window_ms`` of lease time. Above ``count_max`` the oldest is dropped."""
+class Sessions(Part):
+    """The part that holds a session per node, and the outcomes of recent requests within ``StateLimits``."""
 
-    __slots__ = ("_by_id", "_count_max", "_oldest_first", "_parts", "_window_ms")
+    name = "sessions"
 
-    def __init__(self, count_max: int, window_ms: int, remembered: Iterable[tuple[str, Remembered]] = ()) -> None:
-        """``remembered``: outcomes to begin with, the oldest first."""
-        self._count_max = count_max
-        self._window_ms = window_ms
-        self._by_id: dict[str, Remembered] = dict(remembered)
-        # A dict keeps the order too, but finding its first key after many deletions is slow.
-        self._oldest_first: deque[str] = deque(self._by_id)
-        self._parts = sum(parts_of(each.outcome) for each in self._by_id.values())
-
-    def __len__(self) -> int:
-        return len(self._by_id)
+    def __init__(self, state: State) -> None:
+        self.by_origin: dict[str, Session] = {}
+        self._limits = state.limits
+        self._by_id: dict[str, CachedOutcome] = {}
+        # A dict is ordered too, but finding its first key after many deletions is slow.
+        self._oldest_first: deque[CachedOutcome] = deque()
+        self._weight = 0
 
     def outcome_of(self, request: RequestId, revision: int) -> Outcome | None:
-        """The outcome of this request, or None if it is not known.
-
-        ``Refused("request-id-reused")`` at ``revision`` if the id belongs to a request with another fingerprint.
-        """
-        remembered = self._by_id.get(request.id)
-        if remembered is None:
+        """The cached outcome of a request, or None. A refusal at ``revision`` if another request has its id."""
+        cached = self._by_id.get(request.id)
+        if cached is None:
             return None
-        if remembered.fingerprint != request.fingerprint:
+        if cached.fingerprint != request.fingerprint:
             return Refused(revision, "request-id-reused")
-        return remembered.outcome
+        return cached.outcome
 
-    def remember(self, request: RequestId, clock_ms: int, outcome: Outcome, parts_max: int | None = None) -> None:
-        """Add the outcome of a new request id. Above ``parts_max`` the oldest ones are dropped."""
-        self._by_id[request.id] = Remembered(request.fingerprint, clock_ms, outcome)
-        self._oldest_first.append(request.id)
-        self._parts += parts_of(outcome)
-        if len(self._oldest_first) > self._count_max:
-            self._forget_oldest()
-        while parts_max is not None and self._parts > parts_max:
-            self._forget_oldest()
+    def remember(self, request: RequestId, outcome: Outcome, state: State) -> None:
+        """Cache the outcome of a request with a new id."""
+        self._add(CachedOutcome(request.id, request.fingerprint, state.clock_ms, outcome))
+        if len(self._oldest_first) > self._limits.requests_max:
+            self._drop_oldest()
+        while self._weight > WEIGHT_MAX and state.log_format >= 3:
+            self._drop_oldest()
 
-    def forget_before(self, clock_ms: int) -> None:
-        """Drop outcomes that are older than the window at lease time ``clock_ms``."""
-        oldest_first = self._oldest_first
-        while oldest_first and self._by_id[oldest_first[0]].clock_ms + self._window_ms < clock_ms:
-            self._forget_oldest()
+    def expire(self, clock_ms: int) -> None:
+        """Drop the outcomes that are older than the request window at this lease time."""
+        while self._oldest_first and self._oldest_first[0].clock_ms + self._limits.request_window_ms < clock_ms:
+            self._drop_oldest()
 
-    def _forget_oldest(self) -> None:
-        self._parts -= parts_of(self._by_id.pop(self._oldest_first.popleft()).outcome)
+    def _add(self, cached: CachedOutcome) -> None:
+        self._by_id[cached.id] = cached
+        self._oldest_first.append(cached)
+        self._weight += weight(cached.outcome)
 
-    def copy(self) -> dict[str, Remembered]:
-        """A copy of all outcomes by request id, the oldest first."""
-        return self._by_id.copy()
+    def _drop_oldest(self) -> None:
+        self._weight -= weight(self._by_id.pop(self._oldest_first.popleft().id).outcome)
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        sessions = sorted((origin, *session) for origin, session in self.by_origin.items())
+        return {"sessions": sessions, "request_count": len(self._by_id)}
+
+    def freeze(self, state: State) -> Section:
+        # Sorted, so that the bytes do not depend on the order in which nodes appeared.
+        header = {"sessions": dict(sorted(self.by_origin.items())), "request_count": len(self._by_id)}
+        return Section(_drain(self._oldest_first.copy()), header)
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        self.by_origin = reader.header("sessions", dict[str, Session])
+        for _ in range(reader.header("request_count", int)):
+            self._add(reader.row(CachedOutcome))
+        if len(self._by_id) != len(self._oldest_first):
+            raise DataDamaged("snapshot: holds a request id twice")
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        self.by_origin.clear()
+
+
+def _drain(outcomes: deque[CachedOutcome]) -> Iterator[CachedOutcome]:
+    """Yield the outcomes and free them one by one (see ``snapshot.encode``)."""
+    while outcomes:
+        yield outcomes.popleft()

@@ -22,7 +22,7 @@ import click
 import uvloop
 
 from artemis.api.server.interpreter import GC_THRESHOLDS, SWITCH_INTERVAL_S
-from artemis.commands import Register, Registration
+from artemis.catalog.commands import Register, Registration
 from artemis.consensus.node import Node, NodeConfig
 from artemis.errors import Unavailable
 from artemis.model import Instance, Member

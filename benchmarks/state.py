@@ -17,19 +17,13 @@ import click
 from artemis import snapshot
 from artemis.api.protocols.artemis.dialects.java import Java
 from artemis.api.server.interpreter import GC_THRESHOLDS
-from artemis.commands import (
-    Command,
-    Proposal,
-    Register,
-    Registration,
-    Renew,
-    SetProtection,
-    decode_entry,
-    encode_entry,
-    encode_proposal,
-)
+from artemis.catalog.commands import Register, Registration, Renew
+from artemis.changes import Compacted
+from artemis.commands import Proposal, decode_entry, encode_entry, encode_proposal
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import Compacted, Instance, InstanceKey
+from artemis.model import Instance, InstanceKey
+from artemis.part import Command
 from artemis.registry import Registry
 from benchmarks.node_facts import memory_mb
 

@@ -19,24 +19,18 @@ from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.sync import ArtemisClient
-from artemis.commands import (
-    Announce,
-    Command,
-    Entry,
-    Proposal,
-    RequestId,
-    SetProtection,
-    decode_entry,
-    encode_entry,
-    encode_proposal,
-)
+from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus
 from artemis.errors import InvalidInput, Unavailable
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
+from artemis.members import Announce
 from artemis.model import Member
 from artemis.outcomes import Outcome
+from artemis.part import Command
 from artemis.registry import Registry
+from artemis.sessions import RequestId
 
 NODE_ID = "memory"
 URL = "http://artemis.test"

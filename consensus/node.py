@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from artemis.commands import Announce, ClusterSetting, Command, RequestId, SetProtection, SetQuota, SetRetention
+from artemis.catalog.commands import SetQuota
+from artemis.commands import ClusterSetting
 from artemis.consensus.engine import Engine
 from artemis.consensus.environment import Environment
 from artemis.consensus.members import ConfigChange
@@ -22,9 +23,14 @@ from artemis.consensus.transport.settings import TransportCounters
 from artemis.consensus.transport.tcp import TcpTransport
 from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import ArtemisError, Unavailable
+from artemis.leases.part import SetProtection
+from artemis.management.edits import SetRetention
+from artemis.members import Announce
 from artemis.model import Member, check_encoding
 from artemis.outcomes import Outcome
+from artemis.part import Command
 from artemis.registry import Registry
+from artemis.sessions import RequestId
 
 ANNOUNCE_SECONDS = 0.2
 """Pause between attempts to announce this member."""

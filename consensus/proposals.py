@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from artemis.commands import FORMAT_OF, LOG_FORMAT, Command, Entry, Proposal, RequestId, encode_entry, encode_proposal
+from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock
@@ -33,6 +33,8 @@ from artemis.consensus.status import BEHIND_SECONDS, DurationHistogram
 from artemis.consensus.timer import Timer
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.outcomes import Outcome, Refused
+from artemis.part import Command
+from artemis.sessions import RequestId
 
 CLOCK_BEHIND_MS = IDLE_STEP_MS + 50
 """How far this node's lease clock may lag behind the one that judges a proposal's time budget: a step and a commit."""
@@ -93,7 +95,7 @@ class ProposalSession:
         large.
         """
         registry = self._state.registry
-        if registry.log_format < FORMAT_OF.get(type(command), 0):
+        if registry.log_format < command.since_format:
             raise Unavailable(
                 "not all members are known to understand this: one is away or runs an older version", definite=True
             )

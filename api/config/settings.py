@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from artemis.api.config.addresses import NAME, NAME_RULE, Address, IpAddress, IpNetwork, Url
 from artemis.api.config.rate_limits import DEFAULT_LIMITS, LIMIT_MAX, WINDOW_S
-from artemis.commands import Quota
+from artemis.catalog.commands import Quota
 from artemis.consensus.settings import Timing
 from artemis.consensus.tls.certificates import ClientCertificates
 from artemis.leases.protection import ProtectionSettings

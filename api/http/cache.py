@@ -14,9 +14,10 @@ from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES, BoundedCache
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, LIGHT_BATCH_SIZE, chunks, slices, total_weight
 from artemis.catalog.services import ServiceView
+from artemis.changes import Change
 from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
-from artemis.model import Change, Instance, Record
+from artemis.model import Instance, Record
 
 _Key = tuple["ServiceEncoder", str] | tuple["ServiceEncoder", str, int]
 """An encoder and a service id; for a part of a large service, also its number."""
@@ -26,7 +27,7 @@ HEADER_BYTES_MAX = 256
 """Longer header values are not cached. Real clients send shorter ones, and 256 long ones would take 8 MB."""
 
 EncodeRows = Callable[[Iterable[Record], Set[int]], bytes]
-"""(instances, held leases) -> the bytes of these instances."""
+"""(instances, ``ServiceEncoder.marked`` lease ids) -> the bytes of these instances."""
 Frame = Callable[[str, bytes, Routes | None], bytes]
 """(service id, bytes of its instances, routes) -> the bytes of the service."""
 Wanted = Callable[[Instance], bool]
@@ -60,12 +61,18 @@ async def with_members(routes: Routes | None, listed: Sequence[Record]) -> Route
 class ServiceEncoder:
     """Encodes a service in one format. Its identity is part of the cache key, so create each only once."""
 
-    __slots__ = ("frame", "rows")
+    __slots__ = ("frame", "lists_hidden", "rows")
 
-    def __init__(self, rows: EncodeRows, frame: Frame | None = None) -> None:
+    def __init__(self, rows: EncodeRows, frame: Frame | None = None, *, lists_hidden: bool = False) -> None:
         """``frame`` wraps comma-separated JSON values. Without it, the format consists of plain lines."""
         self.rows = rows
         self.frame = frame
+        self.lists_hidden = lists_hidden
+        """Whether the format also lists the instances that lookups hide."""
+
+    def marked(self, service: ServiceView) -> Set[int]:
+        """The leases that ``rows`` marks: the hidden ones if the format lists them, else the held ones."""
+        return service.hidden if self.lists_hidden else service.held
 
     @property
     def batch_size(self) -> int:
@@ -123,8 +130,12 @@ class EncodedServices:
         for service in services:
             work += 1
             if wanted is not None:
-                records = await self.visible_records(service, wanted)
-                fragment = await encoder.encode_in_slices(service.service_id, records, service.held) if records else b""
+                records = await self.visible_records(service, wanted, with_hidden=encoder.lists_hidden)
+                fragment = (
+                    await encoder.encode_in_slices(service.service_id, records, encoder.marked(service))
+                    if records
+                    else b""
+                )
                 work += (
                     total_weight(records) + total_weight(service.all_records) * encoder.batch_size // LIGHT_BATCH_SIZE
                 )
@@ -148,19 +159,21 @@ class EncodedServices:
         Only for formats of plain lines. The view must be frozen.
         """
         version = self.version(service)
-        records = await self.visible_records(service, wanted)
+        records = await self.visible_records(service, wanted, with_hidden=encoder.lists_hidden)
         for number, some in enumerate(chunks(records, LIGHT_BATCH_SIZE)):
             key = (encoder, service.service_id, number)
             fragment = self._cached(key, service) if wanted is None else None
             if fragment is None:
-                fragment = await encoder.encode_in_slices(service.service_id, some, service.held)
+                fragment = await encoder.encode_in_slices(service.service_id, some, encoder.marked(service))
                 if wanted is None:
                     self._entries.put(key, (version, fragment))
             yield fragment
 
-    async def visible_records(self, service: ServiceView, wanted: Wanted | None) -> Sequence[Record]:
+    async def visible_records(
+        self, service: ServiceView, wanted: Wanted | None, *, with_hidden: bool = False
+    ) -> Sequence[Record]:
         """The instances that lookups show and ``wanted`` accepts. Not cached: there are too many possible filters."""
-        records = service.records
+        records = service.all_records if with_hidden else service.records
         if self._filters is not None:
             records = await self._filters.apply(service.service_id, records)
         if wanted is None:
@@ -176,18 +189,21 @@ class EncodedServices:
         return entry[1] if entry is not None and entry[0] == self.version(service) else None
 
     async def _encode(self, encoder: ServiceEncoder, service: ServiceView) -> bytes:
-        service_id, version, held, routes = service.service_id, self.version(service), service.held, service.routes
+        service_id, version, routes = service.service_id, self.version(service), service.routes
+        marked = encoder.marked(service)
         listed = () if routes is None else service.records
-        records = await self.visible_records(service, None)
+        records = await self.visible_records(service, None, with_hidden=encoder.lists_hidden)
         key = (encoder, service_id)
         if total_weight(records) <= encoder.batch_size:
-            fragment = encoder(service_id, records, held, await with_members(routes, listed))
+            fragment = encoder(service_id, records, marked, await with_members(routes, listed))
             self._entries.put(key, (version, fragment))
             return fragment
 
         async def encode_large() -> bytes:
             try:
-                fragment = await encoder.encode_in_slices(service_id, records, held, await with_members(routes, listed))
+                fragment = await encoder.encode_in_slices(
+                    service_id, records, marked, await with_members(routes, listed)
+                )
                 self._entries.put(key, (version, fragment))
                 return fragment
             finally:

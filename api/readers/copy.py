@@ -17,13 +17,16 @@ from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.readers import messages
 from artemis.api.readers.messages import Applied, Batch, Loan, Question, Reply, Report, Wanted
 from artemis.api.server.request_age import CLOCK
-from artemis.commands import Command, RequestId, UseTokens, decode_entry
+from artemis.auth.tokens import UseTokens
+from artemis.commands import decode_entry
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.readiness import STATUS_SECONDS
 from artemis.consensus.status import UNKNOWN_MS, NodeStatus
 from artemis.errors import Unavailable
 from artemis.outcomes import Configured
+from artemis.part import Command
 from artemis.registry import Registry
+from artemis.sessions import RequestId
 
 SILENT_SECONDS = 0.25
 """With an older status, requests wait for the next one: the node may not be ready any more."""

@@ -9,7 +9,7 @@ from msgspec import Struct, msgpack
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.metrics import Observed
-from artemis.commands import UseTokens
+from artemis.auth.tokens import UseTokens
 from artemis.consensus.status import NodeStatus
 
 UNREAD_BYTES_MAX = 64 * 1024 * 1024

@@ -33,8 +33,7 @@ from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.limits import address_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
-from artemis.auth.tokens import PERMISSIONS, Permission, Token, Tokens
-from artemis.commands import UseTokens
+from artemis.auth.tokens import PERMISSIONS, Permission, Token, Tokens, UseTokens
 from artemis.errors import Unavailable
 from artemis.model import canonical
 

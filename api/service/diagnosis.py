@@ -10,8 +10,9 @@ from typing import NamedTuple
 from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.traffic import PULL_OUT
+from artemis.changes import InstanceChange
 from artemis.management.model import Operation, Target
-from artemis.model import Change, Instance, InstanceKey, Record, canonical, is_available
+from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
 
 FINDINGS_MAX = 100
@@ -161,11 +162,10 @@ class Diagnosis:
         Removes each key from ``wanted`` once its last change is known.
         """
         moves: dict[InstanceKey, str] = {}
-        newer: dict[InstanceKey, Change] = {}
+        newer: dict[InstanceKey, InstanceChange] = {}
         async for some in slices(self._registry.history()[::-1]):
             for change in some:
-                key = change.key
-                if key not in wanted:
+                if change.type == "reload" or (key := change.key) not in wanted:
                     continue
                 if key in newer:
                     by = f" from {newer[key].address}" if newer[key].address else ""
@@ -201,11 +201,13 @@ class Diagnosis:
         # Before log format 4 a removal left only its change, without a cause.
         async for some in slices(self._registry.history()):
             for change in some:
+                if change.type == "reload":
+                    continue
                 findings.pop(change.key, None)
                 if change.type == "delete" and change.because is None and wanted(change.key, change.instance.ip):
                     text = f"It expired or was unregistered at {self._time(change.clock_ms)}."
                     findings[change.key] = Finding("removed", text, change.key)
-        for key, row in self._registry.tombstones.items():
+        for key, row in self._registry.tombstones.by_key.items():
             if not wanted(key, row.ip):
                 continue
             ended, renewed = _format_time(row.at_ms), _format_time(row.at_ms - row.silent_ms)

@@ -10,7 +10,7 @@ from artemis.api.service.placement import Placement
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.catalog.services import ServiceView
-from artemis.model import Change, Compacted
+from artemis.changes import Change, Compacted
 
 
 class DiscoveryService:
@@ -60,14 +60,10 @@ class DiscoveryService:
         )
 
     async def services_with_pulled_out(self) -> list[ServiceView]:
-        """Frozen views of all services that have instances now, for protocols that show pulled-out instances.
-
-        In these views, ``held`` contains the leases of the pulled-out instances.
-        """
+        """Frozen views of all services that have instances now, for protocols that show pulled-out instances."""
         services = self._node.registry.frozen_services()
-        return [service.with_hidden() async for chunk in slices(services) for service in chunk if len(service)]
+        return [service async for chunk in slices(services) for service in chunk if len(service)]
 
     def service_with_pulled_out(self, service_id: str) -> ServiceView | None:
         """The view of one service as in ``services_with_pulled_out``, or None if it has no instances."""
-        service = self._node.registry.whole_service(service_id)
-        return service.with_hidden() if service else None
+        return self._node.registry.frozen_service(service_id) or None

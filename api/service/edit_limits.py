@@ -14,7 +14,6 @@ from itertools import accumulate
 from msgspec.msgpack import encode
 
 from artemis.api.service.errors import Rejected
-from artemis.commands import Manage
 from artemis.management.edits import (
     REMOVING,
     Begin,
@@ -25,6 +24,7 @@ from artemis.management.edits import (
     DeleteRule,
     Edit,
     End,
+    Manage,
     PutGroup,
     PutLink,
     PutLogical,
@@ -33,7 +33,7 @@ from artemis.management.edits import (
     ReleaseLink,
 )
 from artemis.management.model import Group, GroupKey
-from artemis.management.plane import Management
+from artemis.management.part import Management
 from artemis.management.routing import Name
 from artemis.model import canonical
 

@@ -26,7 +26,7 @@ from artemis.api.config.settings import HELD_BYTES_MAX
 from artemis.api.service.limits import Client, ResourceLimit
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
-from artemis.model import Change, Compacted
+from artemis.changes import Change, Compacted
 from artemis.registry import Registry
 
 _by_revision = attrgetter("revision")
@@ -45,7 +45,7 @@ class ServiceChanges:
     def add(self, registry: Registry, changes: Iterable[Change]) -> None:
         """``changes`` follow those that are here."""
         for change in changes:
-            service = change.key.service_id
+            service = change.service_id
             kept = self._of.get(service)
             if kept is None:
                 kept = self._of[service] = deque()
@@ -194,7 +194,7 @@ class ChangeFeed:
         if changes and (waiting := self._idle_of.get(None)):
             self._mark(waiting, before)
         for change in changes:
-            if waiting := self._idle_of.get(change.key.service_id):
+            if waiting := self._idle_of.get(change.service_id):
                 self._mark(waiting, before)
 
     def _mark(self, waiting: dict[Subscription, None], complete_to: int) -> None:
@@ -233,7 +233,7 @@ class ChangeFeed:
         if registry.revision - position <= len(services):
             changes = registry.changes_since(position)
             assert not isinstance(changes, Compacted)
-            return [change for change in changes if change.key.service_id in services]
+            return [change for change in changes if change.service_id in services]
         if self._index is None:
             self._index = ServiceChanges(registry)
         return self._index.since(position, services)

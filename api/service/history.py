@@ -19,8 +19,9 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.api.service.traffic import PULL_OUT
 from artemis.catalog.tombstones import Tombstone
+from artemis.changes import Change
 from artemis.management.model import GroupOperation, LogRow, Target
-from artemis.model import Change, InstanceKey, canonical
+from artemis.model import InstanceKey, canonical
 from artemis.registry import Registry
 
 _WITHOUT_CAUSE = {"new": "registered", "change": "changed", "delete": "removed"}
@@ -96,7 +97,7 @@ async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery
 async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Change], offset_ms: int) -> list[Event]:
     """The newest ``limit`` events, and at least one more if there are others."""
     # Copies, because the registry changes between slices.
-    ended, log = list(registry.tombstones.values()), registry.management.log.rows()
+    ended, log = list(registry.tombstones.by_key.values()), registry.management.log.rows()
     view = registry.whole_service(query.service_id) if query.service_id else None
     records = () if view is None else view.all_records
     seen: set[InstanceKey] = set()
@@ -105,7 +106,7 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
         ips.update([canonical(each.instance.ip) for each in chunk if query.instance_id in ("", each.instance_id)])
 
     def of_change(change: Change) -> Event | None:
-        if change.type == "reload" or not query.matches(change.key.service_id, change.key.instance_id):
+        if change.type == "reload" or not query.matches(change.service_id, change.key.instance_id):
             return None
         instance = change.instance
         seen.add(change.key)

@@ -9,12 +9,14 @@ import msgspec
 
 from artemis.api.service.errors import StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.tokens import TOKENS_MAX
-from artemis.commands import Command, Manage, PutToken, RequestId
+from artemis.auth.tokens import TOKENS_MAX, PutToken
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
-from artemis.management.plane import SIZE_BYTES_MAX
+from artemis.management.edits import Manage
+from artemis.management.part import SIZE_BYTES_MAX
 from artemis.outcomes import Refused
+from artemis.part import Command
 from artemis.registry import Registry
+from artemis.sessions import RequestId
 
 FINGERPRINT_BYTES = 8
 

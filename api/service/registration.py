@@ -20,10 +20,11 @@ from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.renewals import RenewalBatcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec, WriteItem, WritePolicy, WriteValidator
-from artemis.commands import Condition, Register, Registration, RequestId, Unregister
+from artemis.catalog.commands import Condition, Register, Registration, Unregister
 from artemis.errors import Unavailable
 from artemis.model import Instance, InstanceKey, Record, identity
 from artemis.outcomes import Conflict, Registered, Unregistered
+from artemis.sessions import RequestId
 
 RE_REGISTER = "Instance is not exising! Need re-register."
 """The message of the Java server, including its typo."""

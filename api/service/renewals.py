@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from artemis.api.service.proposals import propose
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.commands import Condition, Renew
+from artemis.catalog.commands import Condition, Renew
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import InstanceKey
 from artemis.outcomes import Conflict, Renewed

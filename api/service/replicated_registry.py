@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from artemis.commands import Command, RequestId
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, NodeStatus
 from artemis.outcomes import Outcome
+from artemis.part import Command
 from artemis.registry import Registry
+from artemis.sessions import RequestId
 
 
 class ReplicatedRegistry(Protocol):

@@ -11,7 +11,8 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import TypeVar
 
-from artemis.model import Change, Record
+from artemis.changes import InstanceChange
+from artemis.model import Record
 
 LIGHT_BATCH_SIZE = 2_000
 """For rows that take about 2 µs each: decoding, comparing, re-encoding a stored instance."""
@@ -28,7 +29,7 @@ T = TypeVar("T")
 
 def weight(row: object) -> int:
     """The work that a row causes, in units of one ordinary row."""
-    return 1 + len(row.encoded) // INSTANCE_BYTES if isinstance(row, (Record, Change)) else 1
+    return 1 + len(row.encoded) // INSTANCE_BYTES if isinstance(row, (Record, InstanceChange)) else 1
 
 
 def total_weight(records: Sequence[Record]) -> int:

@@ -9,8 +9,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.context import CallContext
 from artemis.api.service.proposals import propose
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.auth.tokens import Permission, Token
-from artemis.commands import DeleteToken, PutToken
+from artemis.auth.tokens import DeleteToken, Permission, PutToken, Token
 from artemis.errors import InvalidInput
 from artemis.model import canonical
 from artemis.outcomes import Configured

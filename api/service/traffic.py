@@ -22,9 +22,8 @@ from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.catalog.services import ServiceView
-from artemis.commands import Manage
 from artemis.errors import InvalidInput, Unavailable
-from artemis.management.edits import Begin, Edit, End, PutGroup, ReleaseLink
+from artemis.management.edits import Begin, Edit, End, Manage, PutGroup, ReleaseLink
 from artemis.management.model import Author, GroupKey, Link, Operations, RouteRule, Target, targets_of
 from artemis.management.routes import ACTIVE, fixed_weight, is_active
 from artemis.management.routing import Name, Routing

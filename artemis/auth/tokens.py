@@ -1,48 +1,73 @@
-"""Tokens: who may do what. They are part of the state, so each node can check them, also without a majority.
+"""Access tokens. They are replicated, so every node can check them, even without a quorum.
 
-The state has a hash of each secret. Secrets are long and random, so a fast hash is enough.
+The state holds only a hash of each secret. Secrets are long and random, so a fast hash is enough.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, get_args
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
+
+from artemis.outcomes import Configured, Refused
+from artemis.part import Command, Part, Section, SnapshotReader, State
 
 Permission = Literal["read", "register", "operate", "admin"]
 PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
-"""Each includes those before it."""
+"""Each permission includes those before it."""
 
 TOKENS_MAX = 10_000
 
-_encoder = msgspec.msgpack.Encoder()
-
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A secret that gives its holder a right. Times are in milliseconds since 1970."""
+    """A secret that grants a permission. Times are in milliseconds since 1970."""
 
     id: str
-    """Its name, which is no secret."""
+    """Public name of the token."""
     digest: bytes
-    """SHA-256 of the secret. Empty: without one, for clients with a certificate of this name."""
+    """SHA-256 of the secret. Empty for a token that is presented as a client certificate with this name."""
     right: Permission
     services: tuple[str, ...] = ()
-    """With the right ``register``: how the canonical ids of its services begin. Empty: all services."""
+    """Prefixes of the canonical service ids that a ``register`` token may write. Empty: all services."""
     ends_at_ms: int | None = None
     used_at_ms: int = 0
-    """Its last use, up to a day late. 0: never."""
+    """Last use, recorded up to a day late. 0: never."""
+
+
+class PutToken(Command, frozen=True, tag=9):
+    """Store a token, replacing any with the same id."""
+
+    since_format = 4
+    token: Token
+
+
+class DeleteToken(Command, frozen=True, tag=10):
+    """Delete a token, if it exists."""
+
+    since_format = 4
+    token_id: str
+
+
+class UseTokens(Command, frozen=True, tag=11):
+    """Record when tokens were last used. Unknown ids are ignored."""
+
+    since_format = 4
+    token_ids: tuple[str, ...]
+    at_ms: int
 
 
 class Tokens:
-    """All tokens. A change makes a new object, so readers notice it."""
+    """An immutable set of tokens. Readers detect a change by the identity of the object."""
 
     __slots__ = ("_by_id", "digest")
 
     def __init__(self, tokens: Iterable[Token] = ()) -> None:
+        """Of several tokens with one id, the last takes the position of the first."""
         self._by_id = {token.id: token for token in tokens}
-        self.digest = crc32(_encoder.encode(list(self._by_id.values())))
+        self.digest = crc32(msgspec.msgpack.encode(list(self._by_id.values())))
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -50,19 +75,39 @@ class Tokens:
     def __iter__(self) -> Iterator[Token]:
         return iter(self._by_id.values())
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Tokens) and list(self) == list(other)
-
-    __hash__ = None  # type: ignore[assignment]
-
     def get(self, token_id: str) -> Token | None:
-        """The token with this id."""
         return self._by_id.get(token_id)
 
-    def having(self, *tokens: Token) -> Tokens:
-        """These tokens and ``tokens``, which replace those with their ids."""
-        return Tokens({**self._by_id, **{token.id: token for token in tokens}}.values())
 
-    def without(self, token_id: str) -> Tokens:
-        """These tokens without one of them."""
-        return Tokens(token for token in self if token.id != token_id)
+class Auth(Part):
+    """The part that holds the tokens."""
+
+    name = "auth"
+    since_format = 4
+    commands = (PutToken, DeleteToken, UseTokens)
+
+    def __init__(self, state: State) -> None:
+        self.tokens = Tokens()
+
+    def execute(self, command: PutToken | DeleteToken | UseTokens, state: State) -> Configured | Refused:
+        tokens = self.tokens
+        match command:
+            case PutToken():
+                if tokens.get(command.token.id) is None and len(tokens) >= TOKENS_MAX:
+                    return Refused(state.revision, "quota")
+                self.tokens = Tokens((*tokens, command.token))
+            case DeleteToken():
+                self.tokens = Tokens(token for token in tokens if token.id != command.token_id)
+            case UseTokens():
+                used = filter(None, map(tokens.get, command.token_ids))
+                self.tokens = Tokens((*tokens, *(replace(token, used_at_ms=command.at_ms) for token in used)))
+        return Configured(state.revision)
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        return {"tokens": self.tokens.digest}
+
+    def freeze(self, state: State) -> Section:
+        return Section([list(self.tokens)])
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        self.tokens = Tokens(reader.row(list[Token]))

@@ -1,7 +1,7 @@
-"""Services and their instances, as look-ups read them.
+"""Services and their instances, as lookups read them.
 
 Services and instances are in order of their first registration. The log defines that order, so it is the same on every
-node and no write has to sort. An instance that is registered again keeps its place.
+node and no write has to sort. An instance that is registered again keeps its position.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from itertools import chain
 from operator import attrgetter
 from zlib import crc32
 
-from artemis.management.plane import Management
 from artemis.management.routes import Routes
 from artemis.model import InstanceKey, Record, canonical
 
@@ -20,11 +19,11 @@ _DIGEST_MASK = 2**64 - 1
 _NOTHING: frozenset[int] = frozenset()
 
 Version = tuple[int, frozenset[int]]
-"""The revision of a service, and the ids of its held leases. To hold a lease changes no revision."""
+"""The revision of a service, and the ids of its held leases. Holding a lease does not change the revision."""
 
 
 class ServiceView:
-    """A service with instances or routes. Valid until the next ``apply``, or for ever if it is from a freeze."""
+    """A service with instances or routes. Valid until the next ``apply``, or forever if it is frozen."""
 
     __slots__ = ("_by_name", "_hidden", "_owner", "_place", "_revision", "_routes", "_service_id", "held")
 
@@ -45,7 +44,7 @@ class ServiceView:
         self._place = place
         """``Record.place`` of most instances."""
         self._by_name: dict[str | InstanceKey, Record] = {} if by_name is None else by_name
-        """By instance id in the region of ``_place``, by key in others: so most need no key of their own."""
+        """Records by instance id in the region of ``_place``, else by key. Most records thus need no key object."""
         self._hidden = hidden
         self._routes = routes
         self._owner = owner
@@ -65,29 +64,29 @@ class ServiceView:
 
     @property
     def version(self) -> Version:
-        """One version means one content as look-ups show it. Caches depend on it."""
+        """A cache key: equal versions mean that lookups show the same."""
         return self._revision, self.held
 
     @property
     def records(self) -> tuple[Record, ...]:
-        """A copy of all records that look-ups list, in order of first registration."""
+        """A copy of all records that lookups list, in order of first registration."""
         if not self._hidden:
             return tuple(self._by_name.values())
         return tuple([record for record in self._by_name.values() if record.lease_id not in self._hidden])
 
     @property
     def all_records(self) -> tuple[Record, ...]:
-        """The same, with those that an operator took out of traffic."""
+        """A copy of all records, including hidden ones, in order of first registration."""
         return tuple(self._by_name.values())
 
     @property
     def hidden(self) -> Set[int]:
-        """Lease ids of the instances that an operator took out of traffic."""
+        """Lease ids of the instances that lookups do not list, such as pulled-out ones (``Part.hides``)."""
         return self._hidden
 
     @property
     def listed(self) -> bool:
-        """Whether look-ups list an instance."""
+        """Whether lookups list an instance."""
         return len(self._by_name) > len(self._hidden)
 
     @property
@@ -101,12 +100,12 @@ class ServiceView:
         return self._routes
 
     def frozen(self) -> ServiceView:
-        """This view, valid for ever: the next write to the service copies it."""
+        """Freeze and return this view. The next write to the service then works on a copy."""
         self._owner = None
         return self
 
     def with_held(self, held: frozenset[int]) -> ServiceView:
-        """This view, frozen, and which of its leases are held."""
+        """A frozen view of this service with ``held`` filled in. Without held leases, this view itself."""
         if not held:
             return self
         self.frozen()
@@ -120,19 +119,12 @@ class ServiceView:
             routes=self._routes,
         )
 
-    def with_hidden(self) -> ServiceView:
-        """This view, frozen, with all instances listed. ``held`` has the leases of those that are out of traffic."""
-        self.frozen()
-        if not (self._hidden or self.held):
-            return self
-        return ServiceView(self._service_id, self._revision, self._place, self._by_name, held=frozenset(self._hidden))
-
     def find(self, key: InstanceKey) -> Record | None:
         """The record with this key, which names this service."""
         return self._by_name.get(self._name(key))
 
     def add(self, record: Record) -> None:
-        """Add a record, or replace the one with its key. Only for the owner."""
+        """Add a record, or replace the one with its key. Only the index that owns the view may call this."""
         if self._place is None:
             self._place = record.place
         in_place = record.place is self._place or record.place.region_id == self._place.region_id
@@ -168,25 +160,21 @@ class ServiceIndex:
     a freeze costs one reference per service.
     """
 
-    __slots__ = ("_digest", "_instance_count", "_owner", "_services", "hidden_count", "size_bytes")
+    __slots__ = ("_digest", "_owner", "_services", "hidden_count", "instance_count", "size_bytes")
 
     def __init__(self) -> None:
         self._owner = object()
         self._services: dict[str, ServiceView] = {}
-        self._instance_count = 0
+        self.instance_count = 0
         self._digest = 0
         self.size_bytes = 0
         """Size of all encoded instances. Read only."""
         self.hidden_count = 0
-        """Number of instances that are out of traffic. Read only."""
+        """Number of instances that lookups do not list. Read only."""
 
     def __len__(self) -> int:
         """Number of services with instances or routes."""
         return len(self._services)
-
-    @property
-    def instance_count(self) -> int:
-        return self._instance_count
 
     @property
     def digest(self) -> int:
@@ -197,7 +185,7 @@ class ServiceIndex:
         return None if service is None else service._by_name.get(service._name(key))
 
     def place_of(self, key: InstanceKey) -> InstanceKey:
-        """``Record.place`` for a new instance: that of its service if possible."""
+        """``Record.place`` for a new instance, shared with the other records of its service if possible."""
         service = self._services.get(key.service_id)
         place = None if service is None else service._place
         if place is None or place.region_id != key.region_id:
@@ -208,11 +196,11 @@ class ServiceIndex:
         return self._services.get(canonical(service_id))
 
     def largest(self, count: int) -> list[tuple[str, int]]:
-        """The services with the most instances, each with their number."""
+        """The ids and sizes of the services with the most instances."""
         return [(view.service_id, len(view)) for view in nlargest(count, self._services.values(), key=len)]
 
     def hides(self, record: Record) -> bool:
-        """Whether a stored record is out of traffic."""
+        """Whether a stored record is hidden from lookups."""
         return record.lease_id in self._services[record.place.service_id]._hidden
 
     def routes_of(self, service_id: str) -> Routes | None:
@@ -221,10 +209,10 @@ class ServiceIndex:
         return None if service is None else service._routes
 
     def hide(self, record: Record, revision: int, *, hidden: bool) -> None:
-        """Take a record out of traffic, or bring it back."""
+        """Hide a record from lookups, or show it again."""
         service = self._owned(record.place.service_id)
         service._revision = revision
-        # Most services never have one, and an empty set for each would take megabytes.
+        # Most services never have a hidden record, and an empty set for each would take megabytes.
         ids = service._hidden if isinstance(service._hidden, set) else set[int]()
         self.hidden_count += hidden - (record.lease_id in ids)
         if hidden:
@@ -233,7 +221,7 @@ class ServiceIndex:
             ids.discard(record.lease_id)
         service._hidden = ids or _NOTHING
 
-    def route(self, service_id: str, routes: Routes | None, revision: int) -> None:
+    def set_routes(self, service_id: str, routes: Routes | None, revision: int) -> None:
         """Replace the routes of a service (canonical id)."""
         if service_id not in self._services:
             self._services[service_id] = ServiceView(service_id, revision, owner=self._owner)
@@ -242,10 +230,7 @@ class ServiceIndex:
         service._routes = routes
 
     def put(self, key: InstanceKey, record: Record, service_id: str, replaced: Record | None, *, hidden: bool) -> None:
-        """Store ``record`` under ``key``, instead of ``replaced``. ``service_id``: as the instance spells it.
-
-        ``hidden``: it is out of traffic.
-        """
+        """Store ``record`` under ``key``, instead of ``replaced``. ``service_id``: as the instance spells it."""
         service = self._services.get(key.service_id)
         if service is None:
             view = ServiceView(service_id, record.revision, owner=self._owner)
@@ -254,7 +239,7 @@ class ServiceIndex:
         else:
             if service._owner is not self._owner:
                 service = self._owned(key.service_id)
-            if service._service_id != service_id:  # else it is one object with the ids in the keys
+            if service._service_id != service_id:  # otherwise keep the string that the keys share
                 service._service_id = service_id
             service._revision = record.revision
             service.add(record)
@@ -265,7 +250,7 @@ class ServiceIndex:
         self._digest += _checksum(record)
         self.size_bytes += len(record.encoded)
         if replaced is None:
-            self._instance_count += 1
+            self.instance_count += 1
         else:
             self._digest -= _checksum(replaced)
             self.size_bytes -= len(replaced.encoded)
@@ -280,7 +265,7 @@ class ServiceIndex:
             self.hide(record, revision, hidden=False)
         if not service._by_name and service._routes is None:
             del self._services[key.service_id]
-        self._instance_count -= 1
+        self.instance_count -= 1
         self.size_bytes -= len(record.encoded)
         self._digest -= _checksum(record)
 
@@ -299,35 +284,16 @@ class ServiceIndex:
         records = chain.from_iterable([service._by_name.values() for service in self._services.values()])
         return list(map(attrgetter("deadline_ms"), records))
 
-    @classmethod
-    def thaw(cls, frozen: Iterable[ServiceView], management: Management, *, marked: bool) -> ServiceIndex:
-        """An index with these services and their routes. Unless ``marked``, ``management`` decides what is hidden.
-
-        Computes the digest from the records. Does not change ``frozen``.
-        """
-        index = cls()
-        routed = frozenset(management.routing.services())
-        records = 0
-        for service in frozen:
-            records += len(service)
-            hidden = set(service._hidden)
-            for record in service._by_name.values():
-                index._digest += _checksum(record)
-                index.size_bytes += len(record.encoded)
-                if not marked and management.operations and management.hides(record.instance, record.key):
-                    hidden.add(record.lease_id)
-            index.hidden_count += len(hidden)
-            service_id = canonical(service._service_id)
-            index._services[service_id] = ServiceView(
-                service._service_id,
-                service._revision,
-                service._place,
-                service._by_name,
-                hidden=hidden or _NOTHING,
-                routes=management.routes_of(service_id) if service_id in routed else None,
-            )
-        index._instance_count = records
-        return index
+    def add_service(self, service: ServiceView) -> None:
+        """Add a service with all its records, from a snapshot. The index takes over the view."""
+        records = service._by_name.values()
+        service._owner = self._owner
+        service._hidden = service._hidden or _NOTHING
+        self._services[canonical(service._service_id)] = service
+        self._digest += digest_of(records)
+        self.instance_count += len(records)
+        self.size_bytes += sum([len(record.encoded) for record in records])
+        self.hidden_count += len(service._hidden)
 
     def _owned(self, service_id: str) -> ServiceView:
         """The service for a write: a copy if a freeze has handed it out."""
@@ -347,7 +313,7 @@ class ServiceIndex:
 
 
 def digest_of(records: Iterable[Record]) -> int:
-    """Sum of the checksums of ``records``, not reduced to 64 bits: sums of parts can be added."""
+    """Sum of the checksums of ``records``, not reduced to 64 bits: partial sums can be added."""
     return sum(map(_checksum, records))
 
 

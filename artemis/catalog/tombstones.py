@@ -1,21 +1,22 @@
-"""Registrations that have ended, for the question why an instance is not there.
+"""Tombstones: how each instance that is no longer registered was removed, so that ``why`` can tell.
 
-Changes (``artemis.changes``) soon make room for others. An end is kept until its instance registers again, or until
-there are too many. The bounds are the same on all nodes, so another value needs a new log format.
+The ring of changes soon drops a removal. A tombstone stays until its instance registers again, or until there are too
+many. The bounds are part of the log format.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
 
 import msgspec
 
-from artemis.model import Cause, InstanceKey
+from artemis.leases.table import term_of
+from artemis.model import Cause, InstanceKey, Record
+from artemis.part import Part, Section, SnapshotReader, State
 
 ROWS_MAX = 20_000
 BYTES_MAX = 4 * 1024 * 1024
-"""Size of all encoded rows. They take up to four times as much memory."""
+"""Limit for all encoded tombstones. In memory they take up to four times as much."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -29,35 +30,48 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     at_ms: int
     """Wall clock in milliseconds since 1970."""
     silent_ms: int
-    """Time since its last renewal or registration, on the lease clock."""
+    """Lease time since the instance's last renewal or registration."""
     address: str | None
-    """IP address of the client that unregistered it."""
+    """IP address of the client that unregistered the instance."""
 
 
-class Tombstones(OrderedDict[InstanceKey, Tombstone]):
-    """The last end of each instance that is not registered now, the oldest first. Change it with ``add`` and
-    ``forget`` only."""
+class Tombstones(Part):
+    """The part that holds the tombstones."""
 
-    def __init__(self, complete_since_ms: int = 0, rows: Iterable[Tombstone] = ()) -> None:
-        super().__init__()
-        self.complete_since_ms = complete_since_ms
-        """Wall clock from which every end is known. 0: from the beginning."""
+    name = "tombstones"
+    since_format = 4
+
+    def __init__(self, state: State) -> None:
+        self.by_key = OrderedDict[InstanceKey, Tombstone]()
+        """The oldest first."""
+        self.complete_since_ms = 0
+        """Wall clock from which every removal is known. 0: since the cluster was created."""
         self.size_bytes = 0
-        """Size of all encoded rows. Read only."""
-        for row in rows:
-            self.add(row)
 
-    def add(self, row: Tombstone) -> None:
-        """Add the end of a registration. The oldest rows make room."""
-        self[row.key] = row
-        self.size_bytes += len(_encoder.encode(row))
-        while len(self) > ROWS_MAX or self.size_bytes > BYTES_MAX:
-            _, oldest = self.popitem(last=False)
+    def on_register(self, key: InstanceKey) -> None:
+        if self.by_key and (tombstone := self.by_key.pop(key, None)) is not None:
+            self.size_bytes -= len(_encoder.encode(tombstone))
+
+    def on_remove(self, record: Record, cause: Cause, state: State) -> None:
+        if state.log_format >= self.since_format:
+            silent_ms = state.clock_ms - max(term_of(record).renewed_ms, record.granted_ms)
+            self._add(Tombstone(record.key, record.instance.ip, cause, state.at_ms, silent_ms, state.address))
+
+    def _add(self, tombstone: Tombstone) -> None:
+        self.by_key[tombstone.key] = tombstone
+        self.size_bytes += len(_encoder.encode(tombstone))
+        while len(self.by_key) > ROWS_MAX or self.size_bytes > BYTES_MAX:
+            _, oldest = self.by_key.popitem(last=False)
             self.size_bytes -= len(_encoder.encode(oldest))
             self.complete_since_ms = max(self.complete_since_ms, oldest.at_ms)
 
-    def forget(self, key: InstanceKey) -> None:
-        """The instance is registered again."""
-        row = self.pop(key, None)
-        if row is not None:
-            self.size_bytes -= len(_encoder.encode(row))
+    def freeze(self, state: State) -> Section:
+        return Section([(self.complete_since_ms, len(self.by_key)), *self.by_key.values()])
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        self.complete_since_ms, count = reader.row(tuple[int, int])
+        for _ in range(count):
+            self._add(reader.row(Tombstone))
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        self.complete_since_ms = max(self.complete_since_ms, saved_at_ms)

@@ -1,39 +1,36 @@
-"""Protection against mass eviction: if too many leases would end within a short time, the rest is held.
+"""Protection against mass eviction: if too many leases would expire within a short time, the rest are held.
 
-When many instances stop renewing at once, the usual cause is a network fault, not the end of all of them. A registry
-that then removed them all would turn the fault into an outage. Protection has scopes: each service, and the whole
-registry for leases that are in no protected service.
+When many instances stop renewing at once, the usual cause is a network fault. A registry that removed them all would
+turn the fault into an outage. This is Eureka's self-preservation, with scopes: each service is one, and the whole
+registry is the scope of leases that are in no protected service.
 
-**Start.** A scope is protected when the leases that are due and those that ended within ``window_ms`` are together at
-least ``leases_min`` and more than ``share_percent`` of all its leases. Up to that number leases end as usual, so the
-end of a single instance is never delayed. Unregistered instances do not count.
+**Start.** A scope is protected when the leases that are due and those that expired within ``window_ms`` are together at
+least ``leases_min`` and more than ``share_percent`` of its leases. Below that, leases expire as usual, so the loss of a
+single instance is never delayed. Unregistered instances do not count.
 
-**Holding.** In a protected scope a lease that reaches its deadline is held instead of ended. Its instance stays listed.
-A renewal makes it a normal lease again. Registering and unregistering work as always.
+**Holding.** In a protected scope, a lease that reaches its deadline is held, and its instance stays listed. A renewal
+makes it a normal lease again. Registering and unregistering work as always.
 
 **End.** Protection ends in one of three ways:
 
 - each lease is held for at most ``hold_ms`` after its own deadline;
 - a scope without held leases is no longer protected, which is checked every ``CHECK_MS``;
-- a scope that has held fewer leases than it may lose for ``window_ms`` is no longer protected, and those leases end.
+- a scope that has held no more leases than it may lose for ``window_ms`` is no longer protected, and those expire.
 
-The number of renewals in the past is not used. The earlier servers compared with a remembered maximum and stayed in
-protection for ever after a real loss. The ends of held leases do not count either: they would start protection again.
-
-Protection is part of the replicated state, so all nodes hold the same leases.
+Past renewal rates are not used. The Java and Rust servers compared with a remembered maximum, and stayed protected
+forever after a real loss. Held leases that expire do not count either, because they would start protection again.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
-from artemis.catalog.services import ServiceIndex
-from artemis.leases.table import LeaseTable
+from artemis.leases.table import L, LeaseTable
 
 CHECK_MS = 1_000
 """Interval of lease time at which protection may end. The cost grows with the number of protected services."""
@@ -51,7 +48,7 @@ class ProtectionSettings(
     gc=False,
     rename=lambda name: "protection" if name == "enabled" else f"protection_{name}",
 ):
-    """Thresholds of protection. Replicated, because all nodes must end the same leases.
+    """Thresholds of protection. Replicated, because all nodes must expire the same leases.
 
     Each field is a setting of the node as well, under the name that ``rename`` makes and with this text as its help.
     """
@@ -83,7 +80,7 @@ class ProtectionSettings(
                 raise ValueError(f"{name}: must be {least} to {most}")
 
     def allowance(self, leases: int) -> int:
-        """Number of leases that may end within ``window_ms``, out of ``leases``."""
+        """Number of leases that may expire within ``window_ms``, out of ``leases``."""
         return max(self.leases_min - 1, leases * self.share_percent // 100)
 
 
@@ -95,16 +92,16 @@ _RANGES = [
 ]
 
 
-class Scope(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A protected scope. Times are in milliseconds on the lease clock."""
+class ProtectionPeriod(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """Since when a scope is protected. Times are in milliseconds on the lease clock."""
 
     since_ms: int
     calm_since_ms: int | None = None
-    """Start of the time in which it held no more leases than it may lose. None: it holds more."""
+    """Since when the scope has held no more leases than it may lose. None: it holds more."""
 
 
-class Ended(NamedTuple):
-    """Number of leases of one service that ended in one log entry."""
+class Expiry(NamedTuple):
+    """Number of leases of one service that expired in one log entry."""
 
     clock_ms: int
     service_id: str
@@ -115,9 +112,9 @@ class ProtectionState(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """The replicated state of protection, without the held leases (``artemis.leases.table.HeldLeases``)."""
 
     settings: ProtectionSettings
-    whole: Scope | None
-    services: dict[str, Scope]
-    ended: list[Ended]
+    whole: ProtectionPeriod | None
+    services: dict[str, ProtectionPeriod]
+    expiries: list[Expiry]
     check_ms: int
 
 
@@ -131,13 +128,12 @@ class ProtectedService(NamedTuple):
 
 
 class ProtectionView(NamedTuple):
-    """The protected scopes, for status answers. Times are in milliseconds on the lease clock."""
+    """The protected scopes, for status responses. Times are in milliseconds on the lease clock."""
 
     settings: ProtectionSettings
     since_ms: int | None
     """Start of the protection of the whole registry. None: at most single services are protected."""
     services: tuple[ProtectedService, ...]
-    """Protected services."""
     held: int
     """Number of held leases of all services."""
 
@@ -146,46 +142,21 @@ class ProtectionView(NamedTuple):
         return self.since_ms is not None or bool(self.services)
 
 
-class LeaseCounts:
-    """Number of leases, and of held ones, by service.
-
-    Not the registry itself: it and its protection would refer to each other, and a registry that a snapshot has
-    replaced would keep its 200 MB until a full garbage collection.
-    """
-
-    __slots__ = ("_index", "_leases")
-
-    def __init__(self, index: ServiceIndex, leases: LeaseTable) -> None:
-        self._index = index
-        self._leases = leases
-
-    def leases(self, service_id: str | None) -> int:
-        """Leases of this service, or of all. Every instance has one."""
-        if service_id is None:
-            return len(self._leases)
-        service = self._index.service(service_id)
-        return 0 if service is None else len(service)
-
-    def held(self, service_id: str | None) -> int:
-        """Leases of this service, or of all, that are past their deadline and held."""
-        return len(self._leases.held) if service_id is None else self._leases.held.of_service(service_id)
-
-
 class Protection:
-    """Decides which leases are held. The registry then holds or ends them."""
+    """Decides which leases are held. ``Leases.expire`` carries that out."""
 
-    __slots__ = ("_check_ms", "_counts", "_ended", "_ended_of", "_ended_sum", "_services", "_settings", "_whole")
+    __slots__ = ("_check_ms", "_expired_of", "_expired_sum", "_expiries", "_services", "_settings", "_table", "_whole")
 
-    def __init__(self, counts: LeaseCounts, state: ProtectionState | None = None) -> None:
-        self._counts = counts
+    def __init__(self, table: LeaseTable[L], state: ProtectionState | None = None) -> None:
+        self._table = table
         self._settings = ProtectionSettings() if state is None else state.settings
-        self._whole: Scope | None = None if state is None else state.whole
-        self._services: dict[str, Scope] = {} if state is None else dict(state.services)
+        self._whole: ProtectionPeriod | None = None if state is None else state.whole
+        self._services: dict[str, ProtectionPeriod] = {} if state is None else dict(state.services)
         self._check_ms = 0 if state is None else state.check_ms
-        self._ended: deque[Ended] = deque() if state is None else deque(state.ended)
-        self._ended_of: dict[str, int] = {}
-        self._ended_sum = 0
-        for each in self._ended:
+        self._expiries: deque[Expiry] = deque() if state is None else deque(state.expiries)
+        self._expired_of: dict[str, int] = {}
+        self._expired_sum = 0
+        for each in self._expiries:
             self._count(each.service_id, each.leases)
 
     @property
@@ -204,33 +175,31 @@ class Protection:
         return self._settings
 
     def state(self) -> ProtectionState:
-        """A copy of the state."""
-        return ProtectionState(self._settings, self._whole, self._services.copy(), list(self._ended), self._check_ms)
+        return ProtectionState(self._settings, self._whole, self._services.copy(), list(self._expiries), self._check_ms)
 
     def view(self) -> ProtectionView:
         services = tuple(
-            ProtectedService(service_id, scope.since_ms, self._counts.held(service_id))
+            ProtectedService(service_id, scope.since_ms, self._table.held.count(service_id))
             for service_id, scope in self._services.items()
         )
         since_ms = None if self._whole is None else self._whole.since_ms
-        return ProtectionView(self._settings, since_ms, services, self._counts.held(None))
+        return ProtectionView(self._settings, since_ms, services, self._table.held.count(None))
 
-    def configure(self, settings: ProtectionSettings) -> bool:
-        """Change the settings. True if the caller must release every held lease."""
+    def configure(self, settings: ProtectionSettings) -> None:
+        """Change the settings. If they disable protection, the caller must release every held lease."""
         self._settings = settings
         if settings.enabled:
-            return False
+            return
         self._whole = None
         self._services.clear()
-        self._ended.clear()
-        self._ended_of.clear()
-        self._ended_sum = 0
-        return True
+        self._expiries.clear()
+        self._expired_of.clear()
+        self._expired_sum = 0
 
     def protects(self, service_id: str) -> bool:
         return self._whole is not None or service_id in self._services
 
-    def judge(self, due: Mapping[str, int], clock_ms: int) -> None:
+    def protect_if_needed(self, due: Mapping[str, int], clock_ms: int) -> None:
         """Protect the scopes that would lose too many of the leases that are due, given by service.
 
         Services are checked first, so that a single protected service does not protect the whole registry.
@@ -238,27 +207,27 @@ class Protection:
         if not self._settings.enabled:
             return
         self._forget_before(clock_ms - self._settings.window_ms)
-        loose = 0
+        unprotected = 0
         for service_id, count in due.items():
             if service_id not in self._services:
-                lost = self._ended_of.get(service_id, 0)
-                if count + lost > self._settings.allowance(self._counts.leases(service_id) + lost):
+                lost = self._expired_of.get(service_id, 0)
+                if count + lost > self._settings.allowance(self._table.count(service_id) + lost):
                     self._enter(service_id, clock_ms)
                 else:
-                    loose += count
-        lost = self._ended_sum
-        if self._whole is None and loose + lost > self._settings.allowance(self._counts.leases(None) + lost):
+                    unprotected += count
+        lost = self._expired_sum
+        if self._whole is None and unprotected + lost > self._settings.allowance(self._table.count(None) + lost):
             self._enter(None, clock_ms)
 
-    def on_ended(self, ended: Mapping[str, int], clock_ms: int) -> None:
-        """Count leases that ended at their deadline, given by service."""
+    def on_expired(self, expired: Mapping[str, int], clock_ms: int) -> None:
+        """Count leases that expired at their deadline, given by service."""
         if self._settings.enabled:
-            for service_id, count in ended.items():
-                self._ended.append(Ended(clock_ms, service_id, count))
+            for service_id, count in expired.items():
+                self._expiries.append(Expiry(clock_ms, service_id, count))
                 self._count(service_id, count)
 
-    def leave(self, clock_ms: int, holding: Iterable[str]) -> list[str]:
-        """End protection where it is no longer needed. ``holding``: the services with held leases.
+    def review(self, clock_ms: int) -> list[str]:
+        """End protection where it is no longer needed.
 
         Returns the services whose held leases are no longer protected.
         """
@@ -268,44 +237,44 @@ class Protection:
         self._forget_before(clock_ms - self._settings.window_ms)
         held_by_services = 0
         for service_id, scope in list(self._services.items()):
-            held = self._counts.held(service_id)
+            held = self._table.held.count(service_id)
             held_by_services += held
-            after = self._judged(scope, held, self._counts.leases(service_id), clock_ms)
+            after = self._reviewed(scope, held, self._table.count(service_id), clock_ms)
             if after is None:
                 del self._services[service_id]
             else:
                 self._services[service_id] = after
         if self._whole is not None:
-            held = self._counts.held(None) - held_by_services
-            self._whole = self._judged(self._whole, held, self._counts.leases(None), clock_ms)
-        return [service_id for service_id in holding if not self.protects(service_id)]
+            held = self._table.held.count(None) - held_by_services
+            self._whole = self._reviewed(self._whole, held, self._table.count(None), clock_ms)
+        return [service_id for service_id in self._table.held.services if not self.protects(service_id)]
 
-    def _judged(self, scope: Scope, held: int, leases: int, clock_ms: int) -> Scope | None:
+    def _reviewed(self, scope: ProtectionPeriod, held: int, leases: int, clock_ms: int) -> ProtectionPeriod | None:
         """The updated scope, or None if its protection ends."""
         if held == 0:
             return None
         if held > self._settings.allowance(leases):
-            return Scope(scope.since_ms)
+            return ProtectionPeriod(scope.since_ms)
         if scope.calm_since_ms is None:
-            return Scope(scope.since_ms, clock_ms)
+            return ProtectionPeriod(scope.since_ms, clock_ms)
         return scope if clock_ms - scope.calm_since_ms < self._settings.window_ms else None
 
     def _enter(self, service_id: str | None, clock_ms: int) -> None:
         if not self.active:
             self._check_ms = clock_ms + CHECK_MS
         if service_id is None:
-            self._whole = Scope(clock_ms)
+            self._whole = ProtectionPeriod(clock_ms)
         else:
-            self._services[service_id] = Scope(clock_ms)
+            self._services[service_id] = ProtectionPeriod(clock_ms)
 
     def _count(self, service_id: str, leases: int) -> None:
-        self._ended_sum += leases
-        self._ended_of[service_id] = self._ended_of.get(service_id, 0) + leases
+        self._expired_sum += leases
+        self._expired_of[service_id] = self._expired_of.get(service_id, 0) + leases
 
     def _forget_before(self, clock_ms: int) -> None:
-        while self._ended and self._ended[0].clock_ms < clock_ms:
-            _, service_id, leases = self._ended.popleft()
-            self._ended_sum -= leases
-            self._ended_of[service_id] -= leases
-            if not self._ended_of[service_id]:
-                del self._ended_of[service_id]
+        while self._expiries and self._expiries[0].clock_ms < clock_ms:
+            _, service_id, leases = self._expiries.popleft()
+            self._expired_sum -= leases
+            self._expired_of[service_id] -= leases
+            if not self._expired_of[service_id]:
+                del self._expired_of[service_id]

@@ -1,4 +1,4 @@
-"""Containers of lease ids that forget dropped leases a few at a time, so that no entry pays for all of them."""
+"""Containers of lease ids that delete lazily and compact incrementally, so that no log entry causes a long pause."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _ID_BITS = 64
 _ID_MASK = 2**_ID_BITS - 1
 
 _SLACK = 1024
-"""Unwanted times that the queue may hold in addition to one for each lease."""
+"""Stale items that a container may hold before compaction starts, beyond one for each live lease."""
 
-_AT_ONCE = 4
-"""Times examined by each ``tidy``. More than one, because another lease may add one in between."""
+_HEAP_BATCH_SIZE = 4
+"""Items examined by each ``LeaseQueue.compact``. More than one, because items are added between the calls."""
 
-_CLEARED_AT_ONCE = 16
-"""Ids checked for each dropped lease. One list may have all leases, and one entry may drop thousands."""
+_LIST_BATCH_SIZE = 16
+"""Ids examined by each ``LeaseLists.compact``. One list may have all leases, and one entry may drop thousands."""
 
 
 class LeaseQueue:
@@ -25,9 +25,9 @@ class LeaseQueue:
     A time and its id are one integer, which orders as the pair does. Tuples would take three times as long to compare,
     and the garbage collector would visit each of them.
 
-    Times that are not wanted any more are cleared a few at a time (``tidy``), because one pass over 100,000 leases is a
-    pause of 80 ms. Clearing takes the heap from its end and puts what is still wanted into a second heap. A heap
-    without its last item is a heap, so both stay in order, and the earliest time is the smaller of two.
+    Stale items are removed a few at a time, because one pass over 100,000 leases is a pause of 80 ms. Compaction pops
+    items from the end of the old heap and pushes the live ones onto a new heap. A heap without its last item is still a
+    heap, so the earliest item is the smaller of the two heads.
     """
 
     __slots__ = ("_heap", "_rest")
@@ -35,10 +35,10 @@ class LeaseQueue:
     def __init__(self) -> None:
         self._heap: list[int] = []
         self._rest: list[int] = []
-        """Times that the present clearing has not examined yet. Also a heap."""
+        """The old heap, while a compaction is in progress."""
 
     def __len__(self) -> int:
-        """Number of queued times, including unwanted ones."""
+        """Number of items, including stale ones."""
         return len(self._heap) + len(self._rest)
 
     def push(self, time_ms: int, lease_id: int) -> None:
@@ -57,14 +57,16 @@ class LeaseQueue:
         """Remove the earliest time."""
         heappop(self._earlier())
 
-    def tidy(self, wanted: Callable[[int, int], bool], leases: int) -> None:
-        """Clear a few unwanted times if the queue is much longer than the number of ``leases``. To be called whenever
-        a time becomes unwanted. ``wanted`` gets the time in milliseconds and the lease id."""
+    def compact(self, is_live: Callable[[int, int], bool], leases: int) -> None:
+        """Remove a few stale items if there are many more items than ``leases``. Call it whenever one becomes stale.
+
+        ``is_live`` gets the time and the lease id of an item.
+        """
         rest = self._rest
         if rest:
-            for _ in range(min(_AT_ONCE, len(rest))):
+            for _ in range(min(_HEAP_BATCH_SIZE, len(rest))):
                 queued = rest.pop()
-                if wanted(queued >> _ID_BITS, queued & _ID_MASK):
+                if is_live(queued >> _ID_BITS, queued & _ID_MASK):
                     heappush(self._heap, queued)
         elif len(self._heap) > 2 * leases + _SLACK:
             self._rest, self._heap = self._heap, rest
@@ -78,7 +80,7 @@ class LeaseQueue:
 class LeaseLists:
     """Lease ids in numbered lists, 8 bytes for each.
 
-    Ids of dropped leases are cleared later, a few at a time: one pass over 100,000 leases is a long pause.
+    Ids of dropped leases stay until ``compact`` reaches them.
     """
 
     __slots__ = ("_length", "_lists", "_to_clear")
@@ -109,13 +111,13 @@ class LeaseLists:
         return self._lists.get(number, ())
 
     def pop(self, number: int) -> Iterable[int]:
-        """The same, and remove the list, which exists."""
+        """Remove an existing list and return its ids."""
         ids = self._lists.pop(number)
         self._length -= len(ids)
         return ids
 
-    def tidy(self, leases: Collection[int]) -> None:
-        """Clear some ids if there are many more than ``leases``. To be called whenever a lease was dropped."""
+    def compact(self, leases: Collection[int]) -> None:
+        """Remove a few stale ids if there are many more ids than ``leases``. Call it whenever a lease is dropped."""
         if self._to_clear:
             number, end = self._to_clear.pop()
             if number in self._lists:
@@ -126,7 +128,7 @@ class LeaseLists:
     def _clear(self, number: int, end: int, leases: Collection[int]) -> None:
         ids = self._lists[number]
         end = min(end, len(ids))
-        start = max(0, end - _CLEARED_AT_ONCE)
+        start = max(0, end - _LIST_BATCH_SIZE)
         for position in reversed(range(start, end)):
             if ids[position] not in leases:
                 ids[position] = ids[-1]

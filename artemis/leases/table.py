@@ -1,19 +1,16 @@
-"""Leases on the log's clock: which instance must renew by when, and which lease ends.
+"""Leases on the lease clock: when each must be renewed, and which are due.
 
-Committed entries move the clock and nothing else does, so every node ends the same lease at the same entry. The cost of
-``grant``, ``renew`` and ``drop`` does not depend on the number of leases. ``take_due`` pays for the leases whose queued
-time has come, each at most once per TTL. A lease that is due ends, or protection holds it.
+Only committed entries move the clock, so every node expires the same lease at the same entry. The cost of ``add``,
+``renew`` and ``drop`` does not depend on the number of leases. ``take_due`` pays for each lease at most once per TTL.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple
-from zlib import crc32
+from collections.abc import Iterable
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from artemis.leases.queues import LeaseLists, LeaseQueue
-from artemis.model import Record, canonical
 
 LEASE_STAMP_ERROR_MS = 200
 """Added to every deadline, because the lease time of an entry may be older than the moment it was ordered.
@@ -31,41 +28,53 @@ The leader discards any lag beyond 200 ms, so no entry's lease time is older tha
 DEADLINE_MS_MAX = 2**63 - 1
 """Latest deadline. An entry may carry any 64-bit TTL, and msgpack cannot write a sum beyond 64 bits."""
 
-
 NONE_HELD: frozenset[int] = frozenset()
 
 
-class HeldLeases:
-    """Leases past their deadline that protection keeps from ending, by lease id and by service.
+class Lease(Protocol):
+    """What the table needs of a lease. A protocol, so that the owner needs no second object for each lease."""
 
-    Only the cost of ``let_go`` depends on the number of held leases.
+    lease_id: int
+    ttl_ms: int
+    granted_ms: int
+    deadline_ms: int
+
+    @property
+    def service_id(self) -> str:
+        """The canonical id of the service for which protection counts this lease."""
+
+
+L = TypeVar("L", bound=Lease)
+
+
+class HeldLeases:
+    """Leases past their deadline that protection keeps from expiring, by lease id and by service.
+
+    Only the cost of ``release`` depends on the number of held leases.
     """
 
     __slots__ = ("_ids", "_of_service", "_queue", "until_ms_by_id")
 
     def __init__(self) -> None:
         self.until_ms_by_id: dict[int, int] = {}
-        """Read only, and always the same dict: each renewal looks into it."""
+        """The lease time until which each lease is held. Read only."""
         self._of_service: dict[str, dict[int, None]] = {}
         self._ids: dict[str, frozenset[int]] = {}
-        """Results of ``ids`` that are still right."""
+        """Cached results of ``ids``."""
         self._queue = LeaseQueue()
-
-    def __len__(self) -> int:
-        return len(self.until_ms_by_id)
 
     @property
     def services(self) -> Iterable[str]:
-        """Services with a held lease. The order depends on this node's past, so nothing may depend on it."""
+        """Services with a held lease. The order differs between nodes."""
         return self._of_service.keys()
 
     def may_be_due(self, clock_ms: int) -> bool:
         """Whether the hold of a lease may end at ``clock_ms``. False is certain, True is not."""
         return self._queue.first(clock_ms) is not None
 
-    def of_service(self, service_id: str) -> int:
-        """Number of held leases of this service."""
-        return len(self._of_service.get(service_id, ()))
+    def count(self, service_id: str | None) -> int:
+        """Number of held leases of a service, or of all services."""
+        return len(self.until_ms_by_id if service_id is None else self._of_service.get(service_id, ()))
 
     def ids(self, service_id: str) -> frozenset[int]:
         """Ids of the held leases of this service. The same object until they change, so it is cheap to compare."""
@@ -83,7 +92,7 @@ class HeldLeases:
         self._queue.push(until_ms, lease_id)
 
     def discard(self, lease_id: int, service_id: str) -> None:
-        """Hold this lease no longer, if it is held."""
+        """Stop holding a lease, if it is held."""
         if self.until_ms_by_id.pop(lease_id, None) is None:
             return
         self._ids.pop(service_id, None)
@@ -91,28 +100,23 @@ class HeldLeases:
         del of_service[lease_id]
         if not of_service:
             del self._of_service[service_id]
-        self._queue.tidy(self._is_current, len(self.until_ms_by_id))
+        self._queue.compact(self._is_current, len(self.until_ms_by_id))
 
-    def let_go(self, service_id: str, clock_ms: int) -> None:
-        """Let every held lease of this service end from ``clock_ms`` on."""
+    def release(self, service_id: str, clock_ms: int) -> None:
+        """Make every held lease of a service due at ``clock_ms``."""
         for lease_id in self._of_service.get(service_id, {}):
             if self.until_ms_by_id[lease_id] > clock_ms:
                 self.until_ms_by_id[lease_id] = clock_ms
                 self._queue.push(clock_ms, lease_id)
 
     def due(self, clock_ms: int, most: int) -> list[int]:
-        """Ids of up to ``most`` leases that are held until ``clock_ms`` or earlier, by (time, id). They stay held until
-        the caller ends them."""
+        """Ids of up to ``most`` leases whose hold is over, by (time, id). The caller must drop them."""
         found: list[int] = []
         while len(found) < most and (first := self._queue.first(clock_ms)) is not None:
             self._queue.pop()
             if self._is_current(*first):
                 found.append(first[1])
         return found
-
-    def copy(self) -> dict[int, int]:
-        """The time until which each lease is held, by lease id."""
-        return self.until_ms_by_id.copy()
 
     def _is_current(self, until_ms: int, lease_id: int) -> bool:
         return self.until_ms_by_id.get(lease_id) == until_ms
@@ -127,172 +131,143 @@ class LeaseTerm(NamedTuple):
     """Time of the last renewal, or of the registration if there was none."""
 
 
-def term_of(record: Record) -> LeaseTerm:
-    """TTL and last renewal of the lease of ``record``."""
-    return LeaseTerm(record.ttl_ms, record.granted_ms, record.deadline_ms - record.ttl_ms - LEASE_STAMP_ERROR_MS)
+def term_of(lease: Lease) -> LeaseTerm:
+    """The TTL of a lease, and the time of its last renewal as it follows from the deadline."""
+    return LeaseTerm(lease.ttl_ms, lease.granted_ms, lease.deadline_ms - lease.ttl_ms - LEASE_STAMP_ERROR_MS)
 
 
-_STEP_BITS = 10
-"""A lease is queued exactly from about a second before its time: 2**10 ms. Until then it costs one place in a list."""
+_SLOT_BITS = 10
+"""A slot of the timer wheel covers 2**10 ms."""
 
 _NEVER = 2**64
 
-_MACHINES = 4096
-"""Number of lists for leases by address. Addresses share them, because a string for each would take megabytes.
-Part of the log format."""
 
+class LeaseTable(Generic[L]):
+    """Leases by id, in a timer wheel. The owner chooses the ids and never reuses one.
 
-def list_of_machine(ip: str | None) -> int:
-    """The number of the list with the leases of instances at this address."""
-    return crc32(canonical(ip).encode()) % _MACHINES
-
-
-class LeaseTable:
-    """Leases by id. The caller chooses the ids and never uses one twice.
-
-    Each lease that is not held is queued once, in a list for the second of its deadline. When that second begins, those
-    that were not renewed move into a ``LeaseQueue``, and the others into the list of their present deadline. So a
-    renewal does not touch the queue, and a lease costs one place in a list.
+    Each lease that is not held is queued once, in the slot of its deadline. When the clock reaches a slot, leases that
+    were not renewed move into a heap, and the others into the slot of their current deadline. A renewal therefore does
+    not touch the queue.
     """
 
-    __slots__ = ("_begun", "_held_until_ms", "_last", "_later", "_machines", "_next", "_records", "_soon", "held")
+    __slots__ = ("_counts", "_current_slot", "_first_slot", "_heap", "_last_times", "_slots", "by_id", "held")
 
-    def __init__(
-        self,
-        records: Iterable[Record] = (),
-        held_until_ms: Mapping[int, int] | None = None,
-        machines: LeaseLists | None = None,
-    ) -> None:
-        """``held_until_ms``: which of them are held, by lease id. ``machines``: their ids by ``list_of_machine``."""
-        self._records = {record.lease_id: record for record in records}
-        self._machines = LeaseLists() if machines is None else machines
+    def __init__(self) -> None:
+        self.by_id: dict[int, L] = {}
+        """Read only."""
         self.held = HeldLeases()
-        self._held_until_ms = self.held.until_ms_by_id
-        self._last = (0, 0, LEASE_STAMP_ERROR_MS)
-        """The last result of ``times``."""
-        self._soon = LeaseQueue()
-        self._begun = 0
-        """The step whose leases are in ``_soon``, as are those of earlier steps."""
-        self._later = LeaseLists()
-        """Lease ids by step."""
-        self._next = _NEVER
-        """No step in ``_later`` is earlier."""
-        for lease_id, until_ms in ({} if held_until_ms is None else held_until_ms).items():
-            self.held.add(lease_id, self._records[lease_id].place.service_id, until_ms)
-        for record in self._records.values():
-            if record.lease_id not in self._held_until_ms:
-                self._queue(record)
+        self._counts: dict[str, int] = {}
+        self._last_times = (0, 0, LEASE_STAMP_ERROR_MS)
+        self._heap = LeaseQueue()
+        """Leases of ``_current_slot`` and earlier slots."""
+        self._current_slot = 0
+        self._slots = LeaseLists()
+        self._first_slot = _NEVER
+        """No slot in ``_slots`` is earlier."""
 
     def __len__(self) -> int:
-        return len(self._records)
+        return len(self.by_id)
 
-    def find(self, lease_id: int) -> Record | None:
-        return self._records.get(lease_id)
-
-    def at_machine(self, ip: str) -> Iterator[Record]:
-        """The instances at an address (canonical), in any order. To search 100,000 records would take 100 ms."""
-        return (record for record in self.near_machine(ip) if canonical(record.instance.ip) == ip)
-
-    def near_machine(self, ip: str) -> Iterator[Record]:
-        """The same and some others, without decoding any."""
-        return filter(None, map(self._records.get, self._machines.get(list_of_machine(ip))))
-
-    def of_list(self, number: int) -> list[int]:
-        """The ids of the leases with this ``list_of_machine``, in ascending order."""
-        return sorted(filter(self._records.__contains__, self._machines.get(number)))
+    def count(self, service_id: str | None) -> int:
+        """Number of leases of a service, or of all services."""
+        return len(self.by_id) if service_id is None else self._counts.get(service_id, 0)
 
     def times(self, ttl_ms: int, clock_ms: int) -> tuple[int, int, int]:
-        """Both, and the deadline of a lease that begins or is renewed now.
+        """Return the TTL and the lease time, plus the deadline that a lease gets if it is granted or renewed now.
 
-        Records of one moment get the same objects, which saves 100 bytes for each.
+        Leases of one moment get the same integer objects, which saves 100 bytes for each.
         """
-        last = self._last
+        last = self._last_times
         if ttl_ms != last[0] or clock_ms != last[1]:
-            last = self._last = ttl_ms, clock_ms, deadline_after(clock_ms, ttl_ms)
+            last = self._last_times = ttl_ms, clock_ms, deadline_after(clock_ms, ttl_ms)
         return last
 
-    def add(self, record: Record, ip: str | None) -> None:
-        """Start the lease of a new record, whose instance is at ``ip``."""
-        self._records[record.lease_id] = record
-        self._machines.add(list_of_machine(ip), record.lease_id)
-        self._queue(record)
+    def add(self, lease: L, held_until_ms: int | None = None) -> None:
+        """Add a new lease, or one from a snapshot, which may be held."""
+        service_id = lease.service_id
+        self.by_id[lease.lease_id] = lease
+        self._counts[service_id] = self._counts.get(service_id, 0) + 1
+        if held_until_ms is None:
+            self._queue(lease)
+        else:
+            self.held.add(lease.lease_id, service_id, held_until_ms)
 
     def renew(self, lease_id: int, clock_ms: int) -> bool:
         """Restart the TTL of a lease. False if the lease does not exist."""
-        record = self._records.get(lease_id)
-        if record is None:
+        lease = self.by_id.get(lease_id)
+        if lease is None:
             return False
-        record.deadline_ms = self.times(record.ttl_ms, clock_ms)[2]
-        if lease_id in self._held_until_ms:
-            self.held.discard(lease_id, record.place.service_id)
-            self._queue(record)
+        lease.deadline_ms = self.times(lease.ttl_ms, clock_ms)[2]
+        if lease_id in self.held.until_ms_by_id:
+            self.held.discard(lease_id, lease.service_id)
+            self._queue(lease)
         return True
 
-    def drop(self, lease_id: int) -> Record:
-        """Remove an existing lease. It stays in the lists until its time comes or it is cleared."""
-        record = self._records.pop(lease_id)
-        self.held.discard(lease_id, record.place.service_id)
-        self._later.tidy(self._records)
-        self._machines.tidy(self._records)
-        return record
+    def drop(self, lease_id: int) -> None:
+        """Remove an existing lease. Its id stays queued until its slot is reached or compacted."""
+        service_id = self.by_id.pop(lease_id).service_id
+        if count := self._counts[service_id] - 1:
+            self._counts[service_id] = count
+        else:
+            del self._counts[service_id]
+        if lease_id in self.held.until_ms_by_id:
+            self.held.discard(lease_id, service_id)
+        self._slots.compact(self.by_id)
 
-    def take_due(self, clock_ms: int, most: int) -> list[Record]:
-        """Up to ``most`` leases that have reached their deadline and are not held, by (deadline, lease id).
+    def take_due(self, clock_ms: int, most: int) -> list[L]:
+        """Dequeue up to ``most`` leases that have reached their deadline. The caller must drop or hold each.
 
-        The caller must drop or hold each of them, because they are no longer queued.
-
-        The order is the same on all nodes although the shape of the queue is not: a time is taken only if it is the
-        deadline of its lease, and then no other lease has an earlier deadline.
+        They come by (deadline, lease id) on all nodes, although the queues differ: a lease is taken only if it was
+        queued under its current deadline, and then no other lease has an earlier one.
         """
-        self._begin(clock_ms >> _STEP_BITS)
-        soon = self._soon
-        due: list[Record] = []
-        while len(due) < most and (first := soon.first(clock_ms)) is not None:
+        self._turn_to(clock_ms >> _SLOT_BITS)
+        heap = self._heap
+        due: list[L] = []
+        while len(due) < most and (first := heap.first(clock_ms)) is not None:
             queued_ms, lease_id = first
-            soon.pop()
-            record = self._records.get(lease_id)
-            if record is None:
+            heap.pop()
+            lease = self.by_id.get(lease_id)
+            if lease is None:
                 continue
-            if record.deadline_ms > queued_ms:
-                self._queue(record)
+            if lease.deadline_ms > queued_ms:
+                self._queue(lease)
             else:
-                due.append(record)
+                due.append(lease)
         return due
 
-    def hold(self, record: Record, hold_ms: int) -> None:
+    def hold(self, lease: L, hold_ms: int) -> None:
         """Hold a lease from ``take_due`` until ``hold_ms`` after its deadline, unless it is renewed earlier."""
-        until_ms = min(record.deadline_ms + hold_ms, DEADLINE_MS_MAX)
-        self.held.add(record.lease_id, record.place.service_id, until_ms)
+        self.held.add(lease.lease_id, lease.service_id, min(lease.deadline_ms + hold_ms, DEADLINE_MS_MAX))
 
     def may_be_due(self, clock_ms: int) -> bool:
-        """Whether a lease may end at ``clock_ms``. False is certain, True is not."""
-        if self._next <= clock_ms >> _STEP_BITS:
+        """Whether a lease may expire at ``clock_ms``. False is certain, True is not."""
+        if self._first_slot <= clock_ms >> _SLOT_BITS:
             return True
-        return self._soon.first(clock_ms) is not None or self.held.may_be_due(clock_ms)
+        return self._heap.first(clock_ms) is not None or self.held.may_be_due(clock_ms)
 
     @property
     def queue_length(self) -> int:
-        """Number of queued leases, dropped ones included."""
-        return len(self._soon) + len(self._later)
+        """Number of queued lease ids, including those of dropped leases."""
+        return len(self._heap) + len(self._slots)
 
-    def _queue(self, record: Record) -> None:
-        step = record.deadline_ms >> _STEP_BITS
-        if step <= self._begun:
-            self._soon.push(record.deadline_ms, record.lease_id)
+    def _queue(self, lease: L) -> None:
+        slot = lease.deadline_ms >> _SLOT_BITS
+        if slot <= self._current_slot:
+            self._heap.push(lease.deadline_ms, lease.lease_id)
         else:
-            self._later.add(step, record.lease_id)
-            if step < self._next:
-                self._next = step
+            self._slots.add(slot, lease.lease_id)
+            if slot < self._first_slot:
+                self._first_slot = slot
 
-    def _begin(self, step: int) -> None:
-        """Queue the leases of this step and earlier ones by their present deadlines."""
-        self._begun = max(self._begun, step)
-        if self._next > step:
+    def _turn_to(self, slot: int) -> None:
+        """Queue the leases of this slot and earlier ones again, under their current deadlines."""
+        self._current_slot = max(self._current_slot, slot)
+        if self._first_slot > slot:
             return
-        for begun in [each for each in self._later if each <= step]:
-            for record in filter(None, map(self._records.get, self._later.pop(begun))):
-                self._queue(record)
-        self._next = min(self._later, default=_NEVER)
+        for reached in [each for each in self._slots if each <= slot]:
+            for lease in filter(None, map(self.by_id.get, self._slots.pop(reached))):
+                self._queue(lease)
+        self._first_slot = min(self._slots, default=_NEVER)
 
 
 def deadline_after(clock_ms: int, ttl_ms: int) -> int:
@@ -301,9 +276,9 @@ def deadline_after(clock_ms: int, ttl_ms: int) -> int:
     return deadline_ms if deadline_ms < DEADLINE_MS_MAX else DEADLINE_MS_MAX
 
 
-def was_renewed(record: Record) -> bool:
-    """Whether a lease has been renewed since its registration."""
-    return record.deadline_ms > deadline_after(record.granted_ms, record.ttl_ms)
+def was_renewed(lease: Lease) -> bool:
+    """Whether a lease has been renewed since it was granted."""
+    return lease.deadline_ms > deadline_after(lease.granted_ms, lease.ttl_ms)
 
 
 LATENESS_BUCKETS_MS = (0, 50, 100, 150, 200, 300, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 300_000, 600_000)
@@ -320,9 +295,9 @@ class LeaseStats:
         self.renewals = 0
         self.evictions = 0
         self.held = 0
-        """Number of times that protection held a lease instead of ending it."""
+        """Number of times that protection held a lease instead of letting it expire."""
         self.held_ended = 0
-        """Number of held leases that ended in the end."""
+        """Number of held leases that eventually expired."""
         self.lateness_ms = [0] * (len(LATENESS_BUCKETS_MS) + 1)
         """Number of evictions by delay after the deadline, one element per bucket."""
         self.lateness_ms_sum = 0

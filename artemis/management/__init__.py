@@ -1,1 +1,1 @@
-"""The management plane: what operators take out of traffic, and how they route it."""
+"""Pull-outs, groups, route rules and logical instances."""

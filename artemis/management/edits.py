@@ -1,4 +1,4 @@
-"""Edits: the parts of a management command. They take effect together, in order, and none of them can fail.
+"""The commands of the management plane. ``Manage`` is a list of edits, which take effect in order and cannot fail.
 
 Rows are named by what identifies them, not by their ids. So a command may use a group that it creates itself. An edit
 of something that does not exist changes nothing.
@@ -10,13 +10,16 @@ from collections.abc import Mapping
 
 import msgspec
 
-from artemis.management.model import Author, GroupKey, Target
+from artemis.management.model import Author, GroupKey, LogBounds, Target
 from artemis.model import Instance
+from artemis.part import Command
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
-    """Take ``target`` out of traffic for ``operation``, for ``for_ms`` of lease time or until ``End``. If it is out for
-    the same operation already, author and time are replaced."""
+    """Pull out ``target`` under the name ``operation``, for ``for_ms`` of lease time or until ``End``.
+
+    If the target already has an operation with this name, its author and time are replaced.
+    """
 
     target: Target
     operation: str
@@ -67,7 +70,7 @@ class PutMembers(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
     group: GroupKey
     instance_ids: tuple[str, ...]
     exact: bool = False
-    """Remove all others."""
+    """Remove all other members."""
 
 
 class DeleteMembers(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
@@ -107,7 +110,7 @@ class PutLink(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 
 
 class ReleaseLink(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=12):
-    """Make the unreleased weight of a link the one that counts."""
+    """Make the unreleased weight of a link the effective one."""
 
     rule: str
     group: GroupKey
@@ -121,7 +124,7 @@ class DeleteLink(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 
 
 class PutLogical(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=14):
-    """Enter a logical instance, or replace the one with its service and instance id."""
+    """Add a logical instance, or replace the one with its service and instance id."""
 
     instance: Instance
     description: str | None
@@ -151,6 +154,22 @@ Edit = (
     | PutLogical
     | DeleteLogical
 )
+
+
+class Manage(Command, frozen=True, tag=7):
+    """Change the management plane. All edits take effect, or none."""
+
+    since_format = 4
+    edits: tuple[Edit, ...]
+    by: Author
+
+
+class SetRetention(Command, frozen=True, tag=8):
+    """Store the bounds of the operation log."""
+
+    since_format = 4
+    bounds: LogBounds
+
 
 REMOVING = (End, DeleteGroup, DeleteTags, DeleteMembers, DeleteRule, ReleaseLink, DeleteLink, DeleteLogical)
 """Edits that are accepted when the management plane is full."""

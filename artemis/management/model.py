@@ -1,7 +1,7 @@
 """Values of the management plane: operations, groups, route rules, logical instances, and the rows of the log.
 
 Field names are those of the management contract in snake case. Ids count up within one kind and never change, because
-programs of operators remember them. Identities are compared in lower case, as those of instances are.
+operators' tools store them. Identities are compared in lower case, as those of instances are.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ DEFAULT_GROUP = "default"
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
-    """What an operation takes out of traffic.
+    """What an operation pulls out of traffic.
 
     - ``instance``: the instance ``name`` of a service in a region, registered or not.
     - ``server``: all instances of a region whose ``ip`` is ``name``.
     - ``zone``: all instances of a service in one zone of a region.
-    - ``group``: those of them that name the group ``name``.
+    - ``group``: the instances in such a zone that name the group ``name``.
     """
 
     kind: TargetKind
@@ -61,7 +61,7 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     at_ms: int = 0
     """Wall clock of the node that accepted the request, in milliseconds since 1970.
 
-    Not the lease clock: it stands still while a cluster is down or has no leases, and this log is kept for years.
+    Not the lease clock: it stops while a cluster is down or has no leases, and this log is kept for years.
     """
 
 
@@ -72,16 +72,16 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """Free text, such as "pull-out" or "maintenance"."""
     by: Author
     for_ms: int | None = None
-    """Its length, if it ends by itself."""
+    """Duration of the operation, if it expires."""
     until_ms: int | None = None
-    """The end on the lease clock."""
+    """Expiry on the lease clock."""
 
 
 class Operations(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """All operations of a target, the oldest first."""
 
     target: Target
-    """As the first of them spelled it."""
+    """As the first operation spelled it."""
     operations: tuple[Operation, ...]
 
 
@@ -105,7 +105,7 @@ class GroupKey(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
     @property
     def path(self) -> str:
-        """``service/region/zone/name`` in lower case without blank parts, the name of the group in look-ups."""
+        """``service/region/zone/name`` in lower case without blank parts, the name of the group in lookups."""
         parts = [canonical(part.strip()) for part in msgspec.structs.astuple(self)]
         return "/".join(filter(None, parts))
 
@@ -133,7 +133,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A group in a route rule. Weights are staged: ``unreleased_weight`` counts after a release."""
+    """A group in a route rule. Weights are staged: ``unreleased_weight`` takes effect with a release."""
 
     id: int
     group: GroupKey
@@ -156,7 +156,7 @@ class RouteRule(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class LogicalInstance(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=4):
-    """An instance without a lease: it is entered by hand and stays until it is deleted."""
+    """An instance without a lease: an operator adds it, and stays until it is deleted."""
 
     id: int
     instance: Instance
@@ -164,7 +164,7 @@ class LogicalInstance(msgspec.Struct, frozen=True, array_like=True, gc=False, fo
 
 
 class LinkChange(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
-    """What the log says of a link."""
+    """Subject of a log row about a link."""
 
     rule_id: int
     group_id: int
@@ -173,14 +173,14 @@ class LinkChange(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_
 
 
 class MemberChange(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=6):
-    """What the log says of a static member."""
+    """Subject of a log row about a static member."""
 
     group_id: int
     instance_id: str
 
 
 class GroupOperation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=7):
-    """What the log says of an operation on a group."""
+    """Subject of a log row about an operation on a group."""
 
     group_id: int
     target: Target
@@ -228,7 +228,7 @@ class LogRow(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """One line of the operation log."""
 
     id: int
-    """Counts up within its kind."""
+    """Increases with each row of the same ``kind``."""
     subject: Subject
     """What was changed, as it was after the change or before it was deleted."""
     operation: str
@@ -261,8 +261,7 @@ class LogRow(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
 
 def targets_of(instance: Instance, key: InstanceKey) -> Iterator[Target]:
-    """The targets, in canonical form, whose operations take this instance out of traffic, the largest first. ``key`` is
-    its key."""
+    """The canonical targets whose operations pull out an instance with this key, the widest first."""
     region_id, service_id, zone_id = key.region_id, key.service_id, canonical(instance.zone_id)
     yield Target("zone", region_id, service_id, zone_id, "")
     group = canonical(instance.group_id)

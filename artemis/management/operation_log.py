@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
@@ -24,11 +24,11 @@ class LogState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class OperationLog:
-    """Rows in the order in which they were written. The oldest go first."""
+    """Rows in the order in which they were written. The oldest are dropped first."""
 
     __slots__ = ("_bytes", "_next_ids", "_rows", "_sizes", "bounds", "complete_since_ms")
 
-    def __init__(self, state: LogState | None = None, rows: Iterable[LogRow] = ()) -> None:
+    def __init__(self, state: LogState | None = None) -> None:
         state = LogState() if state is None else state
         self.bounds = state.bounds
         """Read only."""
@@ -38,8 +38,6 @@ class OperationLog:
         self._bytes = 0
         self.complete_since_ms = state.complete_since_ms
         """Wall clock of the newest row that was dropped, in milliseconds since 1970. 0: none was dropped. Read only."""
-        for row in rows:
-            self._append(row)
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -50,26 +48,27 @@ class OperationLog:
         return self._bytes
 
     def write(self, subject: Subject, operation: str, by: Author, *, complete: bool | None = None) -> None:
-        """Add a row."""
+        """Add a row with the next id of its kind."""
         row = LogRow(0, subject, operation, by, complete)
         number = self._next_ids.get(row.kind, 1)
         self._next_ids[row.kind] = number + 1
-        self._append(msgspec.structs.replace(row, id=number))
+        self.append(msgspec.structs.replace(row, id=number))
 
-    def bound(self, bounds: LogBounds) -> None:
-        """Change the bounds."""
+    def set_bounds(self, bounds: LogBounds) -> None:
+        """Change the bounds, and drop the rows that no longer fit."""
         self.bounds = bounds
         self._trim()
 
     def state(self) -> LogState:
-        """Everything but the rows."""
+        """The bounds and counters of the log, for a snapshot."""
         return LogState(self.bounds, dict(sorted(self._next_ids.items())), self.complete_since_ms)
 
     def rows(self) -> list[LogRow]:
         """A copy of all rows, the oldest first."""
         return list(self._rows)
 
-    def _append(self, row: LogRow) -> None:
+    def append(self, row: LogRow) -> None:
+        """Add a row that already has its id."""
         size = len(_encoder.encode(row)) + ROW_OVERHEAD_BYTES
         self._rows.append(row)
         self._sizes.append(size)

@@ -1,9 +1,8 @@
-"""Operations: the reasons why instances, servers, zones and groups are out of traffic."""
+"""Operations: the reasons why instances, servers, zones and groups are pulled out."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable
 
 from msgspec.structs import astuple
 
@@ -11,47 +10,47 @@ from artemis.management.model import Operation, Operations, Target
 from artemis.management.table import Table
 
 ENDS_MAX = 20
-"""Number of targets whose operations end by themselves in one entry. The next one continues. Since log format 5."""
+"""Targets whose operations expire in one entry. The next entry continues. Part of the log format since 5."""
 
 
 class OperationTable(Table[Target, Operations]):
     """Operations by target in canonical form. A target without operations has no row."""
 
-    def __init__(self, rows: Iterable[tuple[Target, Operations]] = ()) -> None:
+    def __init__(self) -> None:
+        super().__init__()
         self._ends: list[tuple[int, tuple[str, ...], Target]] = []
-        """The earliest end of each target that has one, sorted."""
-        super().__init__(rows)
+        """The earliest expiry of each target that has one, sorted."""
 
     @property
     def next_end_ms(self) -> int | None:
-        """The earliest time on the lease clock at which an operation ends by itself."""
+        """The earliest time on the lease clock at which an operation expires."""
         return self._ends[0][0] if self._ends else None
 
     def begin(self, target: Target, operation: Operation) -> None:
         """Add an operation. One with the same name is replaced. ``target``: as the client spelled it."""
         key = target.canonical
-        held = self.get(key) or Operations(target, ())
-        by_name = {each.name: each for each in (*held.operations, operation)}
-        self.put(key, Operations(held.target, tuple(by_name.values())))
+        row = self.get(key) or Operations(target, ())
+        by_name = {each.name: each for each in (*row.operations, operation)}
+        self.put(key, Operations(row.target, tuple(by_name.values())))
 
     def end(self, target: Target, name: str | None) -> None:
-        """Remove an operation, if it exists. None: all of the target."""
+        """Remove an operation, if it exists. Without a name, remove all operations of the target."""
         key = target.canonical
-        held = self.get(key)
-        if held is None:
+        row = self.get(key)
+        if row is None:
             return
-        left = tuple(operation for operation in held.operations if name not in (None, operation.name))
+        left = tuple(operation for operation in row.operations if name not in (None, operation.name))
         if left:
-            self.put(key, Operations(held.target, left))
+            self.put(key, Operations(row.target, left))
         else:
             self.drop(key)
 
     def due(self, clock_ms: int, most: int | None) -> list[tuple[Target, Operation]]:
-        """The operations whose time is up at lease time ``clock_ms``, of the first ``most`` targets or of all."""
+        """The operations that have expired at lease time ``clock_ms``, of the first ``most`` targets or of all."""
         return [
-            (held.target, operation)
-            for held in (self.values() if most is None else [self[key] for _, _, key in self._ends[:most]])
-            for operation in held.operations
+            (row.target, operation)
+            for row in (self.values() if most is None else [self[key] for _, _, key in self._ends[:most]])
+            for operation in row.operations
             if operation.until_ms is not None and operation.until_ms <= clock_ms
         ]
 

@@ -1,4 +1,4 @@
-"""Routes: what a look-up says about groups, weights and logical instances of a service (section 4 of the contract).
+"""Routes: what a lookup says about groups, weights and logical instances of a service (section 4 of the contract).
 
 The registry does not choose an instance. It tells callers the rules, and their libraries choose.
 """
@@ -15,10 +15,10 @@ from artemis.model import Instance, canonical
 
 ACTIVE = "active"
 CANARY_RULE = "canary-route-rule"
-"""Look-ups also list the instances of its groups, because callers do not have them all otherwise."""
+"""Lookups also list the instances in the groups of this rule, because callers may not know them otherwise."""
 
 MEMBERS_MAX = 1_000
-"""Instances that a look-up lists for a canary group. It is part of each answer, and written in one go."""
+"""Instances that a lookup lists for a canary group. The list is in every response and is encoded without yielding."""
 
 WEIGHT_UNSET = 5
 WEIGHT_MAX = 10_000
@@ -52,7 +52,7 @@ class Routes(msgspec.Struct, frozen=True, gc=False):
     logical: tuple[Instance, ...] = ()
 
     def member_test(self) -> Callable[[Instance], bool] | None:
-        """Tells of one listed instance after the other whether ``with_members`` needs it. None: it needs none."""
+        """A stateful filter that passes the listed instances which ``with_members`` needs. None if it needs none."""
         groups = [group for rule in self.rules if canonical(rule.name) == CANARY_RULE for group in rule.groups]
         named = {instance_id for group in groups for instance_id in group.instance_ids}
         room = {group.key: MEMBERS_MAX for group in groups}
@@ -124,5 +124,5 @@ def is_active(status: str) -> bool:
 
 
 def fixed_weight(weight: int | None) -> int:
-    """The weight that callers get. Not released, or negative: 5. More than 10,000: 10,000."""
+    """The weight that callers get: ``WEIGHT_UNSET`` if it is unreleased or negative, and at most ``WEIGHT_MAX``."""
     return WEIGHT_UNSET if weight is None or weight < 0 else min(weight, WEIGHT_MAX)

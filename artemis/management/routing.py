@@ -1,7 +1,7 @@
 """Groups, route rules and logical instances of all services, and how edits change them.
 
 Groups and rules are never forgotten. A deleted one keeps its id, tags, members and links, and comes back with them when
-it is created again, as in the earlier servers.
+it is created again, as in the Java and Rust servers.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Name(NamedTuple):
 
 
 class Routing:
-    """The rows, each in order of its creation. ``edit`` changes them, everyone else reads."""
+    """The tables of groups, route rules and logical instances, in order of creation. Only ``edit`` changes them."""
 
     __slots__ = ("_log", "groups", "logical", "next_ids", "rules")
 
@@ -73,12 +73,12 @@ class Routing:
 
     @property
     def size_bytes(self) -> int:
-        """Size of all rows."""
+        """Size of all encoded rows."""
         return self.groups.size_bytes + self.rules.size_bytes + self.logical.size_bytes
 
     @property
     def digest(self) -> int:
-        """A digest of all rows."""
+        """Sum of the checksums of all rows."""
         return self.groups.digest + self.rules.digest + self.logical.digest
 
     def services(self) -> list[str]:
@@ -216,7 +216,7 @@ class Routing:
 
 
 def _put_again(row: R, edit: PutGroup | PutRule, **fields: str | None) -> R:
-    """An existing group or rule after another ``Put``. It is not deleted any more."""
+    """An existing group or rule after another ``PutGroup`` or ``PutRule``, which also undeletes it."""
     if not edit.create_only:
         return replace(row, deleted=False, **fields)
     return replace(row, deleted=False) if row.deleted else row

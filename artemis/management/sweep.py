@@ -1,64 +1,146 @@
-"""The sweep: instances go out of traffic or return over several log entries, if they are too many for one.
+"""The sweep hides and shows the instances that pull-outs affect, over several log entries if they are many.
 
-The operation and its row in the log are stored at once, and count for all later registrations. So the sweep needs only
-the leases that exist when it reaches their service or machine. It compares each with the operations of that moment, and
-a later order simply queues the same instances again.
+A pull-out is stored at once and applies to all later registrations. So the sweep needs only the records that exist when
+it reaches their service or machine. It compares each with the pull-outs of that moment, and a later command simply
+queues the same records again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-import msgspec
+from msgspec.structs import astuple
 
-from artemis.model import Record
+from artemis.catalog.part import Catalog, machine_bucket
+from artemis.management.model import Target
+from artemis.model import Cause, Instance, InstanceKey, Record, canonical
+from artemis.part import Part, Section, SnapshotReader, State
 
 SEARCHED_MAX = 2_000
-"""``weight`` that the orders of one entry may search at once. The sweep takes half as much. Part of the log format."""
+"""``weight`` that the commands of one entry may search at once. The sweep takes half. Part of the log format."""
 
-Scope = str | int
-"""A service (canonical id) or ``leases.list_of_machine``. Their number bounds the queue."""
+SweepUnit = str | int
+"""A canonical service id or a ``machine_bucket``. The number of those bounds the queue."""
+
+_CAUSES: tuple[Cause, Cause] = ("pulled-out", "brought-back")
 
 
 def weight(record: Record | None) -> int:
-    """The work of reading a record, in instances of usual size."""
+    """The work of decoding a record, in instances of typical size."""
     return 1 if record is None else 1 + len(record.encoded) // 512
 
 
-class Sweep(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """What is still to be searched. True while there is something. Since log format 5."""
+class Sweep(Part):
+    """The part that queues services and machines whose records are still to be checked. True while there are any."""
 
-    scopes: dict[Scope, None] = {}
-    """Those that have not begun, the oldest first."""
-    lease_ids: list[int] = []
-    """The rest of the scope that has begun, the next one last."""
-    queued: int = 0
-    """Number of all scopes that were ever queued."""
+    name = "sweep"
+    since_format = 5
+
+    def __init__(self, state: State) -> None:
+        self._units: dict[SweepUnit, None] = {}
+        """Units that have not been started, the oldest first."""
+        self._lease_ids: list[int] = []
+        """The rest of the unit in progress, the next record last."""
+        self.queued = 0
+        """Number of units that were ever queued."""
 
     def __len__(self) -> int:
-        return len(self.scopes) + bool(self.lease_ids)
+        return len(self._units) + bool(self._lease_ids)
 
     @property
     def finished(self) -> int:
-        """An order is complete when this reaches what ``queued`` was after it."""
+        """Number of finished units. A command has taken full effect when this reaches what ``queued`` was after it."""
         return self.queued - len(self)
 
-    def add(self, scope: Scope) -> None:
-        self.queued += scope not in self.scopes
-        self.scopes[scope] = None
+    def start(self, targets: Collection[Target], state: State) -> None:
+        """Hide or show the instances of canonical targets: now if the entry has room for that, else later."""
+        catalog = state.part(Catalog)
+        if state.log_format < self.since_format or _fits(targets, catalog, state):
+            for record, instance in _matching(targets, catalog):
+                catalog.refresh(record, instance, _CAUSES, state)
+            return
+        for target in targets:
+            if target.kind == "server" or catalog.index.service(target.service_id) is not None:
+                unit = machine_bucket(target.name) if target.kind == "server" else target.service_id
+                self.queued += unit not in self._units
+                self._units[unit] = None
 
-    def take(self, leases_of: Callable[[Scope], list[int]], find: Callable[[int], Record | None]) -> Iterator[Record]:
-        """The records for one entry. ``leases_of`` must give the same order on all nodes."""
+    def has_work(self, clock_ms: int) -> bool:
+        return bool(self._units or self._lease_ids)
+
+    def advance(self, state: State) -> None:
         room = SEARCHED_MAX // 2
-        while room > 0 and self:
-            if not self.lease_ids:
-                scope = next(iter(self.scopes))
-                del self.scopes[scope]
-                self.lease_ids = leases_of(scope)[::-1]
-            record = find(self.lease_ids.pop()) if self.lease_ids else None
+        while room > 0 and (self._units or self._lease_ids):
+            catalog = state.part(Catalog)
+            if not self._lease_ids:
+                unit = next(iter(self._units))
+                del self._units[unit]
+                self._lease_ids = _lease_ids_of(unit, catalog)[::-1]
+            record = catalog.leases.table.by_id.get(self._lease_ids.pop()) if self._lease_ids else None
             room -= weight(record)
             if record is not None:
-                yield record
+                state.work += weight(record)
+                catalog.refresh(record, record.instance, _CAUSES, state)
 
-    def copy(self) -> Sweep:
-        return Sweep(self.scopes.copy(), self.lease_ids.copy(), self.queued)
+    def digest(self, state: State) -> Mapping[str, object]:
+        return {"sweep_queued": self.queued, "sweep_units": len(self), "sweep_leases": len(self._lease_ids)}
+
+    def freeze(self, state: State) -> Section:
+        return Section([(self._units.copy(), self._lease_ids.copy(), self.queued)])
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        self._units, self._lease_ids, self.queued = reader.row(tuple[dict[SweepUnit, None], list[int], int])
+
+
+def candidates(target: Target, catalog: Catalog) -> Sequence[Record]:
+    """The records of a canonical target, and possibly others. Decodes no instance."""
+    if target.kind == "server":
+        return list(catalog.in_bucket(machine_bucket(target.name)))
+    if target.kind == "instance":
+        record = catalog.index.find(InstanceKey(target.region_id, target.service_id, target.name))
+        return () if record is None else (record,)
+    service = catalog.index.service(target.service_id)
+    return () if service is None else service.all_records
+
+
+def _fits(targets: Iterable[Target], catalog: Catalog, state: State) -> bool:
+    """Whether the current entry has room to search ``targets``. Adds that work to ``state.work``."""
+    searched = {each.service_id if each.kind in ("zone", "group") else each: each for each in targets}
+    records = (record for target in searched.values() for record in candidates(target, catalog))
+    while state.work <= SEARCHED_MAX and (record := next(records, None)) is not None:
+        state.work += weight(record)
+    return state.work <= SEARCHED_MAX
+
+
+def _matching(targets: Iterable[Target], catalog: Catalog) -> Iterator[tuple[Record, Instance]]:
+    """Each record that a pull-out of ``targets`` may affect, once, with its instance. Searches each service once."""
+    seen = set[int]()
+    zones: dict[str, set[str]] = {}
+    for target in targets:
+        if target.kind in ("zone", "group"):
+            zones.setdefault(target.service_id, set()).add(target.zone_id)
+            continue
+        found = _by_key(catalog.at_machine(target.name)) if target.kind == "server" else candidates(target, catalog)
+        for record in found:
+            if record.lease_id not in seen:
+                seen.add(record.lease_id)
+                yield record, record.instance
+    for service_id, zone_ids in zones.items():
+        service = catalog.index.service(service_id)
+        for record in () if service is None else service.all_records:
+            instance = record.instance
+            if canonical(instance.zone_id) in zone_ids and record.lease_id not in seen:
+                yield record, instance
+
+
+def _by_key(records: Iterable[Record]) -> list[Record]:
+    """Sort the records of a machine, whose order differs between nodes but decides the order of revisions."""
+    return sorted(records, key=lambda record: astuple(record.key))
+
+
+def _lease_ids_of(unit: SweepUnit, catalog: Catalog) -> list[int]:
+    """The lease ids of a unit, in the same order on all nodes."""
+    if isinstance(unit, int):
+        return sorted(record.lease_id for record in catalog.in_bucket(unit))
+    service = catalog.index.service(unit)
+    return [] if service is None else [record.lease_id for record in service.all_records]

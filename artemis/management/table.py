@@ -1,23 +1,23 @@
-"""Rows of the management plane by identity, and by service."""
+"""Rows of the management plane by key and by service."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Set
 from typing import Generic, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
 
 
-class Identity(Protocol):
+class RowKey(Protocol):
     """The key of a row."""
 
     @property
     def service_id(self) -> str:
-        """The canonical id of its service, or an empty text."""
+        """The canonical id of the row's service, or an empty string."""
 
 
-K = TypeVar("K", bound=Identity)
+K = TypeVar("K", bound=RowKey)
 R = TypeVar("R", bound=msgspec.Struct)
 
 _encoder = msgspec.msgpack.Encoder()
@@ -26,15 +26,13 @@ _encoder = msgspec.msgpack.Encoder()
 class Table(dict[K, R], Generic[K, R]):
     """Rows with their size and digest. Change it with ``put`` and ``drop`` only."""
 
-    def __init__(self, rows: Iterable[tuple[K, R]] = ()) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.size_bytes = 0
         """Size of all encoded rows. Read only."""
         self.digest = 0
         """Sum of the checksums of all rows. Read only."""
         self._of_service: dict[str, dict[K, None]] = {}
-        for key, row in rows:
-            self.put(key, row)
 
     @property
     def services(self) -> Set[str]:
@@ -46,7 +44,7 @@ class Table(dict[K, R], Generic[K, R]):
         return [self[key] for key in self._of_service.get(service_id, ())]
 
     def put(self, key: K, row: R) -> None:
-        """Add a row, or replace the one with its identity."""
+        """Add a row, or replace the one with its key."""
         if key not in self:
             self._of_service.setdefault(key.service_id, {})[key] = None
         self._count(self.get(key), -1)

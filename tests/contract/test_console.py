@@ -23,8 +23,7 @@ from artemis.api.console import live, site
 from artemis.api.console.pages import PAGES
 from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.auth.tokens import Permission, Token
-from artemis.commands import DeleteToken, PutToken
+from artemis.auth.tokens import DeleteToken, Permission, PutToken, Token
 from tests.support.http import ADMIN, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -8,7 +8,7 @@ import pytest
 
 from artemis import backup, snapshot
 from artemis.api.config.settings import HttpSettings
-from artemis.commands import Renew
+from artemis.catalog.commands import Renew
 from tests.support.http import Api, snake_instance, snake_key
 from tests.support.loopback import EPOCH_MS, LoopbackCluster
 from tests.support.replica import Replica, instance

@@ -31,9 +31,10 @@ from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.protocols.dns.server import serve
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.commands import Announce, Manage, Register, Registration
-from artemis.management.edits import Begin
+from artemis.catalog.commands import Register, Registration
+from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
+from artemis.members import Announce
 from artemis.model import Instance, Member
 from tests.support.loopback import LoopbackCluster
 

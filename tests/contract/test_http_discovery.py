@@ -9,9 +9,10 @@ import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.artemis.discovery import routes
-from artemis.commands import Proposal, Unregister
+from artemis.catalog.commands import Unregister
+from artemis.commands import Proposal
 from artemis.model import InstanceKey
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.http import NOW_MS, Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 

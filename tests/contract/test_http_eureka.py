@@ -16,9 +16,10 @@ from hypothesis import strategies as st
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import cache
 from artemis.api.protocols.eureka import xml
-from artemis.commands import Announce, Renew
+from artemis.catalog.commands import Renew
+from artemis.members import Announce
 from artemis.model import Member
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster

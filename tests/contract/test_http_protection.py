@@ -8,7 +8,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
-from artemis.commands import SetProtection
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import CHECK_MS, ProtectionSettings
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from artemis.commands import Quota, SetQuota
+from artemis.catalog.commands import Quota, SetQuota
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 

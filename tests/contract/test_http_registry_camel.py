@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from artemis.commands import Register, Renew
+from artemis.catalog.commands import Register, Renew
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 

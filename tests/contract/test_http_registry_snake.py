@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from artemis.commands import Register
+from artemis.catalog.commands import Register
 from tests.support.http import Api, camel_instance, snake_instance, snake_key
 from tests.support.loopback import LoopbackCluster
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from artemis.commands import Register
+from artemis.catalog.commands import Register
 from tests.support.http import Api, camel_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -17,7 +17,7 @@ from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.protocols.artemis.status.lease_report import report
 from artemis.api.service.consistency import LAG_MS_MAX
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE
-from artemis.commands import Unregister
+from artemis.catalog.commands import Unregister
 from artemis.model import InstanceKey
 from tests.support.http import NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster

@@ -17,7 +17,7 @@ from artemis.api.http.auth import authorize
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.service import auth
 from artemis.api.service.auth import DAY_MS, OWN_FILE, own_token
-from artemis.commands import DeleteToken
+from artemis.auth.tokens import DeleteToken
 from tests.support.access import REGISTER, SERVICES, STRANGER, Site, bearer
 from tests.support.http import ADMIN, NOW_MS, Api, camel_instance
 from tests.support.loopback import LoopbackCluster

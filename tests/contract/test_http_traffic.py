@@ -13,7 +13,7 @@ from artemis.api.protocols.admin import reports
 from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.protocols.artemis.watch import listeners
 from artemis.management import sweep
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 

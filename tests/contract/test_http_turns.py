@@ -13,8 +13,7 @@ import pytest
 
 from artemis.api.service.edit_limits import check_cost
 from artemis.api.service.errors import Rejected
-from artemis.commands import Manage
-from artemis.management.edits import DeleteLogical, Edit, PutGroup, PutLink, PutLogical, PutRule, PutTags
+from artemis.management.edits import DeleteLogical, Edit, Manage, PutGroup, PutLink, PutLogical, PutRule, PutTags
 from artemis.management.model import Author, GroupKey
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster

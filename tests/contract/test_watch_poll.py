@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.http import NOW_MS, Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import until

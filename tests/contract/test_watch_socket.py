@@ -16,7 +16,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http import sockets
 from artemis.api.protocols.artemis.watch.shared import BatchEncoder
 from artemis.api.service.feed import BATCH_CHANGES_MAX
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster, LoopbackNode

@@ -13,7 +13,7 @@ from websockets.frames import CloseCode
 from artemis.api.config.settings import HttpSettings, PushSettings
 from artemis.api.http import sockets
 from artemis.api.protocols.artemis.push import reloads
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.java_client.websocket import WebSocket

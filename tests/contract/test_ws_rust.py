@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX, HttpSettings, PushSettings
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register, unregister
 from tests.support.sockets import Talk, played, serving

@@ -15,10 +15,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.service.feed import Batch, Behind, ChangeFeed, Subscription
-from artemis.commands import Command, decode_entry
-from artemis.model import Change, Compacted, InstanceKey, key_of
+from artemis.changes import Change, Compacted, InstanceChange
+from artemis.commands import decode_entry
+from artemis.model import InstanceKey, key_of
+from artemis.part import Command, StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
 from tests.support.histories import commands
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
@@ -53,7 +54,7 @@ class World:
         self.reference = Registry(UNLIMITED)
         self.entry_ends: set[int] = {0}
 
-    def reach(self) -> list[Change]:
+    def reach(self) -> list[InstanceChange]:
         """Apply to the reference what the cluster has ordered; all changes there ever were."""
         for index in range(self.reference.applied_index + 1, len(self.cluster.log) + 1):
             self.reference.apply(index, decode_entry(self.cluster.log[index - 1]))
@@ -106,7 +107,9 @@ class World:
     def resync(self, reader: Reader, registry: Registry) -> None:
         reader.resyncs += 1
         changes = [
-            Change(0, "new", record.key, record.encoded, 0) for view in registry.services() for record in view.records
+            InstanceChange(0, "new", record.key, record.encoded, 0)
+            for view in registry.services()
+            for record in view.records
         ]
         reader.copy = {key_of(change.instance): change for change in changes if reader.takes(change)}
         reader.revision = registry.revision

@@ -8,11 +8,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis import snapshot
-from artemis.commands import Command, Manage
 from artemis.management import sweep
-from artemis.management.edits import Begin, DeleteGroup, End, PutGroup
+from artemis.management.edits import Begin, DeleteGroup, End, Manage, PutGroup
 from artemis.management.model import Author, GroupKey, Target
 from artemis.model import Instance, key_of
+from artemis.part import Command
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 from tests.support.visibility import Mirror, covers, looked_up
 

@@ -8,13 +8,25 @@ from unittest.mock import patch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis.commands import Command, Condition, Manage, Quota, Register, Registration, Renew, SetProtection, SetQuota
+from artemis.catalog.commands import Condition, Quota, Register, Registration, Renew, SetQuota
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.management import plane
-from artemis.management.edits import Begin, DeleteLogical, End, PutGroup, PutLink, PutLogical, PutMembers, PutRule
+from artemis.management import part
+from artemis.management.edits import (
+    Begin,
+    DeleteLogical,
+    End,
+    Manage,
+    PutGroup,
+    PutLink,
+    PutLogical,
+    PutMembers,
+    PutRule,
+)
 from artemis.management.model import Author, GroupKey, Target
 from artemis.model import InstanceKey, encode_instance
 from artemis.outcomes import Refused
+from artemis.part import Command
 from artemis.registry import Registry
 from tests.support.replica import Replica, instance, register, unregister
 
@@ -100,7 +112,7 @@ authors = st.builds(Author, reason=st.sampled_from(["", "r" * 500]))
 @example([Manage(tuple(Begin(Target("server", "lab", name=name), "x") for name in "abcde"), Author(reason="r" * 500))])
 def test_the_management_plane_never_grows_past_its_limit(commands: list[Manage]) -> None:
     replica = Replica()
-    with patch.object(plane, "SIZE_BYTES_MAX", 2_000):
+    with patch.object(part, "SIZE_BYTES_MAX", 2_000):
         for command in commands:
             replica.propose(command)
             assert replica.registry.management.size_bytes <= 2_000

@@ -11,16 +11,20 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from artemis import snapshot
-from artemis.commands import Command, Condition, Entry, Proposal, Register, Renew, RequestId, SetProtection, Unregister
+from artemis.catalog.commands import Condition, Register, Renew, Unregister
+from artemis.changes import Change, Compacted
+from artemis.commands import Entry, Proposal
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
-from artemis.model import Change, Compacted, Instance, InstanceKey, key_of
+from artemis.model import Instance, InstanceKey, key_of
 from artemis.outcomes import Refused, Registered, Renewed, Unregistered
+from artemis.part import Command, StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
+from artemis.sessions import RequestId
 from jepsen_lite.linearizability.spec import Specification
 from tests.support.histories import commands, logs
-from tests.support.replica import Replica, frozen_bytes, instance, register, renew_keys, through_bytes
+from tests.support.replica import Replica, contents, frozen_bytes, instance, register, renew_keys, through_bytes
 
 Log = list[tuple[int, Entry]]
 small_limits = st.builds(
@@ -140,7 +144,7 @@ def test_the_registry_does_what_the_specification_says(
         assert real.service_count == len({row.key.service_id for row in rows})
         ends = {change.instance.key: change.because for change in spec.changes if change.type == "delete"}
         gone = {key: because for key, because in ends.items() if because is not None and spec.find(key) is None}
-        assert {key: row.because for key, row in real.tombstones.items()} == gone
+        assert {key: row.because for key, row in real.tombstones.by_key.items()} == gone
 
 
 @settings(max_examples=100, deadline=None)
@@ -178,7 +182,7 @@ def test_a_refused_command_leaves_the_state_equal(log: Log, command: object, rea
     replica.clock_ms = replica.registry.clock_ms
     taken = RequestId("taken", b"12345678")
     replica.propose(register(instance()), origin="n9", incarnation=5, seq=1, request=taken)
-    before = replica.registry.freeze()
+    before, revision = contents(replica.registry, "sessions"), replica.registry.revision
     origin, incarnation, request, expires_at_ms = "n9", 5, None, 2**62
     match reason:
         case "expired":
@@ -188,10 +192,9 @@ def test_a_refused_command_leaves_the_state_equal(log: Log, command: object, rea
         case "superseded":
             incarnation = 4
     proposal = Proposal(origin, incarnation, 2, request, expires_at_ms, command)  # type: ignore[arg-type]
-    assert replica.entry(proposal) == [Refused(before.revision, reason)]  # type: ignore[arg-type]
-    after = replica.registry.freeze()
+    assert replica.entry(proposal) == [Refused(revision, reason)]  # type: ignore[arg-type]
     # The number is used up and the entry counted; all else is as it was.
-    assert after._replace(sessions={}, applied_index=0) == before._replace(sessions={}, applied_index=0)
+    assert contents(replica.registry, "sessions") == before
 
 
 @settings(max_examples=100, deadline=None)
@@ -296,8 +299,8 @@ def test_bytes_do_not_depend_on_the_hash_seed() -> None:
 def test_an_entry_that_comes_again_under_a_later_index_repeats_nothing(log: Log) -> None:
     registry = applied(log)
     last = registry.applied_index
-    before = registry.freeze()
+    before, revision = contents(registry), registry.revision
     for offset, (_, entry) in enumerate(log, start=1):
         outcomes = registry.apply(last + offset, entry)
-        assert all(outcome is None or outcome == Refused(before.revision, "superseded") for outcome in outcomes)
-    assert registry.freeze() == before._replace(applied_index=last + len(log))
+        assert all(outcome is None or outcome == Refused(revision, "superseded") for outcome in outcomes)
+    assert contents(registry) == before

@@ -14,11 +14,12 @@ from types import FrameType
 
 import pytest
 
-from artemis.commands import Manage, Renew
+from artemis.catalog.commands import Renew
 from artemis.management.edits import (
     Begin,
     Edit,
     End,
+    Manage,
     PutGroup,
     PutLink,
     PutLogical,

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Literal
 
-from artemis.commands import Command
+from artemis.part import Command
 
 Kind = Literal["add", "remove", "read", "stale-read"]
 Outcome = Literal["ok", "fail", "info"]

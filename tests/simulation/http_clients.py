@@ -12,10 +12,12 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from artemis.commands import Command, Register, Registration, Renew, RequestId, Unregister
+from artemis.catalog.commands import Register, Registration, Renew, Unregister
 from artemis.errors import Unavailable
 from artemis.model import Instance
 from artemis.outcomes import Refused, Registered, Renewed, Unregistered
+from artemis.part import Command
+from artemis.sessions import RequestId
 from tests.simulation.clients import PATIENCE, SERVICES, Answer, Client, Door, key
 from tests.simulation.history import History, Kind, Operation
 from tests.simulation.http import Connection, Frontends

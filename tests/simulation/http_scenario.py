@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from artemis.api.config.settings import HttpSettings
-from artemis.model import Change
+from artemis.changes import Change
 from tests.simulation.clients import FOREVER_MS, SERVICES
 from tests.simulation.history import Operation, violations_text
 from tests.simulation.http import Frontends

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from artemis import snapshot
+from artemis.changes import Change, Compacted
 from artemis.consensus.engine import Engine
 from artemis.consensus.messages import AppendReply, LogEntry, Message, StateDigest, VoteGranted, VoteRequest
 from artemis.consensus.status import Role
 from artemis.consensus.storage.journal import Journal
-from artemis.model import Change, Compacted
 from artemis.registry import Registry
 from tests.simulation.world import World
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from artemis.commands import Command, Renew
+from artemis.catalog.commands import Renew
 from artemis.errors import ArtemisError
 from artemis.outcomes import Registered, Renewed
+from artemis.part import Command
 from tests.simulation.clients import PATIENCE, Answer, Door, elements_of, key, register
 from tests.simulation.invariants import ObservedEngine
 

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from artemis.commands import Command, Renew
+from artemis.catalog.commands import Renew
 from artemis.outcomes import Registered, Renewed
+from artemis.part import Command
 from jepsen_lite.tails import Ended, Outages
 from tests.simulation.clients import FOREVER_MS, Answer, Door, key, register
 from tests.simulation.cluster import Cluster, Machine

@@ -8,7 +8,10 @@ and looks for particular mistakes; these two leave no other mistake out.
 
 from __future__ import annotations
 
-from artemis.commands import Command, RequestId, Unregister, decode_entry
+from artemis.catalog.commands import Unregister
+from artemis.commands import decode_entry
+from artemis.part import Command
+from artemis.sessions import RequestId
 from jepsen_lite.linearizability import certificate
 from jepsen_lite.linearizability.certificate import Applied, Read, Write
 from jepsen_lite.linearizability.check import check_all

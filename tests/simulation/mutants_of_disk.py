@@ -24,7 +24,7 @@ from artemis.consensus.storage.journal import Journal
 from artemis.consensus.storage.records import DecodeFailure, Record, Start, Vote
 from artemis.consensus.storage.segments import SegmentWriter
 from artemis.consensus.storage.snapshot_store import SnapshotStore
-from artemis.state import FrozenState
+from artemis.registry import FrozenState
 from tests.simulation.disk import SimFile
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
@@ -251,7 +251,7 @@ def leave_the_sessions_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     guarded = snapshot.encode
 
     def partial_state(frozen: FrozenState) -> Any:
-        return guarded(frozen._replace(sessions={}))
+        return guarded(frozen._replace(header=frozen.header | {"sessions": {}}))
 
     patch.setattr(snapshot, "encode", partial_state)
 

@@ -125,7 +125,7 @@ def evict_before_the_renewals_of_an_entry(patch: pytest.MonkeyPatch) -> None:
 
     def eager(self: Registry, index: int, entry: Entry) -> Any:
         self.clock_ms = max(self.clock_ms, entry.clock_ms)
-        self._end_leases()
+        self._catalog.advance(self)
         return guarded(self, index, entry)
 
     patch.setattr(Registry, "apply", eager)
@@ -139,14 +139,14 @@ def renew_what_has_ended(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P4",
-    "registry.Registry._register",
+    "catalog.part.Catalog.put",
     Named("unit/test_registry.py::test_a_renewal_of_an_earlier_epoch_is_missing_and_does_not_help_the_new_one"),
 )
 def let_an_old_lease_renew_its_successor(patch: pytest.MonkeyPatch) -> None:
     guarded = LeaseTable.renew
 
     def any_epoch(self: LeaseTable, lease_id: int, clock_ms: int) -> bool:
-        newest = max(self._records, default=0)
+        newest = max(self.by_id, default=0)
         return guarded(self, lease_id, clock_ms) or (lease_id < newest and guarded(self, newest, clock_ms))
 
     patch.setattr(LeaseTable, "renew", any_epoch)

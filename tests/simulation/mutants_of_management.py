@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from artemis import state
+from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
-from artemis.leases.table import LeaseTable
+from artemis.management import sweep
 from artemis.management.model import Target, targets_of
 from artemis.management.operations import OperationTable
-from artemis.management.plane import Management
+from artemis.management.part import Management
 from artemis.management.sweep import Sweep
 from artemis.model import Instance, InstanceKey
-from artemis.registry import Registry
+from artemis.part import Section, State
 from artemis.state import RegistryState
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
@@ -31,7 +31,7 @@ def forget_operations_on_groups(patch: pytest.MonkeyPatch) -> None:
     def careless(instance: Instance, key: InstanceKey) -> Iterator[Target]:
         return (target for target in targets_of(instance, key) if target.kind != "group")
 
-    patch.setattr("artemis.management.plane.targets_of", careless)
+    patch.setattr("artemis.management.part.targets_of", careless)
 
 
 @mutant("P6", "model.Target.canonical", MODEL)
@@ -49,9 +49,9 @@ def never_end_an_operation_by_itself(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OperationTable, "due", lambda self, clock_ms, most: [])
 
 
-@mutant("P6", "plane.Management._counts", MODEL)
+@mutant("P6", "management.part.Management._in_effect", MODEL)
 def obey_operations_on_deleted_groups(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Management, "_counts", lambda self, target: True)
+    patch.setattr(Management, "_in_effect", lambda self, target: True)
 
 
 @mutant("P6", "services.ServiceView.records", MODEL)
@@ -61,39 +61,45 @@ def list_what_is_out(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P6", "state.RegistryState.changes_since", MODEL)
 def tell_changes_of_what_is_out(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RegistryState, "changes_since", lambda self, revision: self._ring.since(revision))
+    patch.setattr(RegistryState, "changes_since", lambda self, revision: self._history.ring.since(revision))
 
 
-@mutant("P6", "registry.Registry._register", MODEL)
+@mutant("P6", "catalog.part.Catalog._register", MODEL)
 def return_by_registering_again(patch: pytest.MonkeyPatch) -> None:
-    guarded = Registry._register
+    guarded = Catalog._register
 
-    def forgetful(self: Registry, command: Any) -> Any:
+    def forgetful(self: Catalog, command: Any, state: State) -> Any:
         with pytest.MonkeyPatch.context() as meanwhile:
             meanwhile.setattr(Management, "hiding", lambda self, instance, key: [])
-            return guarded(self, command)
+            return guarded(self, command, state)
 
-    patch.setattr(Registry, "_register", forgetful)
+    patch.setattr(Catalog, "_register", forgetful)
 
 
-@mutant("P8", "plane.Management.freeze", MODEL)
+@mutant("P8", "management.part.Management.freeze", MODEL)
 def leave_operations_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     guarded = Management.freeze
-    patch.setattr(Management, "freeze", lambda self: guarded(self)._replace(operations=[]))
+
+    def forgetful(self: Management, state: State) -> Section:
+        with pytest.MonkeyPatch.context() as meanwhile:
+            meanwhile.setattr(self, "operations", OperationTable())
+            return guarded(self, state)
+
+    patch.setattr(Management, "freeze", forgetful)
 
 
-@mutant("P6", "leases.LeaseTable.at_machine", MODEL)
+@mutant("P6", "catalog.part.Catalog.at_machine", MODEL)
 def find_one_instance_of_a_machine(patch: pytest.MonkeyPatch) -> None:
-    guarded = LeaseTable.at_machine
-    patch.setattr(LeaseTable, "at_machine", lambda self, ip: islice(guarded(self, ip), 1))
+    guarded = Catalog.at_machine
+    patch.setattr(Catalog, "at_machine", lambda self, ip: islice(guarded(self, ip), 1))
 
 
-@mutant("P8", "state.in_order", Seeds(OPERATED, "is in state|snapshot bytes|differs|calls its state wrong"))
+@mutant("P8", "sweep._by_key", Seeds(OPERATED, "is in state|snapshot bytes|differs|calls its state wrong"))
 def change_the_instances_of_a_machine_in_the_order_of_their_arrival(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(state, "in_order", list)
+    patch.setattr(sweep, "_by_key", list)
 
 
-@mutant("P6", "plane.Management._end", Seeds(OPERATED, "listed; out are"))
+@mutant("P6", "management.part.Management._end", Seeds(OPERATED, "listed; out are"))
 def bring_back_without_looking_at_other_operations(patch: pytest.MonkeyPatch) -> None:
     guarded = Management.hiding
 
@@ -104,6 +110,6 @@ def bring_back_without_looking_at_other_operations(patch: pytest.MonkeyPatch) ->
     patch.setattr(Management, "hiding", careless)
 
 
-@mutant("P8", "sweep.Sweep.copy", SWEPT)
+@mutant("P8", "sweep.Sweep.freeze", SWEPT)
 def leave_the_rest_of_a_sweep_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Sweep, "copy", lambda self: Sweep(queued=self.queued))
+    patch.setattr(Sweep, "freeze", lambda self, state: Section([({}, [], self.queued)]))

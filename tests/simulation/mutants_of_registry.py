@@ -7,15 +7,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from artemis import registry
+from artemis.catalog import part as catalog
+from artemis.catalog.commands import Condition, Register
+from artemis.catalog.part import Catalog
 from artemis.changes import ChangeRing
-from artemis.commands import Condition, Proposal, Register
+from artemis.commands import Proposal
 from artemis.consensus.digests import StateDigests
 from artemis.consensus.engine import Engine
 from artemis.model import Record, key_of
 from artemis.outcomes import Refused, Registered
+from artemis.part import State
 from artemis.registry import Registry
-from artemis.sessions import RequestWindow
+from artemis.sessions import Sessions
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
 TWICE = "applied more than once|after #|did not find"
@@ -32,7 +35,7 @@ def apply_every_copy(patch: pytest.MonkeyPatch) -> None:
     guarded = Registry._apply_proposal
 
     def unguarded(self: Registry, proposal: Proposal) -> Any:
-        self._sessions.pop(proposal.origin, None)
+        self._sessions.by_origin.pop(proposal.origin, None)
         return guarded(self, proposal)
 
     patch.setattr(Registry, "_apply_proposal", unguarded)
@@ -40,24 +43,24 @@ def apply_every_copy(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P2",
-    "sessions.RequestWindow.outcome_of",
+    "sessions.Sessions.outcome_of",
     Seeds(faults("kill", every=1.5, latency_max=0.05, think=0.02, ids=1.0), TWICE),
 )
 def forget_request_ids(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RequestWindow, "outcome_of", lambda self, request, revision: None)
+    patch.setattr(Sessions, "outcome_of", lambda self, request, revision: None)
 
 
 @mutant(
     "P2",
-    "sessions.RequestWindow.outcome_of",
+    "sessions.Sessions.outcome_of",
     Named("unit/test_sessions.py::test_a_request_id_of_another_request_is_refused_and_changes_nothing"),
 )
 def answer_a_reused_request_id(patch: pytest.MonkeyPatch) -> None:
-    def careless(self: RequestWindow, request: Any, revision: int) -> Any:
+    def careless(self: Sessions, request: Any, revision: int) -> Any:
         remembered = self._by_id.get(request.id)
         return None if remembered is None else remembered.outcome
 
-    patch.setattr(RequestWindow, "outcome_of", careless)
+    patch.setattr(Sessions, "outcome_of", careless)
 
 
 @mutant(
@@ -69,9 +72,9 @@ def apply_what_an_earlier_start_left(patch: pytest.MonkeyPatch) -> None:
     guarded = Registry._apply_proposal
 
     def unguarded(self: Registry, proposal: Proposal) -> Any:
-        session = self._sessions.get(proposal.origin)
+        session = self._sessions.by_origin.get(proposal.origin)
         if session is not None and proposal.incarnation < session.incarnation:
-            del self._sessions[proposal.origin]
+            del self._sessions.by_origin[proposal.origin]
         return guarded(self, proposal)
 
     patch.setattr(Registry, "_apply_proposal", unguarded)
@@ -82,46 +85,46 @@ def apply_what_an_earlier_start_left(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "P2",
-    "registry._holds",
+    "catalog.part._holds",
     Named("unit/test_conditions.py::test_an_unmet_condition_changes_nothing_and_names_what_is_there"),
 )
 def ignore_conditions(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(registry, "_holds", lambda condition, record: True)
+    patch.setattr(catalog, "_holds", lambda condition, record: True)
 
 
 @mutant(
     "P2",
-    "registry._holds",
+    "catalog.part._holds",
     Named("unit/test_conditions.py::test_an_unmet_condition_changes_nothing_and_names_what_is_there"),
 )
 def compare_the_epoch_with_the_expected_revision(patch: pytest.MonkeyPatch) -> None:
-    guarded = registry._holds
+    guarded = catalog._holds
 
     def confused(condition: Condition | None, record: Record | None) -> bool:
         if record is not None:
             record = replace(record, lease_id=record.revision, revision=record.lease_id)
         return guarded(condition, record)
 
-    patch.setattr(registry, "_holds", confused)
+    patch.setattr(catalog, "_holds", confused)
 
 
 @mutant(
     "P2",
-    "registry.Registry._register",
+    "catalog.part.Catalog._register",
     Named("unit/test_conditions.py::test_conditions_are_decided_one_by_one_in_the_order_of_the_request"),
 )
 def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> None:
-    guarded = Registry._register
+    guarded = Catalog._register
 
-    def eager(self: Registry, command: Register) -> Registered | Refused:
+    def eager(self: Catalog, command: Register, state: State) -> Registered | Refused:
         kept = [
             condition
             for condition in command.conditions
-            if not registry._holds(condition, self.find(key_of(command.items[condition.position].instance)))
+            if not catalog._holds(condition, self.index.find(key_of(command.items[condition.position].instance)))
         ]
-        return guarded(self, Register(command.items, tuple(kept)))
+        return guarded(self, Register(command.items, tuple(kept)), state)
 
-    patch.setattr(Registry, "_register", eager)
+    patch.setattr(Catalog, "_register", eager)
 
 
 # the quota
@@ -129,7 +132,7 @@ def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> No
 
 @mutant(
     "P2",
-    "registry.Registry._surviving",
+    "catalog.part.Catalog._surviving",
     Named(
         "property/test_registry_invariants.py"
         "::test_a_write_is_refused_exactly_if_it_would_grow_the_registry_past_its_quota",
@@ -137,7 +140,7 @@ def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> No
     ),
 )
 def count_duplicates_and_failed_conditions_towards_the_quota(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Registry, "_surviving", lambda self, command, sizes: sizes)
+    patch.setattr(Catalog, "_surviving", lambda self, command, sizes, revision: sizes)
 
 
 # changes
@@ -156,7 +159,7 @@ def leave_out_the_first_change(patch: pytest.MonkeyPatch) -> None:
 )
 def hide_that_changes_were_dropped(patch: pytest.MonkeyPatch) -> None:
     guarded = ChangeRing.since
-    patch.setattr(ChangeRing, "since", lambda self, revision: guarded(self, max(revision, self._oldest)))
+    patch.setattr(ChangeRing, "since", lambda self, revision: guarded(self, max(revision, self.oldest)))
 
 
 # the state's digest

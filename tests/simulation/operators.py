@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from artemis.commands import Command, Manage, Register, Registration, Unregister
-from artemis.management.edits import Begin, DeleteGroup, Edit, End, PutGroup
+from artemis.catalog.commands import Register, Registration, Unregister
+from artemis.management.edits import Begin, DeleteGroup, Edit, End, Manage, PutGroup
 from artemis.management.model import Author, GroupKey, Target
 from artemis.model import Instance
+from artemis.part import Command
 from artemis.registry import Registry
 from tests.simulation.clients import FOREVER_MS, PATIENCE, Answer, Door, key
 from tests.simulation.invariants import ObservedEngine

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from unittest.mock import patch
 
+from artemis.changes import Compacted
 from artemis.management import sweep
-from artemis.model import Compacted
 from tests.simulation import history as histories
 from tests.simulation.actions import Actions
 from tests.simulation.clients import SERVICES, Client, Door

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from artemis import registry
-from artemis.commands import Condition
+from artemis.catalog.commands import Condition
 from artemis.model import Record
 from tests.simulation.cas_scenario import CasRun
 from tests.simulation.settings import Settings, swarm

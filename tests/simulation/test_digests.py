@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.commands import Register
+from artemis.catalog.commands import Register
 from artemis.consensus.digests import MISMATCH_GRACE_SECONDS
 from artemis.consensus.engine import Engine
 from artemis.errors import ArtemisError, Unavailable

@@ -12,8 +12,8 @@ import pytest
 
 from artemis.api.service.context import Deadline
 from artemis.consensus import engine
+from artemis.part import StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
 from tests.simulation.http_scenario import HttpRun, drawn
 from tests.simulation.scenario import Report
 from tests.simulation.settings import Settings

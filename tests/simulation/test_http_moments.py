@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from artemis.api.server.slow_clients import RECEIVE_SECONDS
-from artemis.commands import Unregister
+from artemis.catalog.commands import Unregister
 from tests.simulation.clients import FOREVER_MS, elements_of, key, register
 from tests.simulation.http import Connection
 from tests.simulation.http_calls import OUTCOME, WELL, Exchange, Reply, Request, Trouble, get, write_outcome

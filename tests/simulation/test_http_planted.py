@@ -14,11 +14,12 @@ from artemis.api.protocols.common import responses
 from artemis.api.service import registration
 from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadResult
 from artemis.api.service.feed import Batch, Behind, Subscription
-from artemis.commands import Command, Unregister
+from artemis.catalog.commands import Unregister
+from artemis.changes import Change
 from artemis.consensus.node import RegistryNode
 from artemis.consensus.proposals import ProposalSession
-from artemis.model import Change
 from artemis.outcomes import Unregistered
+from artemis.part import Command
 from tests.simulation.http_scenario import drawn
 from tests.simulation.world import Violation
 

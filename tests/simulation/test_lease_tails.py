@@ -7,12 +7,14 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis.commands import Command, Renew, SetProtection
+from artemis.catalog.commands import Renew
 from artemis.consensus.settings import Timing
 from artemis.leases import table
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.outcomes import Renewed
+from artemis.part import Command
 from jepsen_lite.tails import Ended, summary
 from tests.simulation.clients import Answer, Door, key, register
 from tests.simulation.cluster import Cluster

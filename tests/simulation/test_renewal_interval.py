@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from artemis.commands import Renew
+from artemis.catalog.commands import Renew
 from artemis.outcomes import Renewed
 from tests.simulation.clients import Door, elements_of, key, register
 from tests.simulation.directed import engine_of, leader_of, quick_cluster, settle

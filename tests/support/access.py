@@ -17,8 +17,7 @@ from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.server.socket_protocol import SOCKET
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import DAY_MS, Authorizer
-from artemis.auth.tokens import Permission, Token
-from artemis.commands import PutToken
+from artemis.auth.tokens import Permission, PutToken, Token
 from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster
 

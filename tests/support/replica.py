@@ -5,26 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from artemis import snapshot
-from artemis.commands import (
-    LOG_FORMAT,
-    Command,
-    Condition,
-    Entry,
-    Proposal,
-    Register,
-    Registration,
-    Renew,
-    RequestId,
-    Unregister,
-    decode_entry,
-    encode_entry,
-    encode_proposal,
-)
+from artemis.catalog.commands import Condition, Register, Registration, Renew, Unregister
+from artemis.changes import Change, InstanceChange, InstanceChangeType
+from artemis.commands import LOG_FORMAT, Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.leases.table import deadline_after
-from artemis.model import Cause, Change, ChangeType, Instance, InstanceKey, Record, encode_instance, key_of
+from artemis.model import Cause, Instance, InstanceKey, Record, encode_instance, key_of
 from artemis.outcomes import Outcome, Registered
+from artemis.part import Command, StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
+from artemis.sessions import RequestId
 
 NO_LIMIT_MS = 2**62
 TTL_MS = 20_000
@@ -43,8 +32,10 @@ def unregister(*instances: Instance) -> Unregister:
     return Unregister(tuple(map(key_of, instances)))
 
 
-def change(revision: int, type_: ChangeType, instance: Instance, clock_ms: int, because: Cause | None = None) -> Change:
-    return Change(revision, type_, key_of(instance), encode_instance(instance), clock_ms, because)
+def change(
+    revision: int, type_: InstanceChangeType, instance: Instance, clock_ms: int, because: Cause | None = None
+) -> Change:
+    return InstanceChange(revision, type_, key_of(instance), encode_instance(instance), clock_ms, because)
 
 
 def record(
@@ -130,3 +121,10 @@ class Replica:
         outcome = self.propose(register(*instances, ttl_ms=ttl_ms))
         assert isinstance(outcome, Registered)
         return outcome.lease_ids
+
+
+def contents(registry: Registry, *ignored: str) -> dict[str, object]:
+    """Everything in a snapshot of the registry, except the applied index and the ``ignored`` values of its header."""
+    frozen = registry.freeze()
+    header = {name: value for name, value in frozen.header.items() if name not in ("applied_index", *ignored)}
+    return {"header": header} | {name: list(rows) for name, rows in frozen.sections.items()}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from artemis.changes import Change, Compacted
 from artemis.management.model import Target
-from artemis.model import Change, Compacted, Instance, InstanceKey, key_of
+from artemis.model import Instance, InstanceKey, key_of
 from artemis.registry import Registry
 
 
@@ -52,9 +53,9 @@ class Mirror:
         return None if self.instances == found else f"changes lead to {list(self.instances)}, look-ups to {list(found)}"
 
     def _hear(self, change: Change) -> str | None:
-        key = key_of(change.instance)
-        if change.type == "reload" or key.service_id != self.service_id:
+        if change.type == "reload" or change.service_id != self.service_id:
             return None
+        key = key_of(change.instance)
         if (key in self.instances) == (change.type == "new"):
             return f"{change.type} of {key} at revision {change.revision} does not fit what was told before"
         if change.type == "delete":

@@ -14,15 +14,15 @@ from artemis import backup, snapshot
 from artemis.api.cli import tools
 from artemis.api.config.settings import BackupSettings
 from artemis.api.jobs.backups import RETRY_SECONDS, BackupSchedule
-from artemis.auth.tokens import Token
+from artemis.auth.tokens import PutToken, Token
 from artemis.backup import JUMP, Backup, Label
-from artemis.commands import Manage, PutToken, Renew
+from artemis.catalog.commands import Renew
+from artemis.changes import Change, Compacted
 from artemis.consensus.storage.restore import restore
 from artemis.errors import DataDamaged, InvalidInput
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.edits import Begin
+from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
-from artemis.model import Change, Compacted
 from artemis.registry import Registry
 from tests.simulation.disk import SimDisk
 from tests.support.http import ADMIN, NOW_MS, Api
@@ -95,7 +95,7 @@ def test_everything_that_was_saved_comes_back() -> None:
     assert found.registry == registry
     again = begun(found)
     assert backup.digest(again) == backup.digest(registry)
-    assert again.tokens == registry.tokens
+    assert list(again.tokens) == list(registry.tokens)
     before, after = registry.whole_service("orders"), again.whole_service("orders")
     assert before is not None
     assert after is not None

@@ -23,9 +23,10 @@ from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.catalog.services import ServiceView
+from artemis.changes import Compacted
 from artemis.leases.table import NONE_HELD
 from artemis.management.routes import Routes
-from artemis.model import Compacted, Record
+from artemis.model import Record
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import Replica, instance, register
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.changes import CHANGE_OVERHEAD_BYTES, ChangeRing
-from artemis.model import Compacted, encode_instance
-from artemis.state import StateLimits
+from artemis.changes import CHANGE_OVERHEAD_BYTES, ChangeRing, Compacted
+from artemis.model import encode_instance
+from artemis.part import StateLimits
 from tests.support.replica import Replica, change, instance
 
 SIZE = len(encode_instance(instance()))

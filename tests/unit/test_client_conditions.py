@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from artemis.catalog.commands import Register, Registration
 from artemis.client import AsyncArtemisClient, ConditionFailed, InstanceVersion, InvalidInput
 from artemis.client.leases import HeartbeatScheduler, Lease
 from artemis.client.responses import FailedInstance
 from artemis.client.wire import UNCONDITIONAL, Precondition
-from artemis.commands import Register, Registration
 from artemis.model import Instance, key_of
 from tests.support.loopback import LoopbackCluster
 from tests.unit.test_client_on_nodes import ORDERS, ByHost, play

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.catalog.commands import Renew
 from artemis.client import (
     AsyncArtemisClient,
     InvalidInput,
@@ -21,7 +22,6 @@ from artemis.client import (
     WatchState,
 )
 from artemis.client.base import Runtime
-from artemis.commands import Renew
 from artemis.model import key_of
 from artemis.outcomes import Registered
 from tests.support import client_drivers

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from artemis.catalog.commands import Register, Registration, Renew, Unregister
 from artemis.client import AsyncArtemisClient, Instance, InvalidInput
 from artemis.client.aio import AsyncRegistration
-from artemis.commands import Register, Registration, Renew, Unregister
 from artemis.model import key_of
 from tests.support.loopback import LoopbackCluster
 from tests.unit.test_client_on_nodes import ORDERS, ByHost, play

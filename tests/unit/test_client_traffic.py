@@ -17,8 +17,7 @@ from artemis.client.responses import decode_service
 from artemis.client.results import Provenance, RoutedGroup
 from artemis.client.testing import MemoryRegistry, registry
 from artemis.client.wire import WireService
-from artemis.commands import Manage
-from artemis.management.edits import Edit, PutGroup, PutLink, PutRule, ReleaseLink
+from artemis.management.edits import Edit, Manage, PutGroup, PutLink, PutRule, ReleaseLink
 from artemis.management.model import Author, GroupKey
 from artemis.model import key_of
 from tests.support.waiting import until

@@ -30,7 +30,7 @@ from artemis.client import (
 )
 from artemis.client.base import Runtime
 from artemis.model import InstanceKey, key_of
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from tests.support.client_drivers import VirtualTime
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.loopback import LoopbackCluster

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from artemis.commands import Renew, decode_entry
+from artemis.catalog.commands import Renew
+from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.proposals import ProposalBatcher, ProposalSession
 from artemis.consensus.settings import Limits

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from artemis.commands import Command, Condition, Renew, Unregister
+from artemis.catalog.commands import Condition, Renew, Unregister
 from artemis.model import key_of
 from artemis.outcomes import Conflict, Registered, Renewed, Unregistered
-from tests.support.replica import Replica, instance, register, unregister
+from artemis.part import Command
+from tests.support.replica import Replica, contents, instance, register, unregister
 
 
 def conditional(replica: Replica, command: Command) -> tuple[Conflict, ...]:
@@ -32,7 +33,7 @@ def test_an_unmet_condition_changes_nothing_and_names_what_is_there() -> None:
     assert epoch == 2
     replica.step(5_000)
     term = replica.registry.lease(epoch)
-    before = replica.registry.freeze()
+    before = contents(replica.registry, "sessions")
     present = (Conflict(0, 3, epoch),)
     for condition in (Condition(0, revision=0), Condition(0, revision=2), Condition(0, epoch=3), Condition(0, 3, 1)):
         assert conditional(replica, register(instance(port=9), conditions=[condition])) == present
@@ -41,8 +42,7 @@ def test_an_unmet_condition_changes_nothing_and_names_what_is_there() -> None:
     absent = key_of(instance(instance_id="i2"))
     assert conditional(replica, Unregister((absent,), (Condition(0, revision=2),))) == (Conflict(0, 0, 0),)
     assert replica.registry.lease(epoch) == term
-    after = replica.registry.freeze()
-    assert after._replace(sessions={}, applied_index=0) == before._replace(sessions={}, applied_index=0)
+    assert contents(replica.registry, "sessions") == before
 
 
 def test_conditions_are_decided_one_by_one_in_the_order_of_the_request() -> None:

@@ -13,8 +13,9 @@ from artemis.api.service import feed as feed_module
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
 from artemis.api.service.limits import LimitReached, ResourceLimit
-from artemis.model import Change, canonical
-from artemis.state import StateLimits
+from artemis.changes import Change
+from artemis.model import canonical
+from artemis.part import StateLimits
 from tests.support import sockets
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import change, instance, register, unregister

@@ -11,33 +11,22 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from random import Random
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, ClassVar, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 import pytest
 
 from artemis import backup, model, snapshot
-from artemis.auth.tokens import Token
-from artemis.commands import (
-    LOG_FORMAT,
-    Command,
-    DeleteToken,
-    Manage,
-    Proposal,
-    PutToken,
-    SetQuota,
-    SetRetention,
-    UseTokens,
-    decode_entry,
-    encode_entry,
-)
+from artemis.auth.tokens import DeleteToken, PutToken, Token, UseTokens
+from artemis.catalog.commands import SetQuota
+from artemis.commands import COMMANDS, LOG_FORMAT, Proposal, decode_entry, encode_entry
 from artemis.consensus import messages, rollback_detection
 from artemis.consensus.storage import records, snapshot_file
 from artemis.consensus.storage.restore import restore
 from artemis.consensus.transport import handshake
 from artemis.errors import DataDamaged
 from artemis.leases.protection import ProtectionSettings
-from artemis.management.edits import Edit
+from artemis.management.edits import Edit, Manage, SetRetention
 from artemis.management.model import Author
 from artemis.model import Instance, encode_instance
 from artemis.outcomes import Outcome
@@ -69,14 +58,15 @@ def example(kind: Any) -> Any:
     simple[ProtectionSettings] = ProtectionSettings(share_percent=20)
     if kind in simple:
         return simple[kind]
-    fields = {name: example(hint) for name, hint in get_type_hints(kind).items() if not name.startswith("__")}
+    hints = get_type_hints(kind).items()
+    fields = {name: example(hint) for name, hint in hints if get_origin(hint) is not ClassVar and name[:2] != "__"}
     return kind(**fields)
 
 
 def examples() -> Iterator[tuple[str, int, str, bytes]]:
     """(format, its number, name of the example, bytes)."""
     encode = msgspec.msgpack.encode
-    for kind in get_args(Command):
+    for kind in COMMANDS:
         proposal = Proposal("n1", 2, 3, None, 4, example(kind))
         yield "log", LOG_FORMAT, kind.__name__, encode_entry(9, [encode(proposal)])
     for kind in get_args(Outcome):
@@ -138,9 +128,9 @@ def test_no_bytes_change_without_a_new_number(pytestconfig: pytest.Config) -> No
 @pytest.mark.parametrize(("number", "later"), [(2, {SetQuota, *SINCE_4}), (3, SINCE_4), (4, set()), (5, set())])
 def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     older = {name: data for name, data in stored().items() if name[:2] in {("log", number), ("snapshot", number)}}
-    commands = {each.__name__ for each in get_args(Command)} | FORMER_NAMES.keys()
+    commands = {each.__name__ for each in COMMANDS} | FORMER_NAMES.keys()
     entries = [decode_entry(data) for (kind, _, name), data in older.items() if kind == "log" and name in commands]
-    assert {type(entry.proposals[0].command) for entry in entries} == {*get_args(Command)} - later
+    assert {type(entry.proposals[0].command) for entry in entries} == {*COMMANDS} - later
     assert {entry.format for entry in entries} == {number}
     restored = snapshot.decode(older["snapshot", number, "state"])
     assert (restored.instance_count, restored.clock_ms) == (1, 5_000)

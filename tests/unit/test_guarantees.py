@@ -17,7 +17,7 @@ from artemis.consensus.readiness import BEHIND_SECONDS
 from artemis.consensus.settings import Timing
 from artemis.leases.protection import ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guarantees.md"

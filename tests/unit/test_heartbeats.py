@@ -8,7 +8,7 @@ import pytest
 
 from artemis.api.service import renewals
 from artemis.api.service.renewals import RenewalBatcher
-from artemis.commands import Condition, Register, Registration, Renew, Unregister
+from artemis.catalog.commands import Condition, Register, Registration, Renew, Unregister
 from artemis.errors import Unavailable
 from artemis.model import InstanceKey, key_of
 from tests.support.loopback import LoopbackCluster, LoopbackNode

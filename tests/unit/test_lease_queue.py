@@ -36,7 +36,7 @@ def test_clearing_keeps_every_lease_there_is_and_its_order(seed: int) -> None:
         if len(leases) > 300:
             del leases[number if rng.random() < 0.5 else next(iter(leases))]
             before = len(queue)
-            queue.tidy(lambda _time_ms, lease_id: lease_id in leases, len(leases))
+            queue.compact(lambda _time_ms, lease_id: lease_id in leases, len(leases))
             cleared = cleared or len(queue) < before
         if rng.random() < 0.3:
             # As the lease table does it: a time that comes up is dropped, or put off to the deadline of its lease.
@@ -65,7 +65,7 @@ def test_a_lease_that_goes_pays_for_a_few_others_and_not_for_all() -> None:
 
     for _ in range(3_000):
         looked.append(0)
-        queue.tidy(gone, 0)
+        queue.compact(gone, 0)
     assert max(looked) == 4
     assert sum(looked) == 10_000
     assert len(queue) == 0
@@ -77,6 +77,6 @@ def test_a_long_list_is_cleared_a_little_at_a_time() -> None:
         lists.add(1, lease_id)
     for _ in range(2_000):
         before = len(lists)
-        lists.tidy(living)
+        lists.compact(living)
         assert before - len(lists) <= 16
     assert sorted(lists.get(1)) == sorted(living)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from artemis.commands import Renew
+from artemis.catalog.commands import Renew
 from artemis.leases.table import DEADLINE_MS_MAX, LEASE_STAMP_ERROR_MS, HeldLeases, LeaseTable, LeaseTerm
 from artemis.model import Record, key_of
 from artemis.outcomes import Renewed
@@ -16,7 +16,7 @@ TTL_MS = 1_000
 
 def start(table: LeaseTable, lease_id: int, ttl_ms: int, clock_ms: int = 0) -> Record:
     added = record(instance(instance_id=str(lease_id)), lease_id, ttl_ms, clock_ms)
-    table.add(added, None)
+    table.add(added)
     return added
 
 
@@ -61,7 +61,7 @@ def test_a_step_pays_for_the_leases_whose_time_has_come_and_not_for_all() -> Non
     table = LeaseTable()
     for lease_id in range(1_000):
         start(table, lease_id, 1_000 * lease_id)
-    table._records = counted = Counted(table._records)
+    table.by_id = counted = Counted(table.by_id)
     assert len(table.take_due(4_000 + LEASE_STAMP_ERROR_MS, 1_000)) == 5
     assert counted.reads <= 2 * 6
     counted.reads = 0

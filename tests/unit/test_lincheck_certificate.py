@@ -10,20 +10,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from artemis.commands import (
-    Entry,
-    Proposal,
-    Register,
-    Registration,
-    RequestId,
-    decode_entry,
-    encode_entry,
-    encode_proposal,
-)
+from artemis.catalog.commands import Register, Registration
+from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.model import Instance
 from artemis.outcomes import Registered
+from artemis.part import StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
+from artemis.sessions import RequestId
 from jepsen_lite.linearizability.certificate import ANOMALIES_MAX, Applied, Certificate, Read, Write, check
 from tests.support.certificates import Cluster, Evidence
 

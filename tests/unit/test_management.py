@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from artemis import snapshot
-from artemis.commands import Manage, Proposal, SetRetention, Unregister
+from artemis.catalog.commands import Unregister
+from artemis.changes import Compacted, wire_instance
+from artemis.commands import Proposal
 from artemis.management.edits import (
     Begin,
     DeleteGroup,
     Edit,
     End,
+    Manage,
     PutGroup,
     PutLink,
     PutLogical,
@@ -16,10 +19,11 @@ from artemis.management.edits import (
     PutRule,
     PutTags,
     ReleaseLink,
+    SetRetention,
 )
 from artemis.management.model import Author, GroupKey, LogBounds, Target
 from artemis.management.routes import MEMBERS_MAX, Route, RoutedGroup, Routes
-from artemis.model import Compacted, Instance
+from artemis.model import Instance
 from artemis.outcomes import Managed
 from artemis.registry import Registry
 from tests.support.replica import NO_LIMIT_MS, Replica, frozen_bytes, instance, register, unregister
@@ -40,7 +44,7 @@ def listed(registry: Registry, service_id: str = "orders") -> list[str]:
 def told(registry: Registry, since: int = 0) -> list[tuple[str, str, str | None]]:
     found = registry.changes_since(since)
     assert not isinstance(found, Compacted)
-    return [(change.type, change.instance.instance_id, change.because) for change in found]
+    return [(change.type, wire_instance(change).instance_id, change.because) for change in found]
 
 
 def again(replica: Replica) -> Registry:

@@ -6,14 +6,17 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis.commands import Command, RequestId, Unregister, decode_entry
+from artemis.catalog.commands import Unregister
+from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.proposals import ProposalBatcher, ProposalSession
 from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import InstanceKey
 from artemis.outcomes import Outcome, Unregistered
+from artemis.part import Command
 from artemis.registry import Registry
+from artemis.sessions import RequestId
 
 COMMAND: Command = Unregister((InstanceKey("r", "s", "i"),))
 OUTCOME = Unregistered(7, (True,))

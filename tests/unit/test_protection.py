@@ -7,14 +7,16 @@ from collections.abc import Callable
 import pytest
 
 from artemis import snapshot
-from artemis.commands import LOG_FORMAT, LOG_FORMAT_0_1, Renew, SetProtection
+from artemis.catalog.commands import Renew
+from artemis.commands import LOG_FORMAT
 from artemis.errors import DataDamaged
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import CHECK_MS, ProtectionSettings
 from artemis.leases.table import LEASE_STAMP_ERROR_MS
 from artemis.model import Instance
 from artemis.outcomes import Configured, Renewed
+from artemis.part import LOG_FORMAT_0_1, StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
 from tests.support.replica import Replica, frozen_bytes, instance, register, through_bytes, unregister
 
 TTL_MS = 20_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from artemis.commands import SetProtection
 from artemis.consensus.node import Node, NodeConfig
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.model import Member
 

@@ -21,7 +21,8 @@ from artemis.api.protocols.artemis.push.java_messages import (
 from artemis.api.protocols.artemis.push.sessions import Pace
 from artemis.api.service.registration import RE_REGISTER
 from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
-from artemis.model import Change, ChangeType, Instance
+from artemis.changes import Change
+from artemis.model import ChangeType, Instance
 from tests.support.http import NOW_MS
 from tests.support.replica import change as made_change
 

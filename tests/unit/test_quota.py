@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from artemis import snapshot
-from artemis.commands import LOG_FORMAT_0_1, Quota, Renew, SetQuota
+from artemis.catalog.commands import Quota, Renew, SetQuota
 from artemis.model import Instance, encode_instance
 from artemis.outcomes import Configured, Refused, Registered, Renewed, Unregistered
+from artemis.part import LOG_FORMAT_0_1
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 
 FULL = Refused(2, "quota")

@@ -19,8 +19,7 @@ from artemis.api.readers.feed import Feed
 from artemis.api.readers.heads import OPERATIONS, LookupHeads
 from artemis.api.readers.messages import BATCH, SETTINGS, Applied, Settings
 from artemis.api.server.request_age import CLOCK
-from artemis.auth.tokens import Token
-from artemis.commands import PutToken, UseTokens
+from artemis.auth.tokens import PutToken, Token, UseTokens
 from artemis.errors import Unavailable
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 

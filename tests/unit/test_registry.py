@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from artemis.commands import Announce, Entry, Proposal, Renew
-from artemis.model import Change, InstanceKey, Member, key_of
+from artemis.catalog.commands import Renew
+from artemis.changes import Change
+from artemis.commands import Entry, Proposal
+from artemis.members import Announce
+from artemis.model import InstanceKey, Member, key_of
 from artemis.outcomes import Registered, Renewed
+from artemis.part import StateLimits
 from artemis.registry import Registry
-from artemis.state import StateLimits
 from tests.support.replica import NO_LIMIT_MS, Replica, frozen_bytes, instance, register, unregister
 
 

@@ -18,7 +18,7 @@ from artemis.api.service.history import HistoryQuery, read_history
 from artemis.api.service.inventory import InventoryQuery
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.validation import EUREKA_FIELDS, InstanceSpec, WritePolicy
-from artemis.commands import Renew
+from artemis.catalog.commands import Renew
 from artemis.errors import RequestIdReused, Unavailable
 from artemis.management.model import Target
 from artemis.model import Instance, identity, is_available

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from artemis import snapshot
-from artemis.commands import Condition, RequestId
+from artemis.catalog.commands import Condition
 from artemis.model import key_of
 from artemis.outcomes import Refused, Registered
-from artemis.sessions import Session
-from artemis.state import StateLimits
-from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
+from artemis.part import StateLimits
+from artemis.sessions import RequestId, Session
+from tests.support.replica import Replica, contents, frozen_bytes, instance, register, unregister
 
 X = RequestId("x", b"12345678")
 
@@ -33,10 +33,10 @@ def test_origins_do_not_share_numbers() -> None:
 def test_an_earlier_start_is_superseded_and_changes_nothing() -> None:
     replica = Replica()
     replica.propose(register(instance()), incarnation=2, seq=1)
-    before = replica.registry.freeze()
+    before = contents(replica.registry)
     outcome = replica.propose(unregister(instance()), incarnation=1, seq=9, request=X)
     assert outcome == Refused(1, "superseded")
-    assert replica.registry.freeze() == before._replace(applied_index=2)
+    assert contents(replica.registry) == before
 
 
 def test_a_retry_gets_the_first_outcome_from_any_node_and_changes_nothing() -> None:
@@ -98,8 +98,8 @@ def test_the_oldest_outcome_gives_way_when_there_are_too_many() -> None:
 def test_large_outcomes_give_way_earlier_and_on_every_node(
     log_format: int, kept: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each outcome has 11 parts: itself, and one for each instance. Nodes of version 0.1.0 forget none of them."""
-    monkeypatch.setattr("artemis.registry.PARTS_MAX", 30)
+    """Each outcome weighs 11: itself, and one for each instance. Nodes of version 0.1.0 forget none of them."""
+    monkeypatch.setattr("artemis.sessions.WEIGHT_MAX", 30)
     original, restored = Replica(log_format=log_format), Replica(log_format=log_format)
     requests = [RequestId(name, b"12345678") for name in "abcd"]
     for number, request in enumerate(requests):
@@ -112,7 +112,7 @@ def test_large_outcomes_give_way_earlier_and_on_every_node(
 
 
 def test_a_refused_instance_counts_more_and_forgotten_outcomes_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.registry.PARTS_MAX", 9)
+    monkeypatch.setattr("artemis.sessions.WEIGHT_MAX", 9)
     replica = Replica(StateLimits(request_window_ms=600))
     refused = register(instance(), conditions=[Condition(0, revision=7)])  # 5 parts: itself, one instance, 3 for it
     first, second, third = (RequestId(name, b"12345678") for name in "abc")

@@ -12,12 +12,16 @@ import msgspec
 import pytest
 
 from artemis import snapshot
-from artemis.commands import LOG_FORMAT, LOG_FORMAT_0_1, Announce, Entry, Renew, RequestId
+from artemis.catalog.commands import Renew
+from artemis.changes import Compacted
+from artemis.commands import LOG_FORMAT, Entry
 from artemis.errors import DataDamaged
-from artemis.model import Compacted, Member
+from artemis.members import Announce
+from artemis.model import Member
 from artemis.outcomes import Refused
-from artemis.registry import Registry
-from artemis.state import FrozenState, StateLimits
+from artemis.part import LOG_FORMAT_0_1, StateLimits
+from artemis.registry import FrozenState, Registry
+from artemis.sessions import RequestId
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 
 X = RequestId("x", b"12345678")

@@ -18,7 +18,7 @@ def test_the_oldest_ends_make_room_and_the_rest_says_from_when_it_is_complete(mo
     replica.epoch_ms = EPOCH_MS
     replica.register(instance())
     replica.propose(unregister(instance()))
-    assert not replica.registry.tombstones
+    assert not replica.registry.tombstones.by_key
     replica.log_format = 4
     replica.step(5)
     assert replica.registry.tombstones.complete_since_ms == EPOCH_MS + 5, "earlier ends were not noted"
@@ -26,11 +26,11 @@ def test_the_oldest_ends_make_room_and_the_rest_says_from_when_it_is_complete(mo
         replica.step(clock_ms)
         replica.register(instance(instance_id=name))
         replica.propose(unregister(instance(instance_id=name)))
-    assert list(replica.registry.tombstones) == [B, C]
+    assert list(replica.registry.tombstones.by_key) == [B, C]
     assert replica.registry.tombstones.complete_since_ms == EPOCH_MS + 10
     size = replica.registry.tombstones.size_bytes
     monkeypatch.setattr(tombstones, "BYTES_MAX", size)
     replica.register(instance(instance_id="longer-than-b"))
     replica.propose(unregister(instance(instance_id="longer-than-b")))
-    assert [key.instance_id for key in replica.registry.tombstones] == ["longer-than-b"]
+    assert [key.instance_id for key in replica.registry.tombstones.by_key] == ["longer-than-b"]
     assert replica.registry.tombstones.size_bytes <= size

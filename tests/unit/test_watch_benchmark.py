@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from artemis.state import StateLimits
+from artemis.part import StateLimits
 from benchmarks.watch_sockets import Listener, Watcher, join, join_all
 from benchmarks.wrk import BenchmarkError
 from tests.support.loopback import LoopbackCluster

@@ -99,7 +99,7 @@ class Views:
                 targets = self.left_out.targets(view.name, records, out, unfit=view.unfit)
                 return b"".join([view.line(target) for target in targets if healthy in (None, target.is_healthy)])
 
-            self._forms[key] = ServiceEncoder(lines)
+            self._forms[key] = ServiceEncoder(lines, lists_hidden=True)
         return self._forms[key]
 
 

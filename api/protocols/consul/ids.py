@@ -8,7 +8,8 @@ import asyncio
 from artemis.api.protocols.common.targets import CONSUL_FIELDS
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import Slicer, slices, weight
-from artemis.model import Compacted, Instance, InstanceKey, Record, canonical, key_of
+from artemis.changes import Compacted
+from artemis.model import Instance, InstanceKey, Record, canonical, key_of
 
 
 class Ids:
@@ -35,8 +36,8 @@ class Ids:
             return
         async for some in slices(changes):
             for change in some:
-                is_gone = change.type == "delete" and change.because != "pulled-out"
-                self._note(change.instance, is_gone=is_gone)
+                if change.type != "reload":
+                    self._note(change.instance, is_gone=change.type == "delete" and change.because != "pulled-out")
                 self._revision = change.revision
 
     async def _read_all(self) -> None:

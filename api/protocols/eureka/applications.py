@@ -23,7 +23,8 @@ from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.instances import STATUSES, Action, Json, describe, status_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, weight
 from artemis.catalog.services import ServiceView
-from artemis.model import Change, ChangeType, InstanceKey, Record
+from artemis.changes import Change, InstanceChange
+from artemis.model import ChangeType, InstanceKey, Record
 
 VIEW = "eureka"
 DELTA_MS = 180_000
@@ -89,9 +90,9 @@ class Applications:
         self._views = views
         self.form = form
         self._offset_ms: int | None = None
-        self.lines = ServiceEncoder(self._lines)
+        self.lines = ServiceEncoder(self._lines, lists_hidden=True)
         """The instances of a service, one line each."""
-        self._codes = ServiceEncoder(self._status_codes)
+        self._codes = ServiceEncoder(self._status_codes, lists_hidden=True)
         """A byte for each instance: the index of its status."""
 
     def _lines(self, records: Iterable[Record], out: Set[int]) -> bytes:
@@ -135,10 +136,9 @@ class Applications:
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
         slicer = Slicer(HEAVY_BATCH_SIZE)
         for change in reversed(changes):
-            key = change.key
             if change.clock_ms < since_ms:
                 break
-            if key not in seen and change.type in _ACTIONS:
+            if change.type != "reload" and (key := change.key) not in seen:
                 seen.add(key)
                 lines[key.service_id].append(self._deps.change_cache.one(self._change, change))
             await slicer.spend(weight(change))
@@ -146,6 +146,7 @@ class Applications:
 
     def _change(self, change: Change) -> bytes:
         """An ``EncodeChange``. Empty for an instance that no list shows."""
+        assert isinstance(change, InstanceChange)
         key = change.key
         is_out = change.hidden or change.because == "pulled-out"
         is_gone = change.type == "delete" and change.because != "pulled-out"

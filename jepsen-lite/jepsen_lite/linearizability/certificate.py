@@ -28,9 +28,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from artemis.commands import Command, Proposal, RequestId, decode_entry
+from artemis.commands import Proposal, decode_entry
 from artemis.errors import DataDamaged
 from artemis.outcomes import Outcome
+from artemis.part import Command
+from artemis.sessions import RequestId
 from jepsen_lite.linearizability.operations import Verdict
 from jepsen_lite.linearizability.spec import Specification
 

@@ -11,22 +11,13 @@ from collections.abc import Sequence
 
 import msgspec
 
-from artemis.commands import (
-    Announce,
-    Command,
-    Condition,
-    Entry,
-    Proposal,
-    Quota,
-    Register,
-    Renew,
-    RequestId,
-    SetProtection,
-    SetQuota,
-    Unregister,
-)
+from artemis.catalog.commands import Condition, Quota, Register, Renew, SetQuota, Unregister
+from artemis.changes import InstanceChange, InstanceChangeType
+from artemis.commands import Entry, Proposal
+from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from artemis.model import Cause, Change, ChangeType, Instance, InstanceKey, Member, encode_instance
+from artemis.members import Announce
+from artemis.model import Cause, Instance, InstanceKey, Member, encode_instance
 from artemis.outcomes import (
     Announced,
     Configured,
@@ -38,6 +29,8 @@ from artemis.outcomes import (
     Renewed,
     Unregistered,
 )
+from artemis.part import Command
+from artemis.sessions import RequestId
 
 STAMP_ERROR_MS = 200
 """Added to every lease: a stamp may be older than the moment its entry was ordered, by at most this."""
@@ -80,7 +73,7 @@ class Specification:
         self.revision = 0
         self.clock_ms = 0
         self.members: dict[str, Member] = {}
-        self.changes: list[Change] = []
+        self.changes: list[InstanceChange] = []
         self.settings = ProtectionSettings()
         self.protected: dict[str | None, tuple[int, int | None]] = {}
         """By service, None being everything: since when, and since when it has been calm."""
@@ -344,11 +337,11 @@ class Specification:
         del self._rows[row.key]
         self._change("delete", row.instance, because)
 
-    def _change(self, kind: ChangeType, instance: Instance, because: Cause | None) -> None:
+    def _change(self, kind: InstanceChangeType, instance: Instance, because: Cause | None) -> None:
         self.revision += 1
         because = because if self._log_format >= 4 else None
         encoded = encode_instance(instance)
-        self.changes.append(Change(self.revision, kind, _key(instance), encoded, self.clock_ms, because))
+        self.changes.append(InstanceChange(self.revision, kind, _key(instance), encoded, self.clock_ms, because))
 
 
 def _key(instance: Instance) -> InstanceKey:

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from artemis.commands import Command, Register, Registration, Unregister
+from artemis.catalog.commands import Register, Registration, Unregister
 from artemis.model import Instance, key_of
+from artemis.part import Command
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 
 TTL_MS = 20_000

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple, Protocol
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
 from artemis.api.service.validation import Failure, FailureReason
-from artemis.model import Change
+from artemis.changes import Change
 
 Kind = Literal[
     "register",

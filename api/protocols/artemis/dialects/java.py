@@ -12,8 +12,9 @@ from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
 from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
 from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
+from artemis.changes import Change, encoded_wire_instance
 from artemis.management.routes import Route, Routes
-from artemis.model import Change, Instance, Record
+from artemis.model import Instance, Record
 from artemis.outcomes import Conflict
 
 _STATUS = {"success": "success", "partial_fail": "partial_fail"}
@@ -123,7 +124,7 @@ class Java(Dialect):
 
 
 def _change_fields(change: Change, epoch_offset_ms: int) -> dict[str, object]:
-    instance = orjson.Fragment(_row(change))
+    instance = orjson.Fragment(_row(encoded_wire_instance(change)))
     return {"changeTime": change.clock_ms + epoch_offset_ms, "changeType": change.type, "instance": instance}
 
 
@@ -168,13 +169,13 @@ _decode_values = msgspec.msgpack.Decoder(list).decode
 _encode_row = msgspec.json.Encoder(order="deterministic").encode
 
 
-def _row(stored: Record | Change) -> bytes:
+def _row(encoded: bytes) -> bytes:
     """The JSON of ``instance_fields``. Look-ups and deltas need it most, and this way takes a third of the time."""
-    return _encode_row(_Row(*_in_order(_decode_values(stored.encoded))))
+    return _encode_row(_Row(*_in_order(_decode_values(encoded))))
 
 
 def _rows(records: Iterable[Record], held: Set[int]) -> bytes:
-    return b",".join([_dump(_shown(each, held)) if each.lease_id in held else _row(each) for each in records])
+    return b",".join([_dump(_shown(each, held)) if each.lease_id in held else _row(each.encoded) for each in records])
 
 
 def _revised_rows(records: Iterable[Record], held: Set[int]) -> bytes:

@@ -22,8 +22,9 @@ from artemis.api.http.responses import Code
 from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
+from artemis.changes import Change, wire_instance
 from artemis.management.routes import Route, Routes
-from artemis.model import Change, Instance, Record, is_available
+from artemis.model import Instance, Record, is_available
 
 _CODES: dict[Code, str] = {
     "internal-service-error": "internal-error",
@@ -184,7 +185,7 @@ class Snake(Dialect):
         names = self._names
         return orjson.dumps(
             {
-                "instance": instance_fields(change.instance, names),
+                "instance": instance_fields(wire_instance(change), names),
                 names.change_type: change.type,
                 names.change_time: change.clock_ms + epoch_offset_ms,
             }
@@ -197,7 +198,7 @@ class Snake(Dialect):
                 "revision": change.revision,
                 names.change_type: change.type,
                 names.change_time: change.clock_ms + epoch_offset_ms,
-                "instance": instance_fields(change.instance, names),
+                "instance": instance_fields(wire_instance(change), names),
                 **({} if change.because is None else {"because": change.because}),
             }
         )

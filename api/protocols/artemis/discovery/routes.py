@@ -23,7 +23,8 @@ from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, s
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import is_blank
-from artemis.model import Change, Compacted, canonical
+from artemis.changes import Change, Compacted, wire_instance
+from artemis.model import canonical
 
 NO_CONFIGS = "Request is null or request.discoveryConfigs is empty."
 NO_CONFIG = "Request is null or request.discoveryConfig is null."
@@ -133,8 +134,8 @@ class DiscoveryRoutes:
         delta = Data()
         async for some in slices(changes):
             for change in some:
-                found = of_service.get(change.key.service_id)
+                found = of_service.get(change.service_id)
                 if found is None:
-                    found = of_service[change.key.service_id] = delta[change.instance.service_id] = []
+                    found = of_service[change.service_id] = delta[wire_instance(change).service_id] = []
                 found.append(orjson.Fragment(dialect.changed_instance(change, offset_ms)))
         return delta

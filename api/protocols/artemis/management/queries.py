@@ -26,7 +26,7 @@ from artemis.api.protocols.artemis.management.views import (
 )
 from artemis.api.service.errors import Rejected
 from artemis.management.model import Group, LogKind, Target, TargetKind
-from artemis.management.plane import Management
+from artemis.management.part import Management
 from artemis.model import canonical
 
 Rows = Callable[[Fields, Management], Iterable[Row | None]]

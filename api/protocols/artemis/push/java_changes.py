@@ -22,7 +22,7 @@ from artemis.api.protocols.artemis.push.reloads import Cause, Reloads
 from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, End, Session, Sessions
 from artemis.api.service.feed import Behind, Subscription
 from artemis.api.service.limits import LimitReached
-from artemis.model import Change
+from artemis.changes import Change, InstanceChange
 
 
 class ChangeMessages:
@@ -49,10 +49,10 @@ class ChangeMessages:
         They need a reload: the client applies ``delete`` to its list of instances only, and goes on routing to the
         copy in the group. The present routes suffice, because a change of routes is a reload by itself.
         """
-        deleted: dict[str, list[Change]] = {}
+        deleted: dict[str, list[InstanceChange]] = {}
         for change in changes:
             if change.type == "delete":
-                deleted.setdefault(change.key.service_id, []).append(change)
+                deleted.setdefault(change.service_id, []).append(change)
         for service_id, gone in deleted.items():
             view = self._deps.node.registry.service(service_id)
             is_member = None if view is None or view.routes is None else view.routes.member_test()
@@ -110,7 +110,7 @@ class ServiceChanges:
                     if message:
                         await session.send(message)
                     else:
-                        reloads.add(change.key.service_id, "too-large")
+                        reloads.add(change.service_id, "too-large")
                 for service_id in self._messages.lost_canaries(found.changes):
                     reloads.add(service_id, "canary")
 
@@ -142,6 +142,6 @@ class AllChanges:
                 return BEHIND
             for change in found.changes:
                 message = self._messages.of(change)
-                await session.send(message or self._messages.reload(change.key.service_id, "too-large"))
+                await session.send(message or self._messages.reload(change.service_id, "too-large"))
             for service_id in self._messages.lost_canaries(found.changes):
                 await session.send(self._messages.reload(service_id, "canary"))

@@ -18,7 +18,8 @@ from artemis.api.protocols.artemis.dialects.java import JAVA, instance_fields
 from artemis.api.protocols.artemis.dialects.reading import Document, parse
 from artemis.api.service.text import is_blank
 from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
-from artemis.model import Change, canonical, reload_of
+from artemis.changes import Change, reload_of, wire_instance
+from artemis.model import canonical
 
 
 def read_subscription(text: str) -> str | None:
@@ -39,10 +40,10 @@ def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> byte
     The service id is in lower case, as the client stores it. A repeated registration is ``new``: the earlier servers
     never sent ``change``.
     """
-    service_id = change.key.service_id
+    service_id = change.service_id
     change_time_ms = change.clock_ms + epoch_offset_ms
     change_type = "new" if change.type == "change" else change.type
-    fields = instance_fields(change.instance) | {"serviceId": service_id}
+    fields = instance_fields(wire_instance(change)) | {"serviceId": service_id}
     text = _message(fields, change_type, change_time_ms, change.revision)
     return text if len(text) <= bytes_max else None
 

@@ -17,7 +17,8 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.artemis.dialects.reading import Document, parse
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
 from artemis.api.service.text import shown
-from artemis.model import Change, Instance, reload_of
+from artemis.changes import Change, reload_of, wire_instance
+from artemis.model import Instance
 
 RequestType = Literal["subscribe", "unsubscribe", "ping"]
 TYPES: tuple[RequestType, ...] = ("subscribe", "unsubscribe", "ping")
@@ -58,7 +59,7 @@ def error(message: str) -> bytes:
 def change_fragment(change: Change, epoch_offset_ms: int) -> bytes:
     """One change as an element of ``service_change``."""
     change_type = "new" if change.type == "change" else change.type
-    return _fragment(change.instance, change_type, change.clock_ms + epoch_offset_ms, change.revision)
+    return _fragment(wire_instance(change), change_type, change.clock_ms + epoch_offset_ms, change.revision)
 
 
 def reload_fragment(service_id: str, now_ms: int, revision: int) -> bytes:

@@ -25,7 +25,8 @@ from artemis.api.protocols.artemis.push.sessions import Session, Sessions
 from artemis.api.service.feed import Batch, Behind, Subscription
 from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import is_blank
-from artemis.model import Change, canonical
+from artemis.changes import Change
+from artemis.model import canonical
 
 CHANGES_PER_MESSAGE = 100
 
@@ -93,7 +94,7 @@ class RustSocket:
 
     async def _changes(self, session: Session, batch: Batch, spelled: dict[str, str]) -> None:
         one = self._deps.change_cache.one
-        for service_id, group in groupby(batch.changes, key=lambda change: change.key.service_id):
+        for service_id, group in groupby(batch.changes, key=lambda change: change.service_id):
             changes = list(group)
             for start in range(0, len(changes), CHANGES_PER_MESSAGE):
                 await session.socket.wait_writable()

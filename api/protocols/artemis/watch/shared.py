@@ -18,7 +18,8 @@ from artemis.api.service.feed import Batch, Subscription
 from artemis.api.service.text import shown, whole_number
 from artemis.api.service.validation import INT64_MAX
 from artemis.api.service.watches import NOW, Since
-from artemis.model import Change, canonical
+from artemis.changes import Change
+from artemis.model import canonical
 
 SERVICES_MAX = 1_000
 """Maximum number of services in one watch. A client with more has to watch all services."""

@@ -1,0 +1,85 @@
+"""Commands that register, renew and unregister instances, and the quota that limits them."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from artemis.model import Instance, InstanceKey
+from artemis.part import Command
+
+
+class Registration(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """An instance to register, and the TTL of its lease."""
+
+    instance: Instance
+    ttl_ms: int
+
+
+class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The revision and epoch that an instance must have, or the command skips it. Other instances are not affected.
+
+    0 means that the instance must not exist. None is not compared. ``position`` is the index of the instance or key in
+    the command. If two conditions have the same position, the last one counts.
+    """
+
+    position: int
+    revision: int | None = None
+    epoch: int | None = None
+    """The lease id of the instance's record."""
+
+
+class Register(Command, frozen=True, tag=1):
+    """Register instances with new leases, atomically. An instance replaces the one with the same key."""
+
+    items: tuple[Registration, ...]
+    conditions: tuple[Condition, ...] = ()
+
+
+class Renew(Command, frozen=True, tag=2):
+    """Renew leases by lease id, which is cheaper, or by instance key. Conditions refer to the keys."""
+
+    lease_ids: tuple[int, ...] = ()
+    keys: tuple[InstanceKey, ...] = ()
+    conditions: tuple[Condition, ...] = ()
+
+
+class Unregister(Command, frozen=True, tag=3):
+    """Remove instances and their leases."""
+
+    keys: tuple[InstanceKey, ...]
+    conditions: tuple[Condition, ...] = ()
+
+
+class Quota(
+    msgspec.Struct,
+    frozen=True,
+    kw_only=True,
+    array_like=True,
+    gc=False,
+    forbid_unknown_fields=True,
+    rename=lambda name: f"quota_{name}",
+):
+    """Limits of the registry. Replicated, because all nodes must refuse the same registrations.
+
+    Sizes are those of encoded instances; in memory, each instance takes about 0.4 kB more. Each field is a setting of
+    the node as well, as in ``artemis.leases.protection.ProtectionSettings``.
+    """
+
+    instances: Annotated[
+        int,
+        Meta(ge=1, le=10_000_000),
+        "Maximum number of instances. At a quota, new instances are refused; renewals and removals go on. The cluster"
+        " uses the quotas of the member that started last.",
+    ] = 500_000
+    bytes: Annotated[int, Meta(ge=1, le=1 << 40), "Maximum size of all instances."] = 256 * 1024 * 1024
+    instance_bytes: Annotated[int, Meta(ge=1, le=1 << 24), "Maximum size of one instance."] = 64 * 1024
+
+
+class SetQuota(Command, frozen=True, tag=6):
+    """Store the quota. Instances that are already registered stay, even above it."""
+
+    since_format = 3
+    quota: Quota

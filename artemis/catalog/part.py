@@ -1,0 +1,274 @@
+"""The catalog: registered instances, each with a lease, and the changes that they cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from zlib import crc32
+
+from artemis.catalog import section
+from artemis.catalog.commands import Condition, Quota, Register, Renew, SetQuota, Unregister
+from artemis.catalog.services import ServiceIndex
+from artemis.changes import ChangeHistory, InstanceChangeType
+from artemis.errors import DataDamaged
+from artemis.leases.part import Leases
+from artemis.leases.queues import LeaseLists
+from artemis.model import Cause, Instance, InstanceKey, Record, canonical, decode_instance, encode_instance, key_of
+from artemis.outcomes import Configured, Conflict, Outcome, RefusalReason, Refused, Registered, Renewed, Unregistered
+from artemis.part import Part, Section, SnapshotReader, State
+
+_MACHINE_BUCKETS = 4096
+"""Size of the index by IP address. A key for each address would take megabytes. Part of the log format."""
+
+
+def machine_bucket(ip: str | None) -> int:
+    """The bucket of an IP address in the catalog's index of machines."""
+    return crc32(canonical(ip).encode()) % _MACHINE_BUCKETS
+
+
+class Catalog(Part):
+    """The part that holds the instances. Other parts change them with ``put``, ``refresh`` and ``remove``."""
+
+    name = "catalog"
+    commands = (Register, Renew, Unregister, SetQuota)
+
+    def __init__(self, state: State) -> None:
+        self.index = ServiceIndex()
+        self.quota = Quota()
+        self.leases: Leases[Record] = state.part(Leases)
+        self._machines = LeaseLists()
+        """Lease ids by ``machine_bucket``. Searching 100,000 records for an address would take 100 ms."""
+
+    def in_bucket(self, bucket: int) -> Iterator[Record]:
+        """The records in a ``machine_bucket``, in an order that differs between nodes."""
+        return filter(None, map(self.leases.table.by_id.get, self._machines.get(bucket)))
+
+    def at_machine(self, ip: str) -> Iterator[Record]:
+        """The records at a canonical IP address, in an order that differs between nodes."""
+        return (record for record in self.in_bucket(machine_bucket(ip)) if canonical(record.instance.ip) == ip)
+
+    # Changing instances
+
+    def put(
+        self, key: InstanceKey, instance: Instance, encoded: bytes, ttl_ms: int, replaced: Record | None, state: State
+    ) -> Record:
+        """Store an instance with a new lease. ``replaced`` is the record that has its key now."""
+        for part in state.observing_parts:
+            part.on_register(key)
+        # Reuse the strings of the stored key, so that the ring of changes does not keep copies of them.
+        if replaced is None:
+            place = self.index.place_of(key)
+            key = InstanceKey(place.region_id, place.service_id, key.instance_id)
+        else:
+            place, key = replaced.place, replaced.key
+            self._drop_lease(replaced)
+
+        hidden = state.hides(instance, key)
+        was_hidden = hidden if replaced is None else self.index.hides(replaced)
+        publish = state.part(ChangeHistory).instance_changed
+        if replaced is None:
+            revision = publish("new", key, encoded, None, hidden, state)
+        elif hidden == was_hidden:
+            cause: Cause | None = None if _same_address(replaced.encoded, instance, encoded) else "replaced"
+            revision = publish("change", key, encoded, cause, hidden, state)
+        elif hidden:  # it moved into a zone, group or machine that is pulled out
+            revision = publish("delete", key, replaced.encoded, "pulled-out", False, state)
+        else:
+            revision = publish("new", key, encoded, "brought-back", False, state)
+
+        leases = self.leases
+        lease_id = leases.next_id
+        leases.next_id = lease_id + 1
+        ttl_ms, granted_ms, deadline_ms = leases.table.times(ttl_ms, state.clock_ms)
+        record = Record(encoded, place, key.instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms)
+        leases.table.add(record)
+        self._machines.add(machine_bucket(instance.ip), lease_id)
+        self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
+        return record
+
+    def refresh(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
+        """Hide or show a record as the parts now want it. ``causes`` are published for hiding and for showing."""
+        key = record.key
+        hidden = state.hides(instance, key)
+        if hidden != self.index.hides(record):
+            kind: InstanceChangeType = "delete" if hidden else "new"
+            cause = causes[0] if hidden else causes[1]
+            revision = state.part(ChangeHistory).instance_changed(kind, key, record.encoded, cause, False, state)
+            self.index.hide(record, revision, hidden=hidden)
+
+    def remove(self, record: Record, cause: Cause, state: State) -> None:
+        """Remove a stored record and its lease."""
+        for part in state.observing_parts:
+            part.on_remove(record, cause, state)
+        self._drop_lease(record)
+        key, hidden = record.key, self.index.hides(record)
+        revision = state.part(ChangeHistory).instance_changed("delete", key, record.encoded, cause, hidden, state)
+        self.index.remove(key, record, revision)
+
+    def _drop_lease(self, record: Record) -> None:
+        table = self.leases.table
+        table.drop(record.lease_id)
+        self._machines.compact(table.by_id)
+
+    # Applying the log
+
+    def execute(self, command: Register | Renew | Unregister | SetQuota, state: State) -> Outcome:
+        match command:
+            case Renew():
+                return self._renew(command, state)
+            case Register():
+                return self._register(command, state)
+            case Unregister():
+                return self._unregister(command, state)
+            case SetQuota():
+                self.quota = command.quota
+                return Configured(state.revision)
+
+    def advance(self, state: State) -> None:
+        for record in self.leases.expire(state):
+            self.remove(record, "expired", state)
+
+    def _register(self, command: Register, state: State) -> Registered | Refused:
+        encodings = [encode_instance(item.instance) for item in command.items]
+        if state.log_format >= 3 and (reason := self._over_quota(command, encodings, state)) is not None:
+            return Refused(state.revision, reason)
+        lease_ids: list[int] = []
+        created: list[bool] = []
+        conflicts: list[Conflict] = []
+        conditions = {condition.position: condition for condition in command.conditions}
+        for position, (item, encoded) in enumerate(zip(command.items, encodings, strict=True)):
+            key = key_of(item.instance)
+            replaced = self.index.find(key)
+            if conditions and not _holds(conditions.get(position), replaced):
+                conflicts.append(_conflict(position, replaced))
+                lease_ids.append(0)
+                created.append(False)
+            else:
+                lease_ids.append(self.put(key, item.instance, encoded, item.ttl_ms, replaced, state).lease_id)
+                created.append(replaced is None)
+        self.leases.stats.registrations += len(created) - len(conflicts)
+        return Registered(state.revision, tuple(lease_ids), tuple(created), tuple(conflicts))
+
+    def _renew(self, command: Renew, state: State) -> Renewed:
+        renew, clock_ms = self.leases.table.renew, state.clock_ms
+        missing_leases = [
+            position for position, lease_id in enumerate(command.lease_ids) if not renew(lease_id, clock_ms)
+        ]
+        missing_keys: list[int] = []
+        conflicts: list[Conflict] = []
+        conditions = {condition.position: condition for condition in command.conditions}
+        for position, key in enumerate(command.keys):
+            record = self.index.find(key)
+            if conditions and not _holds(conditions.get(position), record):
+                conflicts.append(_conflict(position, record))
+            elif record is None:
+                missing_keys.append(position)
+            else:
+                renew(record.lease_id, clock_ms)
+        failed = len(missing_leases) + len(missing_keys) + len(conflicts)
+        self.leases.stats.renewals += len(command.lease_ids) + len(command.keys) - failed
+        return Renewed(state.revision, tuple(missing_leases), tuple(missing_keys), tuple(conflicts))
+
+    def _unregister(self, command: Unregister, state: State) -> Unregistered:
+        existed: list[bool] = []
+        conflicts: list[Conflict] = []
+        conditions = {condition.position: condition for condition in command.conditions}
+        for position, key in enumerate(command.keys):
+            record = self.index.find(key)
+            existed.append(record is not None)
+            if conditions and not _holds(conditions.get(position), record):
+                conflicts.append(_conflict(position, record))
+            elif record is not None:
+                self.remove(record, "unregistered", state)
+        return Unregistered(state.revision, tuple(existed), tuple(conflicts))
+
+    # The quota
+
+    def _over_quota(self, command: Register, encodings: list[bytes], state: State) -> RefusalReason | None:
+        """Why the command must be refused, or None. A command that needs no more room always passes."""
+        quota, index = self.quota, self.index
+        # Far from the quota, the items need not be compared with what they replace.
+        if (
+            max(map(len, encodings), default=0) <= quota.instance_bytes
+            and index.size_bytes + sum(map(len, encodings)) <= quota.bytes
+            and index.instance_count + len(encodings) <= quota.instances
+        ):
+            return None
+        sizes = [(key_of(item.instance), len(encoded)) for item, encoded in zip(command.items, encodings, strict=True)]
+        stored = {key: len(record.encoded) for key, _ in sizes if (record := index.find(key)) is not None}
+        if any(size > max(quota.instance_bytes, stored.get(key, 0)) for key, size in sizes):
+            return "instance-size"
+        # Formats 3 to 5 count every item, including duplicates and those that fail their condition.
+        if state.log_format >= 6:
+            sizes = self._surviving(command, sizes, state.revision)
+        added = sum(key not in stored for key, _ in sizes)
+        growth = sum(size - stored.get(key, 0) for key, size in sizes)
+        too_many = added > 0 and index.instance_count + added > quota.instances
+        too_large = growth > 0 and index.size_bytes + growth > quota.bytes
+        return "quota" if too_many or too_large else None
+
+    def _surviving(
+        self, command: Register, sizes: list[tuple[InstanceKey, int]], revision: int
+    ) -> list[tuple[InstanceKey, int]]:
+        """The items that are stored after ``command``: for each key, the last one whose condition holds."""
+        conditions = {condition.position: condition for condition in command.conditions}
+        written: dict[InstanceKey, Record] = {}
+        surviving: dict[InstanceKey, int] = {}
+        count = 0
+        for position, (key, size) in enumerate(sizes):
+            if _holds(conditions.get(position), written.get(key) or self.index.find(key)):
+                # A later condition on the same key sees the epoch and revision that this item is going to get.
+                written[key] = Record(b"", key, "", self.leases.next_id + count, revision + 1 + count, 0, 0, 0)
+                surviving[key] = size
+                count += 1
+        return list(surviving.items())
+
+    # Digests and snapshots
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        hidden = {"hidden_count": self.index.hidden_count} if state.log_format >= 4 else {}
+        return {"records": self.index.digest, **hidden}
+
+    def freeze(self, state: State) -> Section:
+        """Copies the deadlines but no records: the next write to a service copies that service."""
+        index, held_until_ms = self.index, self.leases.table.held.until_ms_by_id.copy()
+        rows = section.rows(index.freeze(), index.deadlines_ms(), held_until_ms, state.log_format)
+        return Section(rows, {"digest": index.digest, "service_count": len(index), "quota": self.quota})
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        index, table = self.index, self.leases.table
+        if state.log_format >= 3:
+            self.quota = reader.header("quota", Quota)
+        count, digest = reader.header("service_count", int), reader.header("digest", int)
+        for record, instance, held_until_ms in section.read(reader, count, index):
+            table.add(record, held_until_ms)
+            self._machines.add(machine_bucket(instance.ip), record.lease_id)
+        # Find inconsistencies here rather than through a KeyError in a later entry.
+        if max(table.by_id, default=0) >= self.leases.next_id:
+            raise DataDamaged("snapshot: would give a lease id a second time")
+        if index.digest != digest:
+            raise DataDamaged(f"snapshot: digest of its records is {index.digest:016x}, its head says {digest:016x}")
+        if len(table) != index.instance_count:
+            raise DataDamaged("snapshot: two records share a lease")
+        if len(index) != count:
+            raise DataDamaged("snapshot: holds a service twice")
+
+
+def _same_address(former: bytes, instance: Instance, encoded: bytes) -> bool:
+    """Whether the encoded instance ``former`` has the IP, port and URL of ``instance``, which is also given encoded."""
+    # The URL is the last of these fields. Most encodings are equal up to its end, and decoding takes ten times as long.
+    url = (instance.url or "").encode()
+    if former.startswith(encoded[: encoded.rindex(url) + len(url)]):
+        return True
+    there = decode_instance(former)
+    return (there.ip, there.port, there.url) == (instance.ip, instance.port, instance.url)
+
+
+def _holds(condition: Condition | None, record: Record | None) -> bool:
+    if condition is None:
+        return True
+    revision, epoch = (0, 0) if record is None else (record.revision, record.lease_id)
+    return condition.revision in (None, revision) and condition.epoch in (None, epoch)
+
+
+def _conflict(position: int, record: Record | None) -> Conflict:
+    return Conflict(position, 0, 0) if record is None else Conflict(position, record.revision, record.lease_id)

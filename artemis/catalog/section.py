@@ -1,0 +1,85 @@
+"""The catalog's snapshot section: for each service, a row with its id, revision and size, then a row per record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from artemis.catalog.services import ServiceIndex, ServiceView
+from artemis.errors import DataDamaged
+from artemis.model import Instance, InstanceKey, Record, canonical, decode_instance
+from artemis.part import SnapshotReader
+
+
+class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    instance: msgspec.Raw
+    lease_id: int
+    revision: int
+    ttl_ms: int
+    granted_ms: int
+    deadline_ms: int
+    held_until_ms: int | None
+    hidden: bool = False
+    """Since format 5, because during a sweep it does not follow from the pull-outs. Left out if false."""
+
+
+def rows(
+    services: list[ServiceView], deadlines_ms: list[int], held_until_ms: Mapping[int, int], log_format: int
+) -> Iterator[object]:
+    """The rows of frozen services. Empties the lists as it goes, to free records one by one (``snapshot.encode``)."""
+    services.reverse()
+    deadlines_ms.reverse()
+    while services:
+        service = services.pop()
+        yield service.service_id, service.revision, len(service)
+        records, hidden = list(service.all_records), service.hidden if log_format >= 5 else ()
+        del service
+        records.reverse()
+        while records:
+            record = records.pop()
+            fields = (
+                msgspec.Raw(record.encoded),
+                record.lease_id,
+                record.revision,
+                record.ttl_ms,
+                record.granted_ms,
+                deadlines_ms.pop(),
+                held_until_ms.get(record.lease_id),
+            )
+            yield (*fields, True) if record.lease_id in hidden else fields
+
+
+def read(reader: SnapshotReader, count: int, index: ServiceIndex) -> Iterator[tuple[Record, Instance, int | None]]:
+    """Read ``count`` services into ``index``. Yields each record, its instance, and until when its lease is held."""
+    # Equal values share one object, as they did before the snapshot.
+    place_of, time_of = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault
+    for _ in range(count):
+        service_id, revision, record_count = reader.row(tuple[str, int, int])
+        service_key, hidden = canonical(service_id), set[int]()
+        service = ServiceView(service_id, revision, hidden=hidden)
+        for _ in range(record_count):
+            row = reader.row(_RecordRow)
+            encoded = bytes(row.instance)
+            instance = decode_instance(encoded)
+            key = instance.key
+            if key.service_id != service_key:
+                raise DataDamaged(f"snapshot: service {service_id!r} holds an instance of {key.service_id!r}")
+            place = InstanceKey(key.region_id, service_key, "")
+            record = Record(
+                encoded,
+                place_of(place, place),
+                key.instance_id,
+                row.lease_id,
+                row.revision,
+                time_of(row.ttl_ms, row.ttl_ms),
+                time_of(row.granted_ms, row.granted_ms),
+                time_of(row.deadline_ms, row.deadline_ms),
+            )
+            service.add(record)
+            if row.hidden:
+                hidden.add(row.lease_id)
+            yield record, instance, row.held_until_ms
+        if len(service) != record_count:
+            raise DataDamaged("snapshot: holds an instance twice")
+        index.add_service(service)

@@ -1,0 +1,246 @@
+"""The management plane: pull-outs, groups, route rules, logical instances, and the log of who changed them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain
+
+import msgspec
+
+from artemis.catalog.part import Catalog
+from artemis.changes import ChangeHistory
+from artemis.management.edits import Begin, DeleteGroup, End, Manage, PutGroup, SetRetention, growth_max
+from artemis.management.model import (
+    Author,
+    Group,
+    GroupKey,
+    GroupOperation,
+    LogicalInstance,
+    LogRow,
+    Operation,
+    Operations,
+    RouteRule,
+    Target,
+    targets_of,
+)
+from artemis.management.operation_log import LogState, OperationLog
+from artemis.management.operations import ENDS_MAX, OperationTable
+from artemis.management.routes import Routes, routes_of
+from artemis.management.routing import Name, Routing
+from artemis.management.sweep import Sweep
+from artemis.model import Instance, InstanceKey, canonical
+from artemis.outcomes import Configured, Managed, Refused
+from artemis.part import Part, Section, SnapshotReader, State
+
+SIZE_BYTES_MAX = 64 * 1024 * 1024
+"""Limit for all rows except the operation log. A command that might exceed it is refused."""
+
+
+class Effects:
+    """What a command may have changed for lookups, in canonical form and in order."""
+
+    __slots__ = ("services", "targets")
+
+    def __init__(self) -> None:
+        self.targets: dict[Target, None] = {}
+        """Targets whose instances may have to be hidden or shown."""
+        self.services: dict[str, None] = {}
+        """Services whose routes may have changed."""
+
+
+class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """First row of the snapshot section. The other rows follow in the order of the counts."""
+
+    next_ids: dict[str, int]
+    log: LogState
+    operation_count: int
+    group_count: int
+    rule_count: int
+    logical_count: int
+    log_count: int
+
+
+class Management(Part):
+    """The part that holds what operators have set."""
+
+    name = "management"
+    since_format = 4
+    commands = (Manage, SetRetention)
+
+    def __init__(self, state: State) -> None:
+        self.log = OperationLog()
+        self.routing = Routing(self.log, {})
+        self.operations = OperationTable()
+
+    @property
+    def size_bytes(self) -> int:
+        """Size of all encoded rows except the operation log."""
+        return self.operations.size_bytes + self.routing.size_bytes
+
+    @property
+    def checksum(self) -> int:
+        """A 64-bit checksum of all rows. Of the operation log, it covers only the length."""
+        return (self.operations.digest + self.routing.digest + len(self.log)) % 2**64
+
+    def hiding(self, instance: Instance, key: InstanceKey) -> Iterator[Operations]:
+        """The operations that pull out an instance with this key."""
+        for target in targets_of(instance, key) if self.operations else ():
+            row = self.operations.get(target)
+            if row is not None and self._in_effect(row.target):
+                yield row
+
+    def hides(self, instance: Instance, key: InstanceKey) -> bool:
+        return bool(self.operations) and any(self.hiding(instance, key))
+
+    def out_of_traffic(self) -> Iterator[Operations]:
+        """All operations that are in effect, the oldest target first."""
+        return (row for row in self.operations.values() if self._in_effect(row.target))
+
+    def routes_of(self, service_id: str) -> Routes | None:
+        """The routes of a service (canonical id). None if it never had any."""
+        routing = self.routing
+        rules = routing.rules.of_service(service_id)
+        logical = [row.instance for row in routing.logical.of_service(service_id)]
+        if not rules and not logical and service_id not in routing.groups.services:
+            return None
+        return routes_of(rules, routing.groups, [each for each in logical if not self.hides(each, each.key)])
+
+    # Applying the log
+
+    def execute(self, command: Manage | SetRetention, state: State) -> Managed | Configured | Refused:
+        if isinstance(command, SetRetention):
+            self.log.set_bounds(command.bounds)
+            return Configured(state.revision)
+        growth = sum(growth_max(edit, command.by) for edit in command.edits)
+        # Formats 4 and 5 check only the size before the command.
+        if growth and self.size_bytes + (growth if state.log_format >= 6 else 0) > SIZE_BYTES_MAX:
+            return Refused(state.revision, "quota")
+        effects, by = Effects(), command.by
+        for edit in command.edits:
+            match edit:
+                case Begin():
+                    until_ms = None if edit.for_ms is None else state.clock_ms + edit.for_ms
+                    self._begin(edit.target, Operation(edit.operation, by, edit.for_ms, until_ms), effects)
+                case End():
+                    self._end(edit.target, edit.operation, by, effects)
+                case _:
+                    effects.services[self.routing.edit(edit, by)] = None
+                    if isinstance(edit, PutGroup | DeleteGroup) and edit.key.canonical.target in self.operations:
+                        # Operations on a group are in effect only while the group exists.
+                        self._touch(edit.key.canonical.target, effects)
+        self._publish(effects, state)
+        return Managed(state.revision)
+
+    def has_work(self, clock_ms: int) -> bool:
+        end_ms = self.operations.next_end_ms
+        return end_ms is not None and end_ms <= clock_ms
+
+    def needs_clock(self) -> bool:
+        return self.operations.next_end_ms is not None
+
+    def advance(self, state: State) -> None:
+        """End the operations that have expired."""
+        if not self.has_work(state.clock_ms):
+            return
+        effects = Effects()
+        for target, operation in self.operations.due(state.clock_ms, ENDS_MAX if state.log_format >= 5 else None):
+            by = Author(operator_id=operation.by.operator_id, reason="its time was up", at_ms=state.at_ms)
+            self._end(target, operation.name, by, effects)
+        self._publish(effects, state)
+
+    def _publish(self, effects: Effects, state: State) -> None:
+        """Update the catalog, with a change for each difference that lookups see."""
+        index = state.part(Catalog).index
+        for service_id in effects.services:
+            routes = self.routes_of(service_id)
+            if routes != index.routes_of(service_id):
+                index.set_routes(service_id, routes, state.part(ChangeHistory).routes_changed(service_id, state))
+        state.part(Sweep).start(effects.targets, state)
+
+    def _begin(self, target: Target, operation: Operation, effects: Effects) -> None:
+        subject = self._subject(target)
+        if subject is not None:
+            self.operations.begin(target, operation)
+            self.log.write(subject, operation.name, operation.by, complete=False)
+            self._touch(target.canonical, effects)
+
+    def _end(self, target: Target, name: str | None, by: Author, effects: Effects) -> None:
+        subject = self._subject(target)
+        if subject is not None:
+            row = self.operations.get(target.canonical)
+            for each in [name] if name is not None else [] if row is None else [one.name for one in row.operations]:
+                self.log.write(subject, each, by, complete=True)
+            self.operations.end(target, name)
+            self._touch(target.canonical, effects)
+
+    def _touch(self, target: Target, effects: Effects) -> None:
+        effects.targets[target] = None
+        if target.kind == "server":
+            effects.services.update(dict.fromkeys(self.routing.services_at({target.name})))
+        elif target.service_id in self.routing.logical.services:
+            effects.services[target.service_id] = None
+
+    def _group(self, target: Target) -> Group | None:
+        key = GroupKey(target.service_id, target.region_id, target.zone_id, target.name)
+        return self.routing.groups.get(key.canonical)
+
+    def _subject(self, target: Target) -> Target | GroupOperation | None:
+        """The subject of a log row about an operation on ``target``. None for a group that does not exist."""
+        if target.kind != "group":
+            return target
+        group = self._group(target)
+        return None if group is None else GroupOperation(group.id, group.key.target)
+
+    def _in_effect(self, target: Target) -> bool:
+        if target.kind != "group":
+            return True
+        group = self._group(target)
+        return group is not None and not group.deleted
+
+    # Digests and snapshots
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        return {"management": self.checksum}
+
+    def freeze(self, state: State) -> Section:
+        routing = self.routing
+        tables: list[Collection[object]] = [
+            self.operations.values(),
+            routing.groups.values(),
+            routing.rules.values(),
+            routing.logical.values(),
+            self.log.rows(),
+        ]
+        head = _SectionHead(dict(sorted(routing.next_ids.items())), self.log.state(), *map(len, tables))
+        return Section([head, *chain.from_iterable(tables)])
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        head = reader.row(_SectionHead)
+        self.log = OperationLog(head.log)
+        routing = self.routing = Routing(self.log, head.next_ids)
+        for _ in range(head.operation_count):
+            operations = reader.row(Operations)
+            self.operations.put(operations.target.canonical, operations)
+        for _ in range(head.group_count):
+            group = reader.row(Group)
+            routing.groups.put(group.key.canonical, group)
+        for _ in range(head.rule_count):
+            rule = reader.row(RouteRule)
+            routing.rules.put(Name(canonical(rule.service_id), canonical(rule.name)), rule)
+        for _ in range(head.logical_count):
+            row = reader.row(LogicalInstance)
+            routing.logical.put(Name(canonical(row.instance.service_id), canonical(row.instance.instance_id)), row)
+        for _ in range(head.log_count):
+            self.log.append(reader.row(LogRow))
+
+    def after_restore(self, state: State) -> None:
+        """Give the catalog's services their routes, which a snapshot does not store twice."""
+        index = state.part(Catalog).index
+        for service_id in self.routing.services():
+            if (service := index.service(service_id)) is not None:
+                index.set_routes(service_id, self.routes_of(service_id), service.revision)
+        # Format 4 does not store which records are hidden.
+        for service in index.freeze() if state.log_format < 5 and self.operations else ():
+            for record in service.all_records:
+                if self.hides(record.instance, record.key):
+                    index.hide(record, service.revision, hidden=True)

@@ -1,0 +1,184 @@
+"""The interface between the state machine and its parts.
+
+A part is one piece of the replicated state, such as the tokens. It owns its commands, its snapshot section and its
+share of the digest. ``artemis.parts`` lists all parts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import ClassVar, NamedTuple, Never, Protocol, TypeVar
+
+import msgspec
+
+from artemis.model import Cause, Instance, InstanceKey, Record
+from artemis.outcomes import Outcome
+
+T = TypeVar("T")
+P = TypeVar("P", bound="Part")
+
+LOG_FORMAT_0_1 = 2
+"""Log format of version 0.1.0. An empty state follows its rules until it applies an entry of a newer format."""
+
+
+class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """Base class of commands. Each subclass needs a ``tag`` that no other command has ever had."""
+
+    since_format: ClassVar[int] = 1
+    """Log format that introduced the command. It is not proposed until all members read that format."""
+
+
+class StateLimits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """Bounds of the history in the state. Replicated, because all nodes must drop the same things at the same entry."""
+
+    changes_max: int = 10_000
+    change_bytes_max: int = 8 * 1024 * 1024
+    requests_max: int = 100_000
+    request_window_ms: int = 600_000
+    evictions_max: int = 5_000
+    """Leases that expire or are held in one log entry, at 5 to 10 µs each. The next entry continues."""
+
+    def __post_init__(self) -> None:
+        for field in self.__struct_fields__:
+            if getattr(self, field) < 0:
+                raise ValueError(f"{field}: must not be negative")
+        if self.evictions_max == 0:
+            raise ValueError("evictions_max: must not be 0, else no lease expires")
+
+
+class Section(NamedTuple):
+    """A part's share of a snapshot. Another thread encodes it while later entries are applied."""
+
+    rows: Iterable[object] = ()
+    """Values that msgspec can encode. Many small rows are better than a large one, whose encoding holds the GIL."""
+    header: Mapping[str, object] = {}
+    """Values that the released formats keep in the snapshot's header. New parts use rows only."""
+
+
+class SnapshotReader(Protocol):
+    """Access to a snapshot for ``Part.restore``. Both methods raise if the value does not have the type ``kind``."""
+
+    def row(self, kind: type[T]) -> T:
+        """Decode the next row of the part's section."""
+
+    def header(self, name: str, kind: type[T]) -> T:
+        """Decode a value of ``Section.header``."""
+
+
+class Part:
+    """Base class of parts. A part overrides only the methods that it needs.
+
+    A part must not store the ``State``, or a part that is listed after it. A state with a reference cycle would keep
+    its memory until a full garbage collection, which a node hardly ever runs.
+    """
+
+    name: ClassVar[str]
+    """Name of the snapshot section."""
+    since_format: ClassVar[int] = 1
+    """Log format that introduced the part. Snapshots and digests of older formats leave the part out."""
+    commands: ClassVar[tuple[type[Command], ...]] = ()
+
+    def __init__(self, state: State) -> None:
+        """Create the empty part. ``state`` has its limits and the parts that are listed before this one."""
+
+    # Applying the log
+
+    def execute(self, command: Never, state: State) -> Outcome:
+        """Execute one of ``commands``. Must not raise, and must change nothing if it returns ``Refused``.
+
+        ``Never`` lets each part annotate ``command`` with its own classes.
+        """
+        raise NotImplementedError
+
+    def advance(self, state: State) -> None:
+        """Do a bounded amount of timed or deferred work. Called after the proposals of every entry."""
+
+    def has_work(self, clock_ms: int) -> bool:
+        """Whether ``advance`` may have work at this lease time, so that the leader must append an entry."""
+        return False
+
+    def needs_clock(self) -> bool:
+        """Whether the leader must keep the lease clock running."""
+        return False
+
+    # Taking part in the life of an instance
+
+    def hides(self, instance: Instance, key: InstanceKey) -> bool:
+        """Whether this part keeps an instance out of lookups. Call ``Catalog.refresh`` when the result changes."""
+        return False
+
+    def on_register(self, key: InstanceKey) -> None:
+        """Called before an instance is stored or replaced."""
+
+    def on_remove(self, record: Record, cause: Cause, state: State) -> None:
+        """Called before an instance is removed."""
+
+    # Digests, snapshots and backups
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        """Named values that members compare every second. They must be cheap to compute, such as running checksums."""
+        return {}
+
+    def freeze(self, state: State) -> Section:
+        """Copy the part for a snapshot. Equal states must give equal rows."""
+        raise NotImplementedError
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        """Fill the empty part from the section that ``freeze`` made."""
+        raise NotImplementedError
+
+    def after_restore(self, state: State) -> None:
+        """Rebuild what the part derives from other parts. Called when all sections of a snapshot have been read."""
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        """Drop what belongs to the former cluster. Called when a backup, saved at this wall time, is restored."""
+
+
+class State:
+    """The values that all parts share, and the parts themselves."""
+
+    def __init__(self, limits: StateLimits, parts: Iterable[type[Part]]) -> None:
+        self.limits = limits
+        self.applied_index = 0
+        """Log index of the last applied entry. Indexes have gaps, because PySyncObj adds entries of its own."""
+        self.revision = 0
+        self.clock_ms = 0
+        """The lease clock. It never goes back."""
+        self.log_format = LOG_FORMAT_0_1
+        """Newest format of any applied entry. It decides which rules apply (``commands.LOG_FORMAT``)."""
+        self.restored = False
+        """Whether the state comes from a backup and no entry has been applied to it yet."""
+        self.at_ms = 0
+        """Wall clock of the entry that is being applied."""
+        self.address: str | None = None
+        """IP address of the client whose command is being executed."""
+        self.work = 0
+        """Roughly how many instances the last entry searched or expired. The size of the entry does not show that."""
+        self._parts: dict[type[Part], Part] = {}
+        for kind in parts:
+            self._parts[kind] = kind(self)
+        self.hiding_parts = self._overriding("hides")
+        self.observing_parts = self._overriding("on_register", "on_remove")
+
+    def part(self, kind: type[P]) -> P:
+        """The part of this class."""
+        return self._parts[kind]  # type: ignore[return-value]
+
+    def active_parts(self) -> list[Part]:
+        """The parts that exist in the current log format, in the order of ``PARTS``."""
+        return [part for part in self._parts.values() if part.since_format <= self.log_format]
+
+    def hides(self, instance: Instance, key: InstanceKey) -> bool:
+        """Whether any part keeps an instance out of lookups."""
+        for part in self.hiding_parts:  # noqa: SIM110 (a generator would double the cost, for every registration)
+            if part.hides(instance, key):
+                return True
+        return False
+
+    def _overriding(self, *methods: str) -> list[Part]:
+        """The parts that override one of these methods. Hot paths call only those."""
+        return [
+            part
+            for kind, part in self._parts.items()
+            if any(getattr(kind, method) is not getattr(Part, method) for method in methods)
+        ]

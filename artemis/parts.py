@@ -1,0 +1,27 @@
+"""The parts of the replicated state."""
+
+from __future__ import annotations
+
+from artemis.auth.tokens import Auth
+from artemis.catalog.part import Catalog
+from artemis.catalog.tombstones import Tombstones
+from artemis.changes import ChangeHistory
+from artemis.leases.part import Leases
+from artemis.management.part import Management
+from artemis.management.sweep import Sweep
+from artemis.members import Members
+from artemis.part import Part
+from artemis.sessions import Sessions
+
+PARTS: tuple[type[Part], ...] = (
+    Management,
+    Tombstones,
+    Auth,
+    Sweep,
+    Leases,
+    Catalog,
+    ChangeHistory,
+    Sessions,
+    Members,
+)
+"""Parts advance, and have their snapshot sections, in this order. It belongs to the formats: add parts at the end."""
