@@ -28,7 +28,7 @@ from artemis.model import InstanceKey, canonical, key_of
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-R = TypeVar("R", bound=BaseResponse)
+R = TypeVar("R", bound=BaseResponse | wire.SnakeResponse)
 
 RETRYABLE_CODES = frozenset({"service-unavailable", "rate-limited", "internal-service-error", "unknown"})
 """Error codes that are specific to one node. For any other code, every node would respond the same way."""

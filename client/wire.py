@@ -73,17 +73,21 @@ class BaseResponse(msgspec.Struct, rename="camel"):
     response_status: ResponseStatus
 
 
-class SnakeStatus(ResponseStatus):
+class SnakeStatus(msgspec.Struct):
     """Outcome of a request, in snake_case."""
 
-    error_code: str | None = msgspec.field(default=None, name="error_code")
+    status: Literal["success", "partial_fail", "fail"]
+    error_code: str | None = None
     message: str | None = msgspec.field(default=None, name="error_message")
 
 
-class SnakeResponse(BaseResponse):
-    """Base of the responses in snake_case."""
+class SnakeResponse(msgspec.Struct):
+    """Base of the responses in snake_case.
 
-    response_status: SnakeStatus = msgspec.field(name="response_status")
+    Not derived from ``BaseResponse``: in msgspec 0.19 a subclass cannot undo the renaming of an inherited field.
+    """
+
+    response_status: SnakeStatus
 
 
 class WireFailedInstance(msgspec.Struct, rename="camel"):
