@@ -55,7 +55,7 @@ _RUST_COUNTERS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
 """The names that the earlier Rust server documented, beside ``artemis_active_instances``."""
 
 Labels = tuple[str, ...]
-Observed = tuple[dict[Labels, int], dict[str, tuple[list[int], float]]]
+RequestStats = tuple[dict[Labels, int], dict[str, tuple[list[int], float]]]
 """Requests by operation and outcome; buckets and sum of their durations by operation."""
 P = ParamSpec("P")
 
@@ -81,7 +81,7 @@ def _counters(*rows: tuple[str, str, float | None]) -> Iterator[Metric]:
         yield CounterMetricFamily(name, text, value=value)
 
 
-def _with(family: CounterMetricFamily | GaugeMetricFamily, values: Iterable[tuple[str | Labels, float]]) -> Metric:
+def _labelled(family: CounterMetricFamily | GaugeMetricFamily, values: Iterable[tuple[str | Labels, float]]) -> Metric:
     """``family`` with the value of each label, or tuple of labels."""
     for labels, value in sorted(values, key=itemgetter(0)):
         family.add_metric((labels,) if isinstance(labels, str) else labels, value)
@@ -114,14 +114,14 @@ class HttpMetrics(Collector):
         self._counts[operation, outcome] += 1
         self._durations[operation].observe(seconds)
 
-    def take(self) -> Observed:
+    def take(self) -> RequestStats:
         """What was counted since the last call, for ``add`` in another process."""
         taken = dict(self._counts), {name: (each.counts, each.seconds) for name, each in self._durations.items()}
         self._counts.clear()
         self._durations.clear()
         return taken
 
-    def add(self, observed: Observed) -> None:
+    def add(self, observed: RequestStats) -> None:
         """Count the requests of another process."""
         self._counts.update(observed[0])
         for operation, (counts, seconds) in observed[1].items():
@@ -132,7 +132,7 @@ class HttpMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         labels = ("operation", "outcome")
         requests = CounterMetricFamily("artemis_http_requests", "Requests by operation and outcome.", labels=labels)
-        yield _with(requests, self._counts.items())
+        yield _labelled(requests, self._counts.items())
         text = "Time from the request's arrival to the last byte of its answer."
         family = HistogramMetricFamily("artemis_http_request_duration_seconds", text, labels=["operation"])
         for operation, durations in sorted(self._durations.items()):
@@ -197,7 +197,7 @@ def of_links(counters: TransportCounters) -> Iterator[Metric]:
     lost = "Connections to peers that failed, by reason."
     for name, text, reasons in (("refused", refused, counters.refused), ("lost", lost, counters.lost)):
         family = CounterMetricFamily(f"artemis_raft_link_{name}", text, labels=("reason",))
-        yield _with(family, reasons.items())
+        yield _labelled(family, reasons.items())
 
 
 def of_log(
@@ -209,16 +209,16 @@ def of_log(
     text = "Time until an entry of this leader was on a majority and applied."
     yield _histogram("artemis_raft_commit_duration_seconds", text, commits)
     size = GaugeMetricFamily("artemis_disk_bytes", "Size of the files in data_dir, by kind.", labels=("kind",))
-    yield _with(size, disk_bytes().items())
+    yield _labelled(size, disk_bytes().items())
 
 
 def of_dns(process: DnsProcess) -> Iterator[Metric]:
     """The counters that the DNS process reported last, at most a second ago. They begin with that process."""
     report = process.report
     answers = CounterMetricFamily("artemis_dns_answers", "DNS answers, by response code.", labels=("code",))
-    yield _with(answers, report.answers.items())
+    yield _labelled(answers, report.answers.items())
     text = "DNS questions that got no answer, or were told to ask over TCP, by reason."
-    yield _with(CounterMetricFamily("artemis_dns_ignored", text, labels=("reason",)), report.ignored.items())
+    yield _labelled(CounterMetricFamily("artemis_dns_ignored", text, labels=("reason",)), report.ignored.items())
     yield from _gauges(
         ("artemis_dns_connections", "Open TCP connections for DNS.", report.connections),
         ("artemis_dns_cache_bytes", "Size of the caches of the DNS process.", report.cache_bytes),
@@ -237,10 +237,10 @@ def of_readers(current: int, lent: int, failures: int) -> Iterator[Metric]:
 def of_children(children: Sequence[ChildProcess]) -> Iterator[Metric]:
     """State of the supervised child processes."""
     up = GaugeMetricFamily("artemis_child_process_up", "1 if the child process is serving.", labels=("process",))
-    yield _with(up, [(child.name, child.problem is None) for child in children])
+    yield _labelled(up, [(child.name, child.problem is None) for child in children])
     text = "Times a child process could not be started, exited or stopped responding."
     failures = CounterMetricFamily("artemis_child_process_failures", text, labels=("process",))
-    yield _with(failures, [(child.name, child.failures) for child in children])
+    yield _labelled(failures, [(child.name, child.failures) for child in children])
 
 
 def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:
@@ -268,7 +268,7 @@ def of_certificates(found: Certificates | None) -> Iterator[Metric]:
 def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
     """State of the node, read at each scrape."""
     build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
-    yield _with(build, [((VERSION, python_version()), 1)])
+    yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
     yield from _registry(registry)
     yield from _gauges(
@@ -284,7 +284,7 @@ def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views:
     yield from _counters(("artemis_client_waits", waits, deps.resources.waits))
     text = "Requests and instances refused for a missing right, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
-    yield _with(refused, deps.layer.authorizer.refused.items())
+    yield _labelled(refused, deps.layer.authorizer.refused.items())
     audit = deps.layer.authorizer.audit
     text = "Lines of the audit log that were not written."
     yield from _counters(("artemis_audit_lost", text, None if audit is None else audit.lost))
@@ -297,18 +297,18 @@ def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views:
     yield from _watches(deps.layer.watches)
     text = "Instances that a view cannot show, by view and reason. The log names them."
     left_out = CounterMetricFamily("artemis_view_left_out_instances", text, labels=("view", "reason"))
-    yield _with(left_out, views.left_out.counts.items())
+    yield _labelled(left_out, views.left_out.counts.items())
 
 
 def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
     """The limits that clients share, by setting."""
     used = GaugeMetricFamily("artemis_limit_used", "Present use of a limit, by setting.", labels=("setting",))
-    yield _with(used, [(budget.setting, budget.used) for budget in resources])
+    yield _labelled(used, [(budget.setting, budget.used) for budget in resources])
     most = GaugeMetricFamily("artemis_limit_max", "Maximum for all clients together, by setting.", labels=("setting",))
-    yield _with(most, [(budget.setting, budget.capacity) for budget in resources])
+    yield _labelled(most, [(budget.setting, budget.capacity) for budget in resources])
     text = "How often a limit was reached, that of the node or of one client (client_percent_max)."
     reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))
-    yield _with(reached, [((each.setting, of), count) for each in resources for of, count in each.reached.items()])
+    yield _labelled(reached, [((each.setting, of), count) for each in resources for of, count in each.reached.items()])
 
 
 def _registry(registry: Registry) -> Iterator[Metric]:
@@ -327,7 +327,7 @@ def _registry(registry: Registry) -> Iterator[Metric]:
     text = f"Instances of the {LARGEST_SERVICES} largest services, without very long names."
     largest = GaugeMetricFamily("artemis_registry_service_instances", text, labels=("service",))
     sizes = registry.largest_services(LARGEST_SERVICES)
-    yield _with(largest, [(name, size) for name, size in sizes if len(name) <= LABEL_CHARACTERS_MAX])
+    yield _labelled(largest, [(name, size) for name, size in sizes if len(name) <= LABEL_CHARACTERS_MAX])
 
 
 def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
@@ -390,15 +390,15 @@ def _raft(status: NodeStatus) -> Iterator[Metric]:
         ("artemis_node_ready", "1 if the node is ready.", status.ready),
     )
     role = GaugeMetricFamily("artemis_raft_role", "1 for the current role of this node.", labels=("role",))
-    yield _with(role, [(name, status.role == name) for name in _ROLES])
+    yield _labelled(role, [(name, status.role == name) for name in _ROLES])
     peers = GaugeMetricFamily("artemis_raft_peer_connected", "1 if the link to the peer is up.", labels=("peer",))
-    yield _with(peers, [(peer.node_id, peer.connected) for peer in status.peers])
+    yield _labelled(peers, [(peer.node_id, peer.connected) for peer in status.peers])
 
 
 def _sessions(sessions: Sessions) -> Iterator[Metric]:
     """The WebSockets of existing clients."""
     is_open = GaugeMetricFamily("artemis_push_sessions", "Open sessions.", labels=("kind",))
-    yield _with(is_open, [(kind, sessions.count(kind)) for kind in KINDS])
+    yield _labelled(is_open, [(kind, sessions.count(kind)) for kind in KINDS])
     for name, text, labels, values in (
         ("sessions_opened", "Sessions accepted.", ("kind",), [(kind, sessions.opened[kind]) for kind in KINDS]),
         ("messages", "Messages sent.", ("kind",), [(kind, sessions.sent[kind]) for kind in KINDS]),
@@ -407,12 +407,12 @@ def _sessions(sessions: Sessions) -> Iterator[Metric]:
         ("reloads", "Reloads sent, by cause.", ("cause",), sessions.reloads.items()),
         ("heartbeats", "Heartbeats over WebSocket, by outcome.", ("outcome",), sessions.heartbeats.items()),
     ):
-        yield _with(CounterMetricFamily(f"artemis_push_{name}", text, labels=labels), values)
+        yield _labelled(CounterMetricFamily(f"artemis_push_{name}", text, labels=labels), values)
 
 
 def _sockets(sockets: OpenSockets) -> Iterator[Metric]:
     is_open = GaugeMetricFamily("artemis_sockets", "Open WebSockets by kind.", labels=("kind",))
-    yield _with(is_open, sockets.open.items())
+    yield _labelled(is_open, sockets.open.items())
     refused = "WebSockets refused because of sockets_max."
     yield from _counters(
         ("artemis_sockets_refused", refused, sum(sockets.limit.reached.values())),
@@ -429,7 +429,7 @@ def _watches(watches: WatchService) -> Iterator[Metric]:
         ("changes", "Changes sent to watches.", counters.changes),
         ("bookmarks", "Answers and messages without changes.", counters.bookmarks),
     ):
-        yield _with(CounterMetricFamily(f"artemis_watch_{name}", text, labels=("kind",)), by_kind.items())
+        yield _labelled(CounterMetricFamily(f"artemis_watch_{name}", text, labels=("kind",)), by_kind.items())
     compacted = "Watches that started at a compacted revision."
     yield from _counters(
         ("artemis_watch_compacted", compacted, counters.compacted),

@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 import httpx
 
-from artemis.api.cli.authority import Authority
+from artemis.api.cli.authority import CertificateAuthority
 from benchmarks import registry_load, wrk
 from benchmarks.node_facts import processor_us
 from benchmarks.scratch import scratch
@@ -64,7 +64,7 @@ class _Bench:
     def measure(self, rounds: int) -> dict[tuple[str, str], list[float]]:
         """Microseconds per request, by what is used and by operation."""
         members = self._members
-        authority = Authority.create("benchmark")
+        authority = CertificateAuthority.create("benchmark")
         members.issue(authority, authority)
         members.begin()
         members.restart(**SETTINGS, rate_limiting=False, tls_members="accept")

@@ -25,7 +25,7 @@ import httpx
 import uvloop
 
 from artemis.api.cli import tools
-from artemis.api.cli.authority import Authority
+from artemis.api.cli.authority import CertificateAuthority
 from artemis.client import ArtemisError, AsyncArtemisClient, Instance
 from tools.local_cluster import ARTEMIS_NODE, HOST, ClusterError, LocalCluster, free_ports
 
@@ -110,7 +110,7 @@ class Members:
         assert process is not None
         return process.pid
 
-    def issue(self, authority: Authority, *trusted: Authority) -> None:
+    def issue(self, authority: CertificateAuthority, *trusted: CertificateAuthority) -> None:
         """New certificates for all members."""
         self.ca.write_bytes(b"".join(each.issued.certificate for each in trusted))
         for node_id in self._cluster.nodes:
@@ -185,7 +185,7 @@ async def change(members: Members, applications: Applications) -> None:
         await asyncio.to_thread(work)
         await asyncio.sleep(STEP_SECONDS)
 
-    first, second = Authority.create("first"), Authority.create("second")
+    first, second = CertificateAuthority.create("first"), CertificateAuthority.create("second")
     members.issue(first, first)
     beside = {**TLS, "plain_listen": "{plain}", "advertise": "http://{plain}", "tls_members": "accept"}
     await step("members restart with TLS beside the plain port", lambda: members.restart(**beside))

@@ -13,18 +13,18 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CA_DAYS = 3650
-EARLIER = datetime.timedelta(days=1)
+BACKDATE = datetime.timedelta(days=1)
 """Certificates begin so long ago, because the clock of a machine may be wrong, even by a time zone."""
 
 
-class Issued(NamedTuple):
+class KeyPair(NamedTuple):
     """A certificate and its key, as PEM."""
 
     certificate: bytes
     key: bytes
 
 
-class Authority:
+class CertificateAuthority:
     """Signs certificates."""
 
     def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
@@ -32,16 +32,16 @@ class Authority:
         self._key = key
 
     @classmethod
-    def create(cls, name: str) -> Authority:
+    def create(cls, name: str) -> CertificateAuthority:
         """A new one with its own key."""
         key = ec.generate_private_key(ec.SECP256R1())
         constraints = x509.BasicConstraints(ca=True, path_length=0)
         builder = _builder(name, key, CA_DAYS).issuer_name(_name(name)).add_extension(constraints, critical=True)
-        builder = builder.add_extension(_usage(signs=True), critical=True)
+        builder = builder.add_extension(_usage(is_ca=True), critical=True)
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     @classmethod
-    def load(cls, issued: Issued) -> Authority:
+    def load(cls, issued: KeyPair) -> CertificateAuthority:
         """An earlier one. Raises ``ValueError``."""
         key = serialization.load_pem_private_key(issued.key, None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
@@ -49,26 +49,26 @@ class Authority:
         return cls(x509.load_pem_x509_certificate(issued.certificate), key)
 
     @property
-    def issued(self) -> Issued:
+    def issued(self) -> KeyPair:
         """Its own certificate and key."""
         return _pem(self._certificate, self._key)
 
-    def issue(self, name: str, hosts: Iterable[str] = (), days: int = 365) -> Issued:
+    def issue(self, name: str, hosts: Iterable[str] = (), days: int = 365) -> KeyPair:
         """A certificate for ``name`` at these host names and IP addresses, for servers and clients."""
         key = ec.generate_private_key(ec.SECP256R1())
         names = [_general_name(host) for host in dict.fromkeys((name, *hosts))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = _builder(name, key, days).issuer_name(self._certificate.subject)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        builder = builder.add_extension(_usage(signs=False), critical=True)
+        builder = builder.add_extension(_usage(is_ca=False), critical=True)
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = builder.add_extension(signer, critical=False)
         return _pem(builder.sign(self._key, hashes.SHA256()), key)
 
-    def revoke(self, certificate: bytes, earlier: bytes | None) -> bytes:
-        """The list ``earlier`` with one certificate more. All are PEM. Raises ``ValueError``."""
+    def revoke(self, certificate: bytes, previous_crl: bytes | None) -> bytes:
+        """The list ``previous_crl`` with one certificate more. All are PEM. Raises ``ValueError``."""
         revoked = x509.load_pem_x509_certificate(certificate)
         if revoked.issuer != self._certificate.subject:
             raise ValueError("another authority has signed the certificate")
@@ -76,7 +76,7 @@ class Authority:
         builder = x509.CertificateRevocationListBuilder().issuer_name(self._certificate.subject)
         builder = builder.last_update(now).next_update(now + datetime.timedelta(days=CA_DAYS))
         entry = x509.RevokedCertificateBuilder().serial_number(revoked.serial_number).revocation_date(now).build()
-        for each in (*(x509.load_pem_x509_crl(earlier) if earlier else ()), entry):
+        for each in (*(x509.load_pem_x509_crl(previous_crl) if previous_crl else ()), entry):
             builder = builder.add_revoked_certificate(each)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
@@ -85,20 +85,20 @@ def _builder(name: str, key: ec.EllipticCurvePrivateKey, days: int) -> x509.Cert
     now = datetime.datetime.now(datetime.UTC)
     builder = x509.CertificateBuilder().subject_name(_name(name)).public_key(key.public_key())
     builder = builder.serial_number(x509.random_serial_number())
-    builder = builder.not_valid_before(now - EARLIER).not_valid_after(now + datetime.timedelta(days=days))
+    builder = builder.not_valid_before(now - BACKDATE).not_valid_after(now + datetime.timedelta(days=days))
     return builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
 
 
-def _usage(*, signs: bool) -> x509.KeyUsage:
-    """``signs``: other certificates. Python 3.13 and others refuse an authority that does not say so."""
+def _usage(*, is_ca: bool) -> x509.KeyUsage:
+    """``is_ca``: other certificates. Python 3.13 and others refuse an authority that does not say so."""
     return x509.KeyUsage(
-        digital_signature=not signs,
+        digital_signature=not is_ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
         key_agreement=False,
-        key_cert_sign=signs,
-        crl_sign=signs,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         encipher_only=False,
         decipher_only=False,
     )
@@ -115,7 +115,7 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Issued:
+def _pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
     plain = serialization.NoEncryption()
     encoded = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, plain)
-    return Issued(certificate.public_bytes(serialization.Encoding.PEM), encoded)
+    return KeyPair(certificate.public_bytes(serialization.Encoding.PEM), encoded)

@@ -11,7 +11,7 @@ from artemis.errors import ArtemisError
 
 NAMES_MAX = 100
 """Names that a shell is told."""
-PATIENCE_S = 0.3
+TIMEOUT_S = 0.3
 """Time for a member to answer a shell. Somebody waits after each press of the key."""
 
 
@@ -25,28 +25,28 @@ def completion(shell: str) -> None:
     from click.shell_completion import get_completion_class
 
     program = click.get_current_context().find_root()
-    made = get_completion_class(shell)
-    if made is None or program.info_name is None:
+    completion_class = get_completion_class(shell)
+    if completion_class is None or program.info_name is None:
         raise Failure(f"click has no completion for {shell}", EXIT_USAGE)
-    script = made(program.command, {}, program.info_name, f"_{program.info_name}_COMPLETE".upper()).source()
+    script = completion_class(program.command, {}, program.info_name, f"_{program.info_name}_COMPLETE".upper()).source()
     show({"script": script}, [script])
 
 
-def service_names(context: click.Context, _argument: click.Parameter, typed: str) -> list[str]:
+def service_names(context: click.Context, _argument: click.Parameter, prefix: str) -> list[str]:
     """Services that begin with what was typed."""
-    return _names(context, "services", "service_id", typed)
+    return _names(context, "services", "service_id", prefix)
 
 
-def instance_names(context: click.Context, _argument: click.Parameter, typed: str) -> list[str]:
+def instance_names(context: click.Context, _argument: click.Parameter, prefix: str) -> list[str]:
     """Instances of the service that was typed before."""
-    return _names(context, "instances", "instance_id", typed, service=context.params.get("service"))
+    return _names(context, "instances", "instance_id", prefix, service=context.params.get("service"))
 
 
-def _names(context: click.Context, kind: str, field: str, typed: str, **query: str | None) -> list[str]:
-    query |= {"text": typed, "limit": str(NAMES_MAX), "consistency": "stale"}
+def _names(context: click.Context, kind: str, field: str, prefix: str, **query: str | None) -> list[str]:
+    query |= {"text": prefix, "limit": str(NAMES_MAX), "consistency": "stale"}
     try:
-        with context.scope(cleanup=False), connect(budget_s=PATIENCE_S, attempts=1) as client:
+        with context.scope(cleanup=False), connect(budget_s=TIMEOUT_S, attempts=1) as client:
             rows = client.request(f"/api/{kind}", query).content[kind]
     except (ArtemisError, Failure):
         return []  # nobody wants to read an error between two words
-    return [row[field] for row in rows if row[field].lower().startswith(typed.lower())]
+    return [row[field] for row in rows if row[field].lower().startswith(prefix.lower())]

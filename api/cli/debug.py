@@ -39,15 +39,15 @@ def debug(file: Path | None) -> None:
     Example: artemis debug before-restart.tar.gz
     """
     reports, _ = reports_of(servers())
-    known = {member["node_id"]: member["url"] for report in reports.values() for member in report["members"]}
-    urls = known or {f"server-{number}": url for number, url in enumerate(servers(), 1)}
+    member_urls = {member["node_id"]: member["url"] for report in reports.values() for member in report["members"]}
+    urls = member_urls or {f"server-{number}": url for number, url in enumerate(servers(), 1)}
     target = file or Path(time.strftime("artemis-debug-%Y%m%d-%H%M%S.tar.gz", time.gmtime()))
     missing: list[str] = []
     with http() as client:
         found = {
             f"{node_id}/{name}": content
             for node_id, url in urls.items()
-            for name, content in _ask(client, url.rstrip("/"), missing)
+            for name, content in _fetch_files(client, url.rstrip("/"), missing)
         }
     if not found:
         raise Failure(f"no member answers: {missing[0]}", EXIT_UNAVAILABLE)
@@ -65,17 +65,17 @@ def debug(file: Path | None) -> None:
         hint(f"missing: {each}")
 
 
-def _ask(client: httpx.Client, url: str, missing: list[str]) -> Iterator[tuple[str, bytes]]:
+def _fetch_files(client: httpx.Client, url: str, missing: list[str]) -> Iterator[tuple[str, bytes]]:
     """The files of one member. ``missing`` gets what it does not answer."""
     import httpx
 
     for name, path in FILES.items():
         try:
-            answer = client.get(url + path)
+            response = client.get(url + path)
         except (httpx.HTTPError, httpx.InvalidURL) as exc:
             missing.append(f"{url}: {exc}")
             return
-        if answer.is_success or path.startswith("/readyz"):
-            yield name, answer.content
+        if response.is_success or path.startswith("/readyz"):
+            yield name, response.content
         else:
-            missing.append(f"{url}{path}: HTTP {answer.status_code}")
+            missing.append(f"{url}{path}: HTTP {response.status_code}")

@@ -20,14 +20,14 @@ _UNITS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 def seconds(text: str) -> float:
     """The type of an option that is a duration. Raises ``BadParameter``."""
-    found = re.fullmatch(r"(\d{1,9}(?:\.\d+)?)(ms|s|m|h|d|)", text)
-    value = float(found[1]) * _UNITS[found[2]] if found else 0.0
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?)(ms|s|m|h|d|)", text)
+    value = float(match[1]) * _UNITS[match[2]] if match else 0.0
     if not value:
         raise click.BadParameter(f"must be a duration such as 500ms, 30s, 5m, 2h or 7d, not {text!r}")
     return value
 
 
-def together(*options: Callable[[F], F]) -> Callable[[F], F]:
+def combine(*options: Callable[[F], F]) -> Callable[[F], F]:
     """One decorator for arguments and options that several commands have."""
     return lambda command: reduce(lambda built, add: add(built), reversed(options), command)
 
@@ -51,17 +51,17 @@ def options() -> Options:
     return Options(**click.get_current_context().meta.get(_KEY, {}))
 
 
-def _note(context: click.Context, option: click.Parameter, value: Any) -> None:
+def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
     if value:  # those after the name of the command are read last, and win
         context.meta.setdefault(_KEY, {})[option.name] = value
 
 
-def _declared(*, hidden: bool) -> list[click.Option]:
-    def option(*names: str, env: str | None = None, **more: Any) -> click.Option:
+def _common_options(*, hidden: bool) -> list[click.Option]:
+    def option(*names: str, env: str | None = None, **kwargs: Any) -> click.Option:
         # Read once, at the beginning, so that a flag at any place wins over it.
         env = None if hidden else env
         return click.Option(
-            names, envvar=env, show_envvar=True, hidden=hidden, expose_value=False, callback=_note, **more
+            names, envvar=env, show_envvar=True, hidden=hidden, expose_value=False, callback=_remember, **kwargs
         )
 
     server = "A member. Repeat it, or use commas, for more. [default: http://127.0.0.1:8080]"
@@ -79,14 +79,14 @@ def _declared(*, hidden: bool) -> list[click.Option]:
     ]
 
 
-_SHOWN, _HIDDEN = _declared(hidden=False), _declared(hidden=True)
+_VISIBLE, _HIDDEN = _common_options(hidden=False), _common_options(hidden=True)
 
 
 class Command(click.Command):
     """A command that takes the common options. Only the help of ``artemis`` itself shows them."""
 
-    def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **more)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         # The mark keeps click from wrapping an example, which could not be pasted then.
         self.help = re.sub(r"(?m)^( *)Example:", "\\1\b\n\\1Example:", self.help or "")
 
@@ -96,7 +96,7 @@ class Command(click.Command):
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Its own, and the common ones."""
-        return [*super().get_params(ctx), *(_HIDDEN if ctx.parent else _SHOWN)]
+        return [*super().get_params(ctx), *(_HIDDEN if ctx.parent else _VISIBLE)]
 
 
 class Group(Command, click.Group):

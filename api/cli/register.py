@@ -14,9 +14,9 @@ import click
 
 from artemis.api.cli.cluster import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import Command, options, seconds, together
+from artemis.api.cli.options import Command, combine, options, seconds
 from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_NO, EXIT_UNAVAILABLE, Failure, counted, duration, show, time_of
-from artemis.api.cli.services import say_why
+from artemis.api.cli.services import fail_not_found
 from artemis.errors import Unavailable
 
 WAIT_S = 60.0
@@ -24,7 +24,7 @@ POLL_S = 0.05
 
 _KEY = ("region_id", "service_id", "instance_id")
 
-instance_options = together(
+instance_options = combine(
     click.option("--port", type=click.IntRange(1, 65_535), help="Where it accepts clients."),
     click.option("--ip", metavar="IP", help="Its address. [default: that of this machine]"),
     click.option("--url", metavar="URL", help="Where clients reach it. [default: http://IP:PORT/]"),
@@ -33,10 +33,10 @@ instance_options = together(
     click.option("--group", metavar="GROUP", help="Its group, for route rules."),
     click.option("--metadata", metavar="NAME=VALUE", multiple=True, help="Anything that clients should know."),
 )
-"""Options that describe an instance. ``described`` reads them."""
+"""Options that describe an instance. ``instance_fields`` reads them."""
 
 
-def described(service: str, instance: str, given: Mapping[str, Any]) -> dict[str, Any]:
+def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """The instance as the API has it. Raises ``UsageError``."""
     url, pairs = given["url"], given["metadata"]
     if wrong := [pair for pair in pairs if "=" not in pair]:
@@ -49,7 +49,7 @@ def described(service: str, instance: str, given: Mapping[str, Any]) -> dict[str
     if not port and url is None:
         raise click.UsageError("name --port or --url, where clients reach the instance")
     host = parts.hostname or ""
-    ip = given["ip"] or (_own_address() if url is None else host if re.fullmatch(r"[\d.]+|.*:.*", host) else "")
+    ip = given["ip"] or (_local_address() if url is None else host if re.fullmatch(r"[\d.]+|.*:.*", host) else "")
     return {
         "region_id": given["region"],
         "zone_id": given["zone"],
@@ -64,7 +64,7 @@ def described(service: str, instance: str, given: Mapping[str, Any]) -> dict[str
     }
 
 
-def _own_address() -> str:
+def _local_address() -> str:
     """The address from which this machine reaches the cluster. Nothing is sent."""
     parts = urlsplit(servers()[0])
     try:
@@ -90,10 +90,10 @@ def register(service: str, instance: str, ttl: float, request_id: str | None, **
 
     Example: artemis register database db-1 --url postgres://10.0.0.9:5432/
     """
-    fields = described(service, instance, given)
+    fields = instance_fields(service, instance, given)
     body = {"instances": [{**fields, "lease_ttl_ms": int(ttl * 1000)}]}
     reply = write("registry/register", body, request_id)
-    _check(reply.content)
+    _raise_if_rejected(reply.content)
     text = f"registered {fields['instance_id']} of {service} for {duration(ttl * 1000)} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
 
@@ -112,10 +112,10 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
     need_leader()
     rows = read("instances", service=service, instance=instance)["instances"]
     if not rows:
-        say_why(service, instance)
+        fail_not_found(service, instance)
     keys = [{"region_id": "", **{name: row[name] for name in _KEY if name in row}} for row in rows]
     reply = write("registry/unregister", {"instance_keys": keys}, request_id)
-    _check(reply.content)
+    _raise_if_rejected(reply.content)
     lines = [f"unregistered {instance} of {service} (revision {reply.revision})"]
     renewed_at = max(row["renewed_at"] for row in rows)
     if renewed_at > min(row["registered_at"] for row in rows):
@@ -123,9 +123,9 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
     show({"instance_keys": keys, "revision": reply.revision}, lines)
 
 
-def _check(answer: Mapping[str, Any]) -> None:
+def _raise_if_rejected(response: Mapping[str, Any]) -> None:
     """Raise ``Failure`` if the registry refused an instance."""
-    for failed in [*answer.get("failed_instances", ()), *answer.get("failed_instance_keys", ())]:
+    for failed in [*response.get("failed_instances", ()), *response.get("failed_instance_keys", ())]:
         code = failed.get("error_code", "refused")
         exit_code = EXIT_FORBIDDEN if code == "no-permission" else EXIT_NO
         raise Failure(failed.get("error_message", "the registry refused it"), exit_code, code)
@@ -149,12 +149,12 @@ def wait(service: str, count: int) -> None:
                 once.lookup(service)
         while (up := len(view.instances)) < count or view.stale:
             if time.monotonic() >= deadline:
-                raise _late(service, up, count, known=not view.stale and view.revision is not None)
+                raise _timeout_error(service, up, count, known=not view.stale and view.revision is not None)
             time.sleep(POLL_S)
     show({"service_id": service, "up": up, "revision": view.revision}, [f"{counted(up, 'instance')} of {service} up"])
 
 
-def _late(service: str, up: int, count: int, *, known: bool) -> Failure:
+def _timeout_error(service: str, up: int, count: int, *, known: bool) -> Failure:
     if known:
         return Failure(f"{counted(up, 'instance')} of {service} up, not {count}", code="not-in-time")
     return Failure(f"no member could tell how many instances of {service} are up; see artemis status", EXIT_UNAVAILABLE)

@@ -22,7 +22,7 @@ from artemis.api.cli.cluster import connect
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import Command, options, seconds
 from artemis.api.cli.output import Failure, hint
-from artemis.api.cli.register import described, instance_options
+from artemis.api.cli.register import instance_fields, instance_options
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ POLL_S = 0.1
 """Pause between two attempts to connect to the port of the program."""
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
 """As shells have them."""
-_PASSED_ON = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+_FORWARDED_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 
 @click.command(cls=Command, short_help="Run a program and keep it registered.")
@@ -59,8 +59,8 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
     """
     from artemis.client import Instance
 
-    fields = described(service, instance, given)
-    signals = _caught()
+    fields = instance_fields(service, instance, given)
+    signals = _queue_signals()
     try:
         child = subprocess.Popen(command)
     except OSError as exc:
@@ -71,19 +71,19 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
             log = logging.StreamHandler()
             log.setFormatter(logging.Formatter("artemis: %(message)s"))
             logging.getLogger("artemis.client").addHandler(log)
-        return _Run(child, signals, client, Instance(**fields), int(ttl * 1000), drain).until_the_end()
+        return _RegisteredProcess(child, signals, client, Instance(**fields), int(ttl * 1000), drain).wait()
 
 
-def _caught() -> SimpleQueue[int]:
+def _queue_signals() -> SimpleQueue[int]:
     """Signals that arrive from now on."""
     signals = SimpleQueue[int]()
-    for name in (*_PASSED_ON, "SIGCHLD"):
+    for name in (*_FORWARDED_SIGNALS, "SIGCHLD"):
         signal.signal(getattr(signal, name), lambda number, _: signals.put(number))
     return signals
 
 
 @dataclass
-class _Run:
+class _RegisteredProcess:
     """A running program and its registration."""
 
     _child: subprocess.Popen[bytes]
@@ -93,39 +93,39 @@ class _Run:
     _ttl_ms: int
     _drain_s: float
     _registration: Registration | None = None
-    _tell_at: float | None = None
+    _terminate_at: float | None = None
     """When the program is told to stop. None: nobody wants it to."""
 
-    def until_the_end(self) -> int:
+    def wait(self) -> int:
         """Returns the exit code."""
         while (code := self._child.poll()) is None:
-            if self._registration is None and self._tell_at is None and self._accepts():
+            if self._registration is None and self._terminate_at is None and self._is_listening():
                 self._registration = self._client.register(self._instance, self._ttl_ms, wait=False)
             number = self._next_signal()
-            if number == signal.SIGTERM and self._registration is not None and self._tell_at is None:
-                self._leave(self._registration)
+            if number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
+                self._drain(self._registration)
             elif number is not None:
                 self._child.send_signal(number)
-            if self._tell_at is not None and time.monotonic() >= self._tell_at:
+            if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
                 self._child.terminate()
-                self._tell_at = float("inf")
+                self._terminate_at = float("inf")
         return code if code >= 0 else 128 - code
 
     def _next_signal(self) -> int | None:
         """One to pass on. None if it is time to look at something else."""
-        if self._tell_at is not None:
-            patience_s = max(0.0, min(self._tell_at - time.monotonic(), 3600.0))
+        if self._terminate_at is not None:
+            timeout_s = max(0.0, min(self._terminate_at - time.monotonic(), 3600.0))
         else:
-            patience_s = POLL_S if self._registration is None else 3600.0
+            timeout_s = POLL_S if self._registration is None else 3600.0
         try:
-            number = self._signals.get(timeout=patience_s)
+            number = self._signals.get(timeout=timeout_s)
         except Empty:
             return None
         # Ctrl-C reaches all processes of a terminal, and the program must not get it twice.
-        is_heard = number == signal.SIGINT and sys.stdin is not None and sys.stdin.isatty()
-        return None if number == signal.SIGCHLD or is_heard else number
+        child_got_it = number == signal.SIGINT and sys.stdin is not None and sys.stdin.isatty()
+        return None if number == signal.SIGCHLD or child_got_it else number
 
-    def _accepts(self) -> bool:
+    def _is_listening(self) -> bool:
         """Whether the program accepts connections at its port, if it has one."""
         if not self._instance.port:
             return True
@@ -137,9 +137,9 @@ class _Run:
             return True
         return False
 
-    def _leave(self, registration: Registration) -> None:
+    def _drain(self, registration: Registration) -> None:
         """Unregister, and let clients notice before the program stops to serve them."""
-        self._tell_at = time.monotonic() + self._drain_s
+        self._terminate_at = time.monotonic() + self._drain_s
         try:
             registration.unregister()
         except ArtemisError as exc:

@@ -27,11 +27,11 @@ def services(text: str) -> None:
 
     Example: artemis services pay
     """
-    found = read("services", text=text, limit=1000)
-    rows = [(each["service_id"], each["up"], each["registered"], each["zones"]) for each in found["services"]]
+    result = read("services", text=text, limit=1000)
+    rows = [(each["service_id"], each["up"], each["registered"], each["zones"]) for each in result["services"]]
     if text and not rows:
         raise Failure(f"no service has {text!r} in its name", code="not-found")
-    show(found, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
+    show(result, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
 
 
 @click.command(cls=Command, short_help="List the instances of a service.")
@@ -43,10 +43,10 @@ def instances(service: str) -> None:
 
     Example: artemis instances orders
     """
-    found = read("instances", service=service, limit=1000)
-    if not found["instances"]:
-        say_why(service, "-")
-    show(found, _table(found["instances"]))
+    result = read("instances", service=service, limit=1000)
+    if not result["instances"]:
+        fail_not_found(service, "-")
+    show(result, _table(result["instances"]))
 
 
 @click.command(cls=Command, short_help="Find instances of all services.")
@@ -58,10 +58,10 @@ def find(text: str) -> None:
 
     Example: artemis find 10.0.0.7
     """
-    found = read("instances", text=text, limit=1000)
-    if not found["instances"]:
+    result = read("instances", text=text, limit=1000)
+    if not result["instances"]:
         raise Failure(f"no instance has {text!r} in its id, address, machine or URL", code="not-found")
-    show(found, _table(found["instances"], service=True))
+    show(result, _table(result["instances"], service=True))
 
 
 @click.command(cls=Command, short_help="Show all about a service or instance.")
@@ -72,27 +72,27 @@ def describe(service: str, instance: str) -> None:
 
     Example: artemis describe orders orders-1
     """
-    asked = {"service": service, "instance": instance or None}
-    rows = read("instances", **asked, limit=1000)["instances"]
+    query = {"service": service, "instance": instance or None}
+    rows = read("instances", **query, limit=1000)["instances"]
     if not rows:
-        say_why(service, instance or "-")
-    history = read("history", **asked, limit=EVENTS_SHOWN)
-    found = {"instances": rows, "events": history["events"]}
+        fail_not_found(service, instance or "-")
+    history = read("history", **query, limit=EVENTS_SHOWN)
+    result = {"instances": rows, "events": history["events"]}
     if instance:
-        found["reasons"] = read("why", **asked)["reasons"]
-        shown = [line for row in rows for line in _fields(row)]
-        shown += ["", *(reason["text"] for reason in found["reasons"])]
+        result["reasons"] = read("why", **query)["reasons"]
+        lines = [line for row in rows for line in _fields(row)]
+        lines += ["", *(reason["text"] for reason in result["reasons"])]
     else:
         zones = sorted({row["zone_id"] for row in rows if row.get("zone_id")})
         up = sum(_state(row) == "up" for row in rows)
-        shown = [f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}", ""]
-        shown += _table(rows)
-    show(found, [*shown, "", *event_table(history["events"])])
+        lines = [f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}", ""]
+        lines += _table(rows)
+    show(result, [*lines, "", *event_table(history["events"])])
     if history["truncated"]:
         hint("There are older events; artemis history shows them.")
 
 
-def say_why(service: str, instance: str) -> NoReturn:
+def fail_not_found(service: str, instance: str) -> NoReturn:
     """Raise ``Failure`` with what the registry knows of an instance that it does not have."""
     reasons = read("why", service=service, instance=instance)["reasons"]
     if instance == "-" and reasons[0]["code"] != "other-spelling":
@@ -141,11 +141,11 @@ def listeners(service: str) -> None:
 
     Example: artemis listeners orders --server http://10.0.0.2:8080
     """
-    found = read("status/listeners", service=service or None)
-    rows = [(each.get("address"), _watched(each), each["behind"]) for each in found["listeners"]]
-    show(found, table(("ADDRESS", "SERVICES", "BEHIND"), *rows))
-    if found["truncated"]:
-        hint(f"These are {len(rows)} of {found['count']} clients.")
+    result = read("status/listeners", service=service or None)
+    rows = [(each.get("address"), _watched(each), each["behind"]) for each in result["listeners"]]
+    show(result, table(("ADDRESS", "SERVICES", "BEHIND"), *rows))
+    if result["truncated"]:
+        hint(f"These are {len(rows)} of {result['count']} clients.")
 
 
 def _watched(listener: Row) -> object:

@@ -15,7 +15,7 @@ from artemis.api.cli.options import Group
 from artemis.api.cli.output import EXIT_USAGE, Failure, show
 
 if TYPE_CHECKING:
-    from artemis.api.cli.authority import Authority
+    from artemis.api.cli.authority import CertificateAuthority
 
 RAFT_PORT_OFFSET = 1000
 
@@ -60,7 +60,7 @@ def init(directory: Path, members: tuple[str, ...]) -> None:
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """
-    from artemis.api.cli.authority import Authority
+    from artemis.api.cli.authority import CertificateAuthority
     from artemis.api.config.addresses import NAME, NAME_RULE, Address
 
     clients: dict[str, Address] = {}
@@ -76,7 +76,7 @@ def init(directory: Path, members: tuple[str, ...]) -> None:
             links[node_id] = clients[node_id].with_port(clients[node_id].port + RAFT_PORT_OFFSET)
         except ValueError as exc:
             raise click.UsageError(f"{member}: must be ID=HOST:PORT, with a PORT up to 64535") from exc
-    authority = Authority.create("Artemis")
+    authority = CertificateAuthority.create("Artemis")
     _write(directory / "ca-key.pem", authority.issued.key)
     _write(directory / "ca.pem", authority.issued.certificate)
     peers = "\n".join(f'"{node_id}" = "{address}"' for node_id, address in links.items())
@@ -115,43 +115,45 @@ def revoke(directory: Path, name: str) -> None:
     Example: artemis tls revoke cluster orders
     """
     path = directory / "crl.pem"
-    with _authority(directory) as authority:
+    with _load_ca(directory) as authority:
         earlier = path.read_bytes() if path.exists() else None
         revoked = authority.revoke((directory / name / "cert.pem").read_bytes(), earlier)
-    _write(path, revoked, again=True)
+    _write(path, revoked, overwrite=True)
     show({"file": str(path)}, [f"Copy {path} to each member, for its setting tls_crl_file."])
 
 
 def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None:
     if Path(name).name != name or name in ("", ".."):
         raise click.UsageError(f"{name!r}: must be a name for a directory in {directory}, without a slash")
-    with _authority(directory) as authority:
+    with _load_ca(directory) as authority:
         issued = authority.issue(name, hosts, days)
         trusted = (directory / "ca.pem").read_bytes()  # perhaps another authority too
     target = directory / name
-    _write(target / "ca.pem", trusted, again=True)
-    _write(target / "key.pem", issued.key, again=True)
-    _write(target / "cert.pem", issued.certificate, again=True)
+    _write(target / "ca.pem", trusted, overwrite=True)
+    _write(target / "key.pem", issued.key, overwrite=True)
+    _write(target / "cert.pem", issued.certificate, overwrite=True)
 
 
 @contextmanager
-def _authority(directory: Path) -> Iterator[Authority]:
+def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
     """That of ``init``. Errors of its use become a ``Failure``."""
-    from artemis.api.cli.authority import Authority, Issued
+    from artemis.api.cli.authority import CertificateAuthority, KeyPair
 
     try:
-        yield Authority.load(Issued((directory / "ca.pem").read_bytes(), (directory / "ca-key.pem").read_bytes()))
+        yield CertificateAuthority.load(
+            KeyPair((directory / "ca.pem").read_bytes(), (directory / "ca-key.pem").read_bytes())
+        )
     except OSError as exc:
         raise Failure(f"{exc.filename}: {exc.strerror}; artemis tls makes it", EXIT_USAGE) from exc
     except ValueError as exc:
         raise Failure(f"{directory}: {exc}", EXIT_USAGE) from exc
 
 
-def _write(path: Path, content: bytes, *, again: bool = False) -> None:
+def _write(path: Path, content: bytes, *, overwrite: bool = False) -> None:
     """A file that only its owner can read."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        flags = os.O_CREAT | os.O_WRONLY | (os.O_TRUNC if again else os.O_EXCL)
+        flags = os.O_CREAT | os.O_WRONLY | (os.O_TRUNC if overwrite else os.O_EXCL)
         with open(os.open(path, flags, 0o600), "wb") as file:
             file.write(content)
     except OSError as exc:

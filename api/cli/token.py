@@ -32,8 +32,8 @@ def create(name: str, right: str, services: tuple[str, ...], days: int | None, c
     Example: artemis token create orders --right register --service orders
     """
     body: dict[str, object] = {"id": name, "right": right, "services": services, "certificate": certificate}
-    made = write("tokens/create", body if days is None else {**body, "days": days}).content
-    show(made, [] if certificate else [made["token"]])
+    created = write("tokens/create", body if days is None else {**body, "days": days}).content
+    show(created, [] if certificate else [created["token"]])
 
 
 @token.command("list")
@@ -42,7 +42,7 @@ def list_tokens() -> None:
 
     Example: artemis token list
     """
-    found = read("tokens")
+    result = read("tokens")
     rows = [
         (
             each["id"],
@@ -52,9 +52,9 @@ def list_tokens() -> None:
             _day(each.get("ends_at")),
             _day(each.get("used_at")),
         )
-        for each in found["tokens"]
+        for each in result["tokens"]
     ]
-    show(found, table(("NAME", "KIND", "RIGHT", "SERVICES", "ENDS", "USED"), *rows))
+    show(result, table(("NAME", "KIND", "RIGHT", "SERVICES", "ENDS", "USED"), *rows))
 
 
 @token.command()

@@ -12,7 +12,7 @@ import click
 
 from artemis.api.cli.cluster import REQUEST_ID, connect, need_leader, read, write
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import Command, seconds, together
+from artemis.api.cli.options import Command, combine, seconds
 from artemis.api.cli.output import hint, show, table, time_of
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ _REASON = click.option("--reason", metavar="TEXT", required=True, help="Why. The
 _BY = click.option("--by", metavar="NAME", help="Name for the history. [default: your user name]")
 _DRY_RUN = click.option("--dry-run", is_flag=True, help="Only say what it would do.")
 
-_order = together(
+_target_options = combine(
     click.argument("service", default="", shell_complete=service_names),
     click.argument("instance", default="", shell_complete=instance_names),
     click.option("--ip", metavar="IP", help="All instances of this machine."),
@@ -38,9 +38,9 @@ _order = together(
 
 
 @click.command("pull-out", cls=Command, short_help="Take instances out of traffic.")
-@_order
+@_target_options
 @click.option("--for", "for_s", metavar="TIME", type=seconds, help="Let them return after this time, such as 2h.")
-def pull_out(for_s: float | None, **order: Any) -> None:
+def pull_out(for_s: float | None, **params: Any) -> None:
     """Take an INSTANCE of SERVICE, a machine, or a zone of SERVICE out of traffic.
 
     They stay registered, and stay out when they or the registry restart, until bring-back.
@@ -48,26 +48,28 @@ def pull_out(for_s: float | None, **order: Any) -> None:
     Example: artemis pull-out --ip 10.0.0.7 --reason "its disk fails"
     """
     until = {} if for_s is None else {"until": int((time.time() + for_s) * 1000)}
-    _send("pull-out", "pulled out", order, until)
+    _change_traffic("pull-out", "pulled out", params, until)
 
 
 @click.command("bring-back", cls=Command, short_help="Return instances to traffic.")
-@_order
-def bring_back(**order: Any) -> None:
+@_target_options
+def bring_back(**params: Any) -> None:
     """Let an INSTANCE of SERVICE, a machine, or a zone of SERVICE return to traffic.
 
     Instances that are also out for another reason stay out.
 
     Example: artemis bring-back --ip 10.0.0.7 --reason "new disk"
     """
-    _send("bring-back", "brought back", order, {})
+    _change_traffic("bring-back", "brought back", params, {})
 
 
-def _send(path: str, did: str, order: Mapping[str, Any], more: Mapping[str, object]) -> None:
-    dry_run, reply = order["dry_run"], _ask(path, {**_target(order), **more}, order)
+def _change_traffic(path: str, past_tense: str, params: Mapping[str, Any], extra: Mapping[str, object]) -> None:
+    dry_run, reply = params["dry_run"], _submit(path, {**_target(params), **extra}, params)
     found = {**reply.content, "revision": reply.revision}
     text = (
-        f"would have {did} {found['summary']}" if dry_run else f"{did} {found['summary']} (revision {reply.revision})"
+        f"would have {past_tense} {found['summary']}"
+        if dry_run
+        else f"{past_tense} {found['summary']} (revision {reply.revision})"
     )
     show(found, [text])
     if not found["services"]:
@@ -77,11 +79,11 @@ def _send(path: str, did: str, order: Mapping[str, Any], more: Mapping[str, obje
             hint(f"{each['service_id']}: no instance {'would be' if dry_run else 'is'} in traffic.")
 
 
-def _ask(path: str, what: Mapping[str, object], order: Mapping[str, Any]) -> Reply:
-    """Send an order, or ask what it would do. ``order``: the options that all orders have."""
-    body = {**what, "by": order["by"] or _user(), "reason": order["reason"], "dry_run": order["dry_run"]}
-    if not order["dry_run"]:
-        return write(path, body, order["request_id"])
+def _submit(path: str, what: Mapping[str, object], params: Mapping[str, Any]) -> Reply:
+    """Send an order, or ask what it would do. ``params``: the options that all orders have."""
+    body = {**what, "by": params["by"] or _user(), "reason": params["reason"], "dry_run": params["dry_run"]}
+    if not params["dry_run"]:
+        return write(path, body, params["request_id"])
     with connect() as client:
         return client.request(f"/api/{path}", body=body, changes=False)
 
@@ -93,9 +95,9 @@ def _user() -> str:
         return f"uid {os.getuid()}"
 
 
-def _target(order: Mapping[str, Any]) -> dict[str, object]:
+def _target(params: Mapping[str, Any]) -> dict[str, object]:
     """The target as the API has it, in the region where its instances are registered."""
-    service, instance, ip, zone, group = (order[name] for name in ("service", "instance", "ip", "zone", "group"))
+    service, instance, ip, zone, group = (params[name] for name in ("service", "instance", "ip", "zone", "group"))
     match bool(service), bool(instance), bool(ip), bool(zone), bool(group):
         case False, False, True, False, False:
             kind, target = "machine", {"ip": ip}
@@ -107,11 +109,11 @@ def _target(order: Mapping[str, Any]) -> dict[str, object]:
             kind, target = "group", {"service_id": service, "zone_id": zone, "group_id": group}
         case _:
             raise click.UsageError("name SERVICE and INSTANCE, or --ip, or SERVICE and --zone")
-    region = order["region"]
+    region = params["region"]
     if region is None:
-        asked = {"text": ip} if ip else {"service": service, "instance": instance or None}
+        query = {"text": ip} if ip else {"service": service, "instance": instance or None}
         need_leader()
-        rows = read("instances", limit=1000, **asked)["instances"]
+        rows = read("instances", limit=1000, **query)["instances"]
         own = {"ip": ip} if ip else {"zone_id": zone} if zone else {}
         regions = {
             row.get("region_id") or ""
@@ -136,9 +138,9 @@ def traffic(service: str) -> None:
     """
     found = read("traffic", service=service or None)
     out = [
-        (each.get("service_id"), _subject(each), time_of(order["at"]), order.get("by"), order.get("reason"))
+        (each.get("service_id"), _subject(each), time_of(entry["at"]), entry.get("by"), entry.get("reason"))
         for each in found["out"]
-        for order in each["orders"]
+        for entry in each["orders"]
     ]
     rules = [
         (
@@ -168,18 +170,20 @@ def traffic(service: str) -> None:
 @_BY
 @_DRY_RUN
 @REQUEST_ID
-def release(service: str, rule: str, **order: Any) -> None:
+def release(service: str, rule: str, **params: Any) -> None:
     """Apply the new weights of the groups in a route RULE of SERVICE.
 
     Example: artemis release orders canary --reason "no errors for an hour"
     """
-    reply = _ask("release", {"service_id": service, "rule": rule}, order)
+    reply = _submit("release", {"service_id": service, "rule": rule}, params)
     found = {**reply.content, "revision": reply.revision}
     weights = ", ".join(
         f"{group['group_id']} {group.get('new_weight', group.get('weight'))}" for group in found["rule"]["groups"]
     )
     what = f"{found['rule']['name']} of {found['rule']['service_id']}: {weights}"
-    show(found, [f"would have released {what}" if order["dry_run"] else f"released {what} (revision {reply.revision})"])
+    show(
+        found, [f"would have released {what}" if params["dry_run"] else f"released {what} (revision {reply.revision})"]
+    )
 
 
 @click.command(cls=Command, short_help="What happened, and who did it.")
@@ -211,13 +215,13 @@ def why(service: str, instance: str, **place: str | None) -> None:
     Example: artemis why orders orders-1
     """
     found = read("why", service=service or None, instance=instance or None, **place)
-    of_many = place["ip"] is not None
-    show(found, [_named(each) + each["text"] if of_many else each["text"] for each in found["reasons"]])
+    by_address = place["ip"] is not None
+    show(found, [_instance_prefix(each) + each["text"] if by_address else each["text"] for each in found["reasons"]])
     if found["truncated"]:
         hint("There are more. Name one INSTANCE of a SERVICE.")
 
 
-def _named(reason: Mapping[str, Any]) -> str:
+def _instance_prefix(reason: Mapping[str, Any]) -> str:
     return f"{reason['service_id']}/{reason['instance_id']}: " if "instance_id" in reason else ""
 
 

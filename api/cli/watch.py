@@ -18,8 +18,8 @@ from artemis.api.cli.services import address_of
 if TYPE_CHECKING:
     from artemis.client import Instance, WatchChanges, WatchState
 
-Found = Mapping[str, Any]
-_WORDS = {"new": "registered", "change": "changed", "delete": "removed"}
+JsonObject = Mapping[str, Any]
+_CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
 
 
 @click.command(cls=Command, short_help="Print changes as they happen.")
@@ -37,33 +37,33 @@ def watch(services: tuple[str, ...], since: int | None, command: str | None) -> 
     """
     from artemis.client import WatchChanges, WatchInterrupted, WatchState
 
-    answered = False
+    connected = False
     with connect() as client:
         for event in client.watch(services or None, since=since):
             match event:
                 case WatchState():
                     if event.because != "start":
                         hint("Some changes were missed. This is the present state:")
-                    _report(*_present(event), command)
+                    _emit(*_format_state(event), command)
                 case WatchChanges():
-                    _report(*_changed(event), command)
+                    _emit(*_format_changes(event), command)
                 case WatchInterrupted(error=error):
-                    if not answered:
+                    if not connected:
                         raise error
                     hint(f"No member answers. The watch goes on from revision {event.revision} when one does.")
-            answered = True
+            connected = True
 
 
-def _present(state: WatchState) -> tuple[list[Found], list[str]]:
+def _format_state(state: WatchState) -> tuple[list[JsonObject], list[str]]:
     """One object that replaces everything before it, and its lines for people."""
     instances = [instance for service in state.services for instance in service.instances]
     lines = [_line(None, state.revision, "present", instance) for instance in instances]
     return [{"revision": state.revision, "instances": [each.to_dict() for each in instances]}], lines
 
 
-def _changed(batch: WatchChanges) -> tuple[list[Found], list[str]]:
+def _format_changes(batch: WatchChanges) -> tuple[list[JsonObject], list[str]]:
     """An object and a line for each change."""
-    found: list[Found] = [
+    objects: list[JsonObject] = [
         {
             "revision": change.revision,
             "change_type": change.type,
@@ -73,9 +73,10 @@ def _changed(batch: WatchChanges) -> tuple[list[Found], list[str]]:
         for change in batch.changes
     ]
     lines = [
-        _line(each.time_ms, each.revision, _WORDS.get(each.type, each.type), each.instance) for each in batch.changes
+        _line(each.time_ms, each.revision, _CHANGE_LABELS.get(each.type, each.type), each.instance)
+        for each in batch.changes
     ]
-    return found, lines
+    return objects, lines
 
 
 def _line(at_ms: int | None, revision: int, word: str, instance: Instance) -> str:
@@ -84,12 +85,14 @@ def _line(at_ms: int | None, revision: int, word: str, instance: Instance) -> st
     return printable(f"{time_of(at_ms) or '-':20} {revision:>8} {word:10} {names}")
 
 
-def _report(found: list[Found], lines: list[str], command: str | None) -> None:
-    encoded = [json.dumps(each, ensure_ascii=False) for each in found]
+def _emit(objects: list[JsonObject], lines: list[str], command: str | None) -> None:
+    encoded = [json.dumps(each, ensure_ascii=False) for each in objects]
     if command is not None:
-        done = subprocess.run(command, shell=True, input="".join(f"{line}\n" for line in encoded).encode(), check=False)
-        if done.returncode:
-            hint(f"{command}: ended with exit code {done.returncode}")
+        result = subprocess.run(
+            command, shell=True, input="".join(f"{line}\n" for line in encoded).encode(), check=False
+        )
+        if result.returncode:
+            hint(f"{command}: ended with exit code {result.returncode}")
     elif not options().quiet:
         for line in encoded if options().json else lines:
             click.echo(line)

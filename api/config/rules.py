@@ -20,9 +20,9 @@ Rule = tuple[str, bool, str]
 
 def check(config: Config, given: Mapping[str, Given]) -> None:
     """Raise ``ConfigError`` for the first broken rule; it names the setting, its source and its value."""
-    for rules in (_members, _addresses, _numbers, _dns):
-        for key, holds, rule in rules(config, given):
-            if holds:
+    for rules in (_membership_rules, _address_rules, _range_rules, _dns_rules):
+        for key, satisfied, rule in rules(config, given):
+            if satisfied:
                 continue
             value = values(config)[key]
             if key in given:
@@ -32,7 +32,7 @@ def check(config: Config, given: Mapping[str, Given]) -> None:
             raise ConfigError(f"{named}: {rule}")
 
 
-def _members(config: Config, given: Mapping[str, Given]) -> Iterator[Rule]:
+def _membership_rules(config: Config, given: Mapping[str, Given]) -> Iterator[Rule]:
     node_id, peers, own = config.node_id, config.peers, config.raft_listen
     yield "node_id", node_id in peers, f"must be one of the peers: {', '.join(peers)}"
     owners: dict[str, str] = {}
@@ -48,7 +48,7 @@ def _members(config: Config, given: Mapping[str, Given]) -> Iterator[Rule]:
         yield "raft_listen", owner == node_id, f"is the address of member {owner}; this node is {node_id}"
 
 
-def _addresses(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
+def _address_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
     listen, raft = config.listen, config.raft_listen
     yield "listen", raft is None or not _overlap(listen, raft), f"must differ from raft_listen ({raft})"
     tls, plain = config.tls, config.http.plain_listen
@@ -116,7 +116,7 @@ def _overlap(one: Address, other: Address) -> bool:
     return same_host and one.port == other.port
 
 
-def _numbers(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
+def _range_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
     http, beat_ms = config.http, config.heartbeat_ms
     rule = f"must be more than three times heartbeat_ms ({beat_ms})"
     yield "election_timeout_ms", config.election_timeout_ms > 3 * beat_ms, rule
@@ -133,7 +133,7 @@ def _numbers(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
     yield "request_timeout_ms", http.request_timeout_ms <= http.request_timeout_ms_max, rule
 
 
-def _dns(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
+def _dns_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
     own = config.dns.listen
     if own is None:
         return

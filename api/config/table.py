@@ -113,19 +113,19 @@ class Setting(NamedTuple):
             value = [value]  # one file, even if its name has a comma or a leading space
         elif is_list and isinstance(value, str):
             items = [item.strip() for item in value.split(",")] if value else []
-            value, is_text = (_pairs(items, self.key) if isinstance(self.kind, inspect.DictType) else items), True
+            value, is_text = (_parse_pairs(items, self.key) if isinstance(self.kind, inspect.DictType) else items), True
         elif isinstance(value, list) and not self.is_path_list and all(isinstance(item, str) for item in value):
             value = [part.strip() for item in value if item for part in item.split(",")]
         elif is_text and isinstance(self.kind, inspect.IntType):
             value = _without_leading_zeros(str(value))
         try:
-            return msgspec.convert(value, self.type, strict=not is_text, dec_hook=_custom)
+            return msgspec.convert(value, self.type, strict=not is_text, dec_hook=_decode_custom)
         except msgspec.ValidationError as exc:
-            culprit = f"{exc.__cause__}; " if is_list and exc.__cause__ else ""
-            raise ValueError(f"{culprit}must be {self.allowed}") from exc
+            cause = f"{exc.__cause__}; " if is_list and exc.__cause__ else ""
+            raise ValueError(f"{cause}must be {self.allowed}") from exc
 
 
-def _pairs(items: list[str], key: str) -> dict[str, str]:
+def _parse_pairs(items: list[str], key: str) -> dict[str, str]:
     """From ``name=value`` or ``name:value``."""
     pairs: dict[str, str] = {}
     for item in items:
@@ -141,7 +141,7 @@ def _without_leading_zeros(text: str) -> str:
     return re.sub(r"\A0+(?=[0-9]+\Z)", "", text)
 
 
-def _custom(kind: type, value: object) -> object:
+def _decode_custom(kind: type, value: object) -> object:
     """For msgspec: a value of a type that is not its own, all of which are made from text."""
     if not isinstance(value, str) or not value or "\0" in value:
         raise ValueError(f"{value!r} is not text")
@@ -216,11 +216,11 @@ def settings() -> Mapping[str, Setting]:
         group = GROUPS.get(key, group)
         help_text = next(text for text in field.type.__metadata__ if isinstance(text, str))
         default = DERIVED.get(key) or shown(field.default) or "none"
-        found[key] = Setting(key, field.type, *_kind(key, field.type), group, help_text, default)
+        found[key] = Setting(key, field.type, *_describe_type(key, field.type), group, help_text, default)
     return found
 
 
-def _kind(key: str, annotated: object) -> tuple[inspect.Type, str, str]:
+def _describe_type(key: str, annotated: object) -> tuple[inspect.Type, str, str]:
     """The type without its description, what it allows in words, and the placeholder for a value."""
     info = inspect.type_info(annotated)
     if isinstance(info, inspect.UnionType):
@@ -229,9 +229,9 @@ def _kind(key: str, annotated: object) -> tuple[inspect.Type, str, str]:
     match kind:
         case inspect.BoolType():
             return kind, "true or false", ""
-        case inspect.IntType(ge=least, le=most):
+        case inspect.IntType(ge=minimum, le=maximum):
             units = [UNITS[part] for part in key.split("_") if part in UNITS]
-            return kind, f"an integer, {least} to {most}", units[0] if units else "N"
+            return kind, f"an integer, {minimum} to {maximum}", units[0] if units else "N"
         case inspect.LiteralType():
             texts = get_args(get_args(annotated)[0])  # the type has them sorted
             return kind, f"{', '.join(texts[:-1])} or {texts[-1]}", "|".join(texts)

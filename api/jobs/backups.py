@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 VERSION = version("artemis-registry")
 READ_BYTES = 1 << 20
-READY_SECONDS = 1.0
+READY_POLL_SECONDS = 1.0
 """Pause between two looks whether the node is ready."""
 RETRY_SECONDS = 60.0
 """Pause after a backup that could not be written."""
@@ -35,24 +35,24 @@ def write(path: Path, pieces: Iterable[bytes], check: Callable[[Path], T]) -> T:
 
     Returns what ``check`` returns. After an exception, of ``check`` too, a former file is still there.
     """
-    aside = path.with_name(f"{path.name}.tmp")
+    temporary = path.with_name(f"{path.name}.tmp")
     try:
-        with open(os.open(aside, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
+        with open(os.open(temporary, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
             file.writelines(pieces)
             file.flush()
             os.fsync(file.fileno())
-        found = check(aside)
-        aside.rename(path)
+        result = check(temporary)
+        temporary.rename(path)
     except BaseException:
         with suppress(OSError):
-            aside.unlink()
+            temporary.unlink()
         raise
     directory = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(directory)
     finally:
         os.close(directory)
-    return found
+    return result
 
 
 def _check(path: Path) -> None:
@@ -87,23 +87,23 @@ class BackupSchedule:
         self._cluster = cluster
         self._now_ms = now_ms
         # A shared directory may have the backups of several members, and each deletes its own only.
-        self._name = f"{cluster}-{node.status().node_id}-"
+        self._prefix = f"{cluster}-{node.status().node_id}-"
         files = self._files()
-        self._saved_s = files[-1].stat().st_mtime if files else 0.0
-        self._began_s = now_ms() / 1000
+        self._last_saved_s = files[-1].stat().st_mtime if files else 0.0
+        self._started_s = now_ms() / 1000
 
     @property
     def age_s(self) -> float:
         """Time since the last backup. Without one, since the start of this process."""
-        return max(0.0, self._now_ms() / 1000 - (self._saved_s or self._began_s))
+        return max(0.0, self._now_ms() / 1000 - (self._last_saved_s or self._started_s))
 
     async def run(self) -> None:
         """Write a backup whenever one is due, until cancelled."""
         while True:
-            if self._saved_s and self.age_s < self.interval_s:
+            if self._last_saved_s and self.age_s < self.interval_s:
                 await asyncio.sleep(self.interval_s - self.age_s)
             elif not self._node.status().ready:
-                await asyncio.sleep(READY_SECONDS)
+                await asyncio.sleep(READY_POLL_SECONDS)
             elif not await self.save():
                 await asyncio.sleep(RETRY_SECONDS)
 
@@ -112,25 +112,25 @@ class BackupSchedule:
         now_ms = self._now_ms()
         label, frozen = label_of(self._node, self._cluster, now_ms), self._node.registry.freeze()
         time = datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
-        path = self._directory / f"{self._name}{time}.backup"
+        path = self._directory / f"{self._prefix}{time}.backup"
         try:
             await asyncio.to_thread(self._write, path, backup.encode(label, frozen))
         except (OSError, DataDamaged) as exc:
             self.failures += 1
             logger.error("backup not written: %s", exc)
             return False
-        self._saved_s = now_ms / 1000
+        self._last_saved_s = now_ms / 1000
         logger.info("backup %s written", path)
         return True
 
     def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for left in self._directory.glob(f"{self._name}*.tmp"):  # by a process that was killed
-            left.unlink()
+        for leftover in self._directory.glob(f"{self._prefix}*.tmp"):  # by a process that was killed
+            leftover.unlink()
         write(path, pieces, _check)
         for old in self._files()[: -self._keep]:
             old.unlink()
 
     def _files(self) -> list[Path]:
         """This member's backups, the oldest first."""
-        return sorted(self._directory.glob(f"{self._name}????????T??????Z.backup"))
+        return sorted(self._directory.glob(f"{self._prefix}????????T??????Z.backup"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct, msgpack
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.metrics import Observed
+from artemis.api.metrics import RequestStats
 from artemis.auth.tokens import UseTokens
 from artemis.consensus.status import NodeStatus
 
@@ -85,7 +85,7 @@ class Report(_Message, frozen=True):
     """The reader has reached a tick. None: it has given everything back."""
 
     tick: int | None
-    requests: Observed
+    requests: RequestStats
     """Since the last report."""
 
 

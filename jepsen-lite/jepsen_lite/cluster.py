@@ -30,7 +30,7 @@ from typing import Self, TypeVar
 
 import orjson
 
-from artemis.api.cli.authority import Authority
+from artemis.api.cli.authority import CertificateAuthority
 from jepsen_lite.http1 import Connection
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
@@ -134,7 +134,7 @@ class Cluster:
         self._arguments = [*arguments]
         self._environment = environment or {}
         self._older = older
-        self._authority = Authority.create("jepsen") if secure else None
+        self._authority = CertificateAuthority.create("jepsen") if secure else None
         self.tls = None
         if self._authority is not None:
             self.tls = ssl.create_default_context(cadata=self._authority.issued.certificate.decode())

@@ -15,7 +15,7 @@ import pytest
 from websockets.sync.client import connect
 
 from artemis.api.cli import tools
-from artemis.api.cli.authority import Authority, Issued
+from artemis.api.cli.authority import CertificateAuthority, KeyPair
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, Refused
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
@@ -47,7 +47,7 @@ class TlsCluster(Cluster):
         files = [f"--tls-{name}-file={path}" for name, path in self.files.items()]
         return [*command, "--listen", listen, "--advertise", f"https://{listen}", "--plain-listen", plain, *files]
 
-    def put(self, issued: Issued, *authorities: bytes) -> None:
+    def put(self, issued: KeyPair, *authorities: bytes) -> None:
         """New files, which the members read at once."""
         self.files["cert"].write_bytes(issued.certificate)
         self.files["key"].touch(mode=0o600)
@@ -65,7 +65,7 @@ class TlsCluster(Cluster):
 @pytest.fixture(scope="module")
 def tls_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsCluster]:
     cluster = TlsCluster(tmp_path_factory.mktemp("tls"))
-    authority = Authority.create("first")
+    authority = CertificateAuthority.create("first")
     cluster.put(authority.issue("node", [HOST]), authority.issued.certificate)
     with cluster:
         yield cluster
@@ -94,11 +94,11 @@ async def test_clients_of_each_kind_and_the_members_themselves_use_tls(tls_clust
 async def test_certificates_and_their_authority_are_replaced_under_a_client(tls_cluster: TlsCluster) -> None:
     urls, ca = tls_cluster.urls, str(tls_cluster.files["ca"])
     first = tls_cluster.files["ca"].read_bytes()
-    authority = Authority.create("second")
-    own = Issued(tls_cluster.files["cert"].read_bytes(), tls_cluster.files["key"].read_bytes())
+    authority = CertificateAuthority.create("second")
+    own = KeyPair(tls_cluster.files["cert"].read_bytes(), tls_cluster.files["key"].read_bytes())
     renewed = "new connections use the changed certificate files"
 
-    async def put(step: int, issued: Issued, *trusted: bytes) -> None:
+    async def put(step: int, issued: KeyPair, *trusted: bytes) -> None:
         async def known() -> None:
             assert tls_cluster.logged(renewed) == step
 

@@ -252,7 +252,7 @@ def test_backups_are_made_when_they_are_due(tmp_path: Path, monkeypatch: pytest.
 
 async def _saved(scene: Scene, *, fails: bool) -> bool:
     if not fails:
-        scene.schedule._saved_s = scene.now_ms / 1000
+        scene.schedule._last_saved_s = scene.now_ms / 1000
     return not fails
 
 

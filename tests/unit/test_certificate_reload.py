@@ -10,13 +10,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from artemis.api import reload as reload_module
-from artemis.api.cli.authority import Authority
+from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.sources import LiveSettings, read
 from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import load_certificates
 from artemis.api.reload import Reload
 
-CA, OTHER_CA = Authority.create("first"), Authority.create("second")
+CA, OTHER_CA = CertificateAuthority.create("first"), CertificateAuthority.create("second")
 HOST = "n1.test"
 SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 

@@ -14,7 +14,7 @@ from typing import Literal
 
 import pytest
 
-from artemis.api.cli.authority import Authority
+from artemis.api.cli.authority import CertificateAuthority
 from artemis.consensus import messages
 from artemis.consensus.members import PeerSet
 from artemis.consensus.tls.certificates import Certificates, TlsFiles
@@ -26,7 +26,7 @@ from tests.support.links import RUNNERS, SECRET, Nodes, Run, closed_by_peer, eve
 
 Mode = Literal["off", "accept", "send", "require"]
 MODES: tuple[Mode, ...] = ("off", "accept", "send", "require")
-CA = Authority.create("test CA")
+CA = CertificateAuthority.create("test CA")
 
 
 Member = Callable[..., LinkTls | None]

@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 
 from artemis.api.cli import tools
-from artemis.api.cli.authority import CA_DAYS, Authority
+from artemis.api.cli.authority import CA_DAYS, CertificateAuthority
 from artemis.client.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
 from artemis.consensus.tls.connection import CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
@@ -22,8 +22,8 @@ from artemis.errors import InvalidInput
 from tests.support.cycles import freed_at_once
 from tests.support.transports import ToldTransport
 
-CA = Authority.create("test CA")
-OTHER_CA = Authority.create("other CA")
+CA = CertificateAuthority.create("test CA")
+OTHER_CA = CertificateAuthority.create("other CA")
 
 
 class Files:
@@ -34,7 +34,7 @@ class Files:
         self.client = TlsFiles(directory / "client.crt", directory / "client.key", directory / "ca.crt")
         self.put(CA)
 
-    def put(self, authority: Authority) -> None:
+    def put(self, authority: CertificateAuthority) -> None:
         for files in (self.node, self.client):
             issued = authority.issue("n1", ["localhost"])
             files.cert_file.write_bytes(issued.certificate)

@@ -29,7 +29,7 @@ class ConvertError(Failure):
         super().__init__(message, EXIT_USAGE)
 
 
-class Line(msgspec.Struct):
+class ConvertedSetting(msgspec.Struct):
     """One setting of the output file."""
 
     value: Any
@@ -43,7 +43,7 @@ class Draft:
     def __init__(self, source: str) -> None:
         self.source = source
         self.inputs: dict[str, object] = {}
-        self.settings: dict[str, Line] = {}
+        self.settings: dict[str, ConvertedSetting] = {}
         self.skipped: dict[str, str] = {}
         """The input keys without a counterpart, each with the reason."""
         self.remarks: list[str] = []
@@ -60,7 +60,7 @@ class Draft:
             parsed = settings()[setting].read(text, is_text=True)
         except ValueError as exc:
             raise ConvertError(f"{self.source}: {origin} makes {setting} = {quote(text)}: {exc}") from exc
-        self.settings[setting] = Line(parsed, origin)
+        self.settings[setting] = ConvertedSetting(parsed, origin)
         self._input_keys[setting] = [key for key in (origin, *keys) if key in self.inputs]
 
     def report(self, target: str, input_format: str) -> object:
@@ -96,14 +96,14 @@ class Draft:
         self.remarks.append(f"advertise = {url} has the name of this machine: check that clients can reach it")
         return url
 
-    def place(self, own: Url, others: Collection[Address], raft_port_offset: int, peers_key: str) -> None:
+    def set_membership(self, own: Url, others: Collection[Address], raft_port_offset: int, peers_key: str) -> None:
         """Which member this node is, and how others reach it. ``listen`` is set before.
 
         Files are converted one machine at a time, and all must name the same members. So a member's id and Raft port
         follow from its HTTP address alone.
         """
         self.set("advertise", own, "the URL of this node")
-        members = {_id(address): address for address in sorted({own.address, *others})}
+        members = {_member_id(address): address for address in sorted({own.address, *others})}
         if len(members) > 1:
             origin = f"the HTTP port plus {raft_port_offset}"
             raft = {
@@ -111,7 +111,7 @@ class Draft:
                 for name, address in members.items()
             }
             self.set("peers", raft, origin, [peers_key])
-            self.set("node_id", _id(own.address), "an id that follows from the address")
+            self.set("node_id", _member_id(own.address), "an id that follows from the address")
             self.set(
                 "raft_listen", self.settings["listen"].value.with_port(own.address.port + raft_port_offset), origin
             )
@@ -147,12 +147,12 @@ class Draft:
         return "\n".join([*lines, ""])
 
 
-def _id(address: Address) -> str:
+def _member_id(address: Address) -> str:
     return address.lower().replace("[", "v6-").replace("]", "").replace(":", "-")
 
 
 def _to_json(value: object) -> object:
-    return msgspec.structs.asdict(value) if isinstance(value, Line) else str(value)
+    return msgspec.structs.asdict(value) if isinstance(value, ConvertedSetting) else str(value)
 
 
 def _toml(value: object) -> str:

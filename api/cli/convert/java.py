@@ -17,7 +17,7 @@ LEASES = SERVICE + "registry.{}.lease-manager."
 SAFE_CHECK = LEASES.format("instance") + "lease-update-safe-checker."
 NODES = SERVICE + "cluster.nodes"
 
-SAME = {
+DIRECT_KEYS = {
     "region.id": "region",
     "zone.id": "zone",
     LEASES.format("instance") + "lease.ttl": "default_ttl_ms",
@@ -41,7 +41,7 @@ LIMITERS = {
 }
 """The operations of each. ``rate_limits`` has the same names, those of replication with a prefix."""
 
-LEFT = {
+SKIP_REASONS = {
     "replicat": "members share one log",
     "clean-task": "leases end when they expire, without a sweep",
     "cluster.node": "the health of a node is measured, not set",
@@ -70,7 +70,7 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     draft.inputs.update(keys)
     if SAFE_CHECK + "enabled" in keys:
         draft.set("protection", _pop_boolean(draft, keys, SAFE_CHECK + "enabled"), SAFE_CHECK + "enabled")
-    for key, setting in SAME.items():
+    for key, setting in DIRECT_KEYS.items():
         if key in keys:
             draft.set(setting, keys.pop(key), key)
     remaining = keys.pop(SAFE_CHECK + "percentage-threshold", "")
@@ -83,15 +83,17 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
         denied = keys.pop(key, "")
         if _pop_boolean(draft, keys, key + ".enabled", default=True) and denied:
             draft.set(setting, ",".join(filter(str.strip, denied.split(","))), key)
-    _limits(draft, keys)
-    _place(draft, keys, advertise, host, offset or RAFT_PORT_OFFSET)
+    _convert_rate_limits(draft, keys)
+    _convert_addresses(draft, keys, advertise, host, offset or RAFT_PORT_OFFSET)
     zones = [_pop_boolean(draft, keys, key) for key in OTHER_ZONES]
     if "region" in draft.settings:
         draft.set("any_region", False, "the earlier server refused other regions")
     if "zone" in draft.settings:
         draft.set("any_zone", any(zones), "allow-from-other-zone", OTHER_ZONES)
     for key in keys:
-        draft.skipped[key] = next((why for part, why in LEFT.items() if part in key), "there is no such setting")
+        draft.skipped[key] = next(
+            (why for part, why in SKIP_REASONS.items() if part in key), "there is no such setting"
+        )
 
 
 def _pop_boolean(draft: Draft, keys: dict[str, str], key: str, *, default: bool = False) -> bool:
@@ -102,7 +104,7 @@ def _pop_boolean(draft: Draft, keys: dict[str, str], key: str, *, default: bool 
     return value.lower() == "true"
 
 
-def _limits(draft: Draft, keys: dict[str, str]) -> None:
+def _convert_rate_limits(draft: Draft, keys: dict[str, str]) -> None:
     limits: dict[str, str | int] = {}
     for limiter, names in LIMITERS.items():
         operations = {name: f"replication-{name}" if "replication" in limiter else name for name in names}
@@ -123,11 +125,13 @@ def _limits(draft: Draft, keys: dict[str, str]) -> None:
         draft.set("rate_limits", limits, SERVICE + "….rate-limiter", used)
 
 
-def _place(draft: Draft, keys: dict[str, str], advertise: Url | None, host: str | None, offset: int) -> None:
+def _convert_addresses(
+    draft: Draft, keys: dict[str, str], advertise: Url | None, host: str | None, offset: int
+) -> None:
     """Which of the listed nodes this one is, where it listens, and the context path of its URL."""
     port = keys.pop("app.port", "8080")
     draft.set("listen", f"0.0.0.0:{port}", "app.port")
-    listed = _listed(draft, keys.pop(NODES, ""))
+    listed = _parse_nodes(draft, keys.pop(NODES, ""))
     zone = draft.settings["zone"].value.lower() if "zone" in draft.settings else None
     urls = ", ".join(listed)
     if advertise is not None:
@@ -153,10 +157,10 @@ def _place(draft: Draft, keys: dict[str, str], advertise: Url | None, host: str 
     path = keys.pop("app.path", "").strip("/") or urlsplit(own).path.strip("/")
     if path not in ("", "artemis"):  # /artemis/api/ is always served
         draft.set("contexts", f"/{path}", "the context path", ["app.path"])
-    draft.place(own, [url.address for url in listed], offset, NODES)
+    draft.set_membership(own, [url.address for url in listed], offset, NODES)
 
 
-def _listed(draft: Draft, nodes: str) -> dict[Url, str]:
+def _parse_nodes(draft: Draft, nodes: str) -> dict[Url, str]:
     """The zone of each node, from ``zone:url,url;zone:url``."""
     try:
         return {

@@ -13,7 +13,7 @@ RENEWAL_S = 30
 """How often clients of the Rust server renew by default."""
 
 LEVELS = {"trace": "debug", "warn": "warning", "off": "error"}
-LEFT = {
+SKIP_REASONS = {
     "replication": "members share one log",
     "database": "the state is in the replicated log",
     "ratelimit": "the earlier server limited nothing; see rate_limits",
@@ -55,12 +55,12 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
         draft.skipped["lease.ttl_secs"] = (
             f"leases really end here, and clients renew every {RENEWAL_S} s: the default is kept"
         )
-    _place(draft, keys, advertise, offset)
+    _convert_addresses(draft, keys, advertise, offset)
     for key in keys:
-        draft.skipped[key] = LEFT.get(key.partition(".")[0], "there is no such setting")
+        draft.skipped[key] = SKIP_REASONS.get(key.partition(".")[0], "there is no such setting")
 
 
-def _place(draft: Draft, keys: dict[str, object], advertise: Url | None, offset: int | None) -> None:
+def _convert_addresses(draft: Draft, keys: dict[str, object], advertise: Url | None, offset: int | None) -> None:
     draft.set("listen", keys.pop("server.listen_addr", "0.0.0.0:8080"), "server.listen_addr")
     listen: Address = draft.settings["listen"].value
     peers, peer_port = keys.pop("cluster.peers", []), keys.pop("server.peer_port", None)
@@ -80,7 +80,7 @@ def _place(draft: Draft, keys: dict[str, object], advertise: Url | None, offset:
         raise ConvertError(f"{draft.source}: cluster.peers: {exc}") from exc
     if offset is None and isinstance(peer_port, int):
         offset = peer_port - listen.port
-    draft.place(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET, "cluster.peers")
+    draft.set_membership(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET, "cluster.peers")
 
 
 def _address(peer: str) -> Address:
