@@ -1,7 +1,7 @@
-"""All metrics of ``/metrics``.
+"""The Prometheus metrics served at ``/metrics``.
 
-Counting must cost a request next to nothing. An observation of a ``prometheus_client`` histogram takes a lock and ten
-times as long. So numbers are counted on the event loop's thread and become metric families only at a scrape.
+Counting must add almost nothing to a request, and a ``prometheus_client`` histogram takes a lock and ten times as long
+as a plain counter. So values are counted on the event loop's thread and become metric families only at a scrape.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from artemis.registry import Registry
 
 LAG_BUCKETS_S = (0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.075, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5)
 LARGEST_SERVICES = 50
-"""How many services have a metric of their own: their names are not in our hands."""
+"""How many services get a series of their own. Clients choose the names, so their number is capped."""
 LABEL_CHARACTERS_MAX = 200
-"""Longer names of services have none. Fifty of the longest would take 0.1 s to write."""
+"""Services with longer names get no series: fifty of the longest names would take 0.1 s to encode."""
 
 _ROLES = ("leader", "follower", "candidate")
 _RUST_COUNTERS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
@@ -52,16 +52,16 @@ _RUST_COUNTERS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
     ("artemis_heartbeat_requests", "Heartbeat requests.", ("heartbeat",)),
     ("artemis_discovery_requests", "Discovery requests.", ("lookup", "service", "services", "delta")),
 )
-"""The names that the earlier Rust server documented, beside ``artemis_active_instances``."""
+"""Counters that the Rust server documented, each with the operations that it sums."""
 
 Labels = tuple[str, ...]
 RequestStats = tuple[dict[Labels, int], dict[str, tuple[list[int], float]]]
-"""Requests by operation and outcome; buckets and sum of their durations by operation."""
+"""Request counts by operation and outcome, and duration buckets and sums by operation."""
 P = ParamSpec("P")
 
 
 def _buckets(bounds_s: Iterable[float], counts: Iterable[int]) -> list[tuple[str, float]]:
-    """Cumulative, as Prometheus wants them. The last of ``counts`` is for what is beyond all bounds."""
+    """Convert counts to Prometheus's cumulative buckets. The last count is the ``+Inf`` bucket."""
     return list(zip((*map(str, bounds_s), "+Inf"), accumulate(counts), strict=True))
 
 
@@ -71,7 +71,7 @@ def _histogram(name: str, text: str, durations: DurationHistogram) -> Metric:
 
 
 def _gauges(*rows: tuple[str, str, float | None]) -> Iterator[Metric]:
-    """None: the metric is described, but has no value."""
+    """Yield a gauge per (name, help, value). A value of None gives a metric without a sample."""
     for name, text, value in rows:
         yield GaugeMetricFamily(name, text, value=value)
 
@@ -82,14 +82,14 @@ def _counters(*rows: tuple[str, str, float | None]) -> Iterator[Metric]:
 
 
 def _labelled(family: CounterMetricFamily | GaugeMetricFamily, values: Iterable[tuple[str | Labels, float]]) -> Metric:
-    """``family`` with the value of each label, or tuple of labels."""
+    """Add a sample to ``family`` for each (label or labels, value), and return it."""
     for labels, value in sorted(values, key=itemgetter(0)):
         family.add_metric((labels,) if isinstance(labels, str) else labels, value)
     return family
 
 
 class Scraped(Collector):
-    """Metrics that a function reads at each scrape."""
+    """A collector that calls a function at each scrape."""
 
     def __init__(self, read: Callable[P, Iterator[Metric]], *of: P.args, **named: P.kwargs) -> None:
         self._read = partial(read, *of, **named)
@@ -99,10 +99,10 @@ class Scraped(Collector):
 
 
 class HttpMetrics(Collector):
-    """Requests by operation and outcome. Both are closed sets, so the number of series is bounded.
+    """Counts requests by operation and outcome. Both are fixed sets, so the number of series is bounded.
 
-    Durations are by operation only. Each of them has sixteen series or more: with the outcomes, anybody could make a
-    scrape take 0.1 s.
+    Durations are by operation only. A histogram has at least sixteen series, so adding the outcome would let any client
+    push a scrape to 0.1 s.
     """
 
     def __init__(self) -> None:
@@ -110,19 +110,18 @@ class HttpMetrics(Collector):
         self._durations: defaultdict[str, DurationHistogram] = defaultdict(DurationHistogram)
 
     def observe(self, operation: str, outcome: str, seconds: float) -> None:
-        """Count one request."""
         self._counts[operation, outcome] += 1
         self._durations[operation].observe(seconds)
 
     def take(self) -> RequestStats:
-        """What was counted since the last call, for ``add`` in another process."""
+        """Return and reset the counts. A reader sends them to the node, which calls ``add``."""
         taken = dict(self._counts), {name: (each.counts, each.seconds) for name, each in self._durations.items()}
         self._counts.clear()
         self._durations.clear()
         return taken
 
     def add(self, observed: RequestStats) -> None:
-        """Count the requests of another process."""
+        """Merge the counts of a reader process."""
         self._counts.update(observed[0])
         for operation, (counts, seconds) in observed[1].items():
             own = self._durations[operation]
@@ -153,12 +152,11 @@ class EventLoopMetrics(Collector):
         self._work_lags = DurationHistogram(LAG_BUCKETS_S)
 
     def observe_stall(self, seconds: float) -> None:
-        """Count one stall of the event loop."""
         self._stalls += 1
         self._stalled_s += seconds
 
     def observe_lag(self, late_s: float, worked_s: float) -> None:
-        """Count one look at the event loop: its delay, and the part of it spent working."""
+        """Record how late a timer fired, and how much of that delay the event loop spent working."""
         self._lags.observe(late_s)
         self._work_lags.observe(worked_s)
 
@@ -174,7 +172,7 @@ class EventLoopMetrics(Collector):
 
 
 def of_links(counters: TransportCounters) -> Iterator[Metric]:
-    """The links between members since the start of this process."""
+    """Counters of the connections between members."""
     yield from _counters(
         ("artemis_raft_link_accepted", "Authenticated connections from peers.", counters.accepted),
         ("artemis_raft_link_connects", "Connections established to peers.", counters.connects),
@@ -203,7 +201,7 @@ def of_links(counters: TransportCounters) -> Iterator[Metric]:
 def of_log(
     journal_syncs: DurationHistogram, commits: DurationHistogram, disk_bytes: Callable[[], Mapping[str, int]]
 ) -> Iterator[Metric]:
-    """The replicated log: how long writes take, and its size on disk."""
+    """Write latency and disk usage of the replicated log."""
     text = "Time to write to the journal, fsync included."
     yield _histogram("artemis_journal_sync_duration_seconds", text, journal_syncs)
     text = "Time until an entry of this leader was on a majority and applied."
@@ -213,7 +211,7 @@ def of_log(
 
 
 def of_dns(process: DnsProcess) -> Iterator[Metric]:
-    """The counters that the DNS process reported last, at most a second ago. They begin with that process."""
+    """The counters that the DNS process last reported, at most a second ago. They reset when it restarts."""
     report = process.report
     answers = CounterMetricFamily("artemis_dns_answers", "DNS answers, by response code.", labels=("code",))
     yield _labelled(answers, report.answers.items())
@@ -226,7 +224,7 @@ def of_dns(process: DnsProcess) -> Iterator[Metric]:
 
 
 def of_readers(current: int, lent: int, failures: int) -> Iterator[Metric]:
-    """The reader processes. Their look-ups are counted with those of the node."""
+    """State of the reader processes. Their lookups are included in the node's HTTP metrics."""
     yield from _gauges(
         ("artemis_readers", "Reader processes that keep up with the node.", current),
         ("artemis_reader_connections", "Client connections that readers serve.", lent),
@@ -244,7 +242,7 @@ def of_children(children: Sequence[ChildProcess]) -> Iterator[Metric]:
 
 
 def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:
-    """The backups that this node writes by itself. Without ``backup_dir``, the metrics have no values."""
+    """State of the scheduled backups. Without ``backup_dir``, the metrics have no samples."""
     age, interval, failures = (found.age_s, found.interval_s, found.failures) if found else (None,) * 3
     text = "Time since the last backup of this node, or since its start if there is none."
     yield from _gauges(
@@ -255,7 +253,7 @@ def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:
 
 
 def of_certificates(found: Certificates | None) -> Iterator[Metric]:
-    """The certificate of this node. Without one, the metrics have no values."""
+    """State of the node's certificate. Without TLS, the metrics have no samples."""
     ends, failures, errors = (found.current.not_after, found.failures, found.client_errors) if found else (None,) * 3
     text = "When the certificate of this node or its CA ends, in seconds since 1970."
     yield from _gauges(("artemis_tls_not_after_seconds", text, ends))
@@ -266,7 +264,7 @@ def of_certificates(found: Certificates | None) -> Iterator[Metric]:
 
 
 def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
-    """State of the node, read at each scrape."""
+    """State of the registry, Raft and the HTTP layer."""
     build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
     yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
@@ -301,7 +299,7 @@ def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views:
 
 
 def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
-    """The limits that clients share, by setting."""
+    """Usage of the resource limits that clients share, labelled by setting."""
     used = GaugeMetricFamily("artemis_limit_used", "Present use of a limit, by setting.", labels=("setting",))
     yield _labelled(used, [(budget.setting, budget.used) for budget in resources])
     most = GaugeMetricFamily("artemis_limit_max", "Maximum for all clients together, by setting.", labels=("setting",))
@@ -331,8 +329,8 @@ def _registry(registry: Registry) -> Iterator[Metric]:
 
 
 def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
-    """Counters of this node since its start. Every node applies every entry, so they grow alike on all of them; a node
-    that was brought up to date by a snapshot lacks what the snapshot stood for."""
+    """Lease counters since this node started. They grow alike on all nodes, except for entries skipped by a
+    snapshot."""
     stats = registry.lease_stats
     yield from _counters(
         ("artemis_lease_registrations", "Instances registered.", stats.registrations),
@@ -396,7 +394,7 @@ def _raft(status: NodeStatus) -> Iterator[Metric]:
 
 
 def _sessions(sessions: Sessions) -> Iterator[Metric]:
-    """The WebSockets of existing clients."""
+    """Counters of the push WebSockets of Java and Rust clients."""
     is_open = GaugeMetricFamily("artemis_push_sessions", "Open sessions.", labels=("kind",))
     yield _labelled(is_open, [(kind, sessions.count(kind)) for kind in KINDS])
     for name, text, labels, values in (

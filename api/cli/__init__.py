@@ -1,4 +1,4 @@
-"""The commands ``artemis-node`` and ``artemis``. Both need the ``server`` extra, which an installed client lacks."""
+"""The commands ``artemis-node`` and ``artemis``. They need the ``server`` extra, which a client-only install lacks."""
 
 from importlib.util import find_spec
 

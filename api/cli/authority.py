@@ -1,4 +1,4 @@
-"""A certificate authority for those who have none."""
+"""A minimal certificate authority (CA), for clusters that have none."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CA_DAYS = 3650
 BACKDATE = datetime.timedelta(days=1)
-"""Certificates begin so long ago, because the clock of a machine may be wrong, even by a time zone."""
+"""Certificates become valid this long before they are issued, because a clock may be off by a whole time zone."""
 
 
 class KeyPair(NamedTuple):
-    """A certificate and its key, as PEM."""
+    """A certificate and its private key, in PEM."""
 
     certificate: bytes
     key: bytes
 
 
 class CertificateAuthority:
-    """Signs certificates."""
+    """Issues and revokes certificates."""
 
     def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         self._certificate = certificate
@@ -33,7 +33,7 @@ class CertificateAuthority:
 
     @classmethod
     def create(cls, name: str) -> CertificateAuthority:
-        """A new one with its own key."""
+        """Create a self-signed CA with a new key."""
         key = ec.generate_private_key(ec.SECP256R1())
         constraints = x509.BasicConstraints(ca=True, path_length=0)
         builder = _builder(name, key, CA_DAYS).issuer_name(_name(name)).add_extension(constraints, critical=True)
@@ -42,7 +42,7 @@ class CertificateAuthority:
 
     @classmethod
     def load(cls, issued: KeyPair) -> CertificateAuthority:
-        """An earlier one. Raises ``ValueError``."""
+        """Load an existing CA. Raises ``ValueError``."""
         key = serialization.load_pem_private_key(issued.key, None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise ValueError("the key of the authority is no elliptic curve key")
@@ -50,11 +50,12 @@ class CertificateAuthority:
 
     @property
     def issued(self) -> KeyPair:
-        """Its own certificate and key."""
+        """The CA's own certificate and key."""
         return _pem(self._certificate, self._key)
 
     def issue(self, name: str, hosts: Iterable[str] = (), days: int = 365) -> KeyPair:
-        """A certificate for ``name`` at these host names and IP addresses, for servers and clients."""
+        """Issue a server and client certificate for ``name`` that is also valid for ``hosts`` (names or IP
+        addresses)."""
         key = ec.generate_private_key(ec.SECP256R1())
         names = [_general_name(host) for host in dict.fromkeys((name, *hosts))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -68,7 +69,8 @@ class CertificateAuthority:
         return _pem(builder.sign(self._key, hashes.SHA256()), key)
 
     def revoke(self, certificate: bytes, previous_crl: bytes | None) -> bytes:
-        """The list ``previous_crl`` with one certificate more. All are PEM. Raises ``ValueError``."""
+        """Return a revocation list with ``certificate`` added to ``previous_crl``. All are PEM. Raises
+        ``ValueError``."""
         revoked = x509.load_pem_x509_certificate(certificate)
         if revoked.issuer != self._certificate.subject:
             raise ValueError("another authority has signed the certificate")
@@ -90,7 +92,7 @@ def _builder(name: str, key: ec.EllipticCurvePrivateKey, days: int) -> x509.Cert
 
 
 def _usage(*, is_ca: bool) -> x509.KeyUsage:
-    """``is_ca``: other certificates. Python 3.13 and others refuse an authority that does not say so."""
+    """Return the key usage extension. Python 3.13 and others reject a CA without the ``keyCertSign`` bit."""
     return x509.KeyUsage(
         digital_signature=not is_ca,
         content_commitment=False,

@@ -1,4 +1,4 @@
-"""The cluster as the commands of ``artemis`` reach it: the Python client, with the options that were given."""
+"""How the ``artemis`` commands call the cluster: the Python client, configured from the common options."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from artemis.api.cli.options import options
 from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, Failure, duration, failure_of, hint
 from artemis.errors import ArtemisError, Unavailable
 
-if TYPE_CHECKING:  # importing it takes longer than printing a help text
+if TYPE_CHECKING:  # imported lazily, to keep --help fast
     import httpx
 
     from artemis.client import ArtemisClient, Reply
@@ -27,21 +27,21 @@ _CONSISTENCY = "artemis.consistency"
 REQUEST_ID = click.option(
     "--request-id", metavar="ID", help="Repeat an attempt whose outcome is unknown. It is applied once."
 )
-"""An option of commands that call ``write``."""
+"""The option for commands that call ``write``."""
 
 
 def servers() -> list[str]:
-    """The URLs that were given."""
+    """Return the URLs of ``--server``."""
     return [url for given in options().server for url in given.split(",") if url]
 
 
 def timeout_s() -> float:
-    """How long a command may try to get an answer."""
+    """Return how long a command may wait for a response."""
     return options().timeout or TIMEOUT_S
 
 
 def token() -> str | None:
-    """The token to show, if there is one."""
+    """Return the token from ``--token-file`` or ``ARTEMIS_TOKEN``, if any."""
     path = options().token_file
     if path is None:
         return os.environ.get("ARTEMIS_TOKEN") or None
@@ -54,13 +54,13 @@ def token() -> str | None:
 def connect(
     urls: Sequence[str] | None = None, budget_s: float | None = None, attempts: int | None = None
 ) -> ArtemisClient:
-    """A client for these members; for those that were given if None. Each call may take ``budget_s`` seconds."""
+    """Return a client for ``urls`` (default: ``--server``) whose calls time out after ``budget_s`` seconds."""
     from artemis.client import ArtemisClient, RetryPolicy
 
-    logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands say themselves what fails
+    logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands report errors themselves
     urls = urls or servers()
     budget_s = budget_s or timeout_s()
-    # Two rounds over all members are enough to find one that works. Those without a leader let their clients wait.
+    # Two rounds over all members suffice, because a member without a leader holds the request until there is one.
     attempts = attempts or 2 * len(urls) + 1
     policy = replace(RetryPolicy().within(budget_s), budget_s=budget_s, attempts_max=attempts)
     verify, certificate = _tls()
@@ -68,7 +68,7 @@ def connect(
 
 
 def http() -> httpx.Client:
-    """For single requests to a member that answers with a file. ``connect`` is better for everything else."""
+    """Return a plain HTTP client, for downloading files from one member. Prefer ``connect``, which fails over."""
     import httpx
 
     from artemis.client.certificates import tls_context
@@ -79,15 +79,16 @@ def http() -> httpx.Client:
 
 
 def _tls() -> tuple[str | bool, tuple[str, ...] | None]:
-    """Whom to trust, and what to show."""
+    """Return the ``verify`` and ``cert`` arguments for a client."""
     given = options()
     return str(given.cacert or "") or True, tuple(str(path) for path in (given.cert, given.key) if path) or None
 
 
 def read(path: str, **query: str | int | None) -> dict[str, Any]:
-    """Ask for something that changes nothing. ``path``: what follows ``/api/``.
+    """GET ``/api/<path>`` and merge all pages of the result.
 
-    Returns all pages of a list. Without a leader, the answer is what one member knows, and a hint says so.
+    Without a leader, this falls back to a stale read from one member and prints a hint, unless ``need_leader`` was
+    called.
     """
     meta = click.get_current_context().meta
     query["consistency"] = meta.get(_CONSISTENCY)
@@ -103,7 +104,7 @@ def read(path: str, **query: str | int | None) -> dict[str, Any]:
                 reply = client.request(f"/api/{path}", query)
             except Unavailable:
                 raise exc from None
-            meta[_CONSISTENCY] = "stale"  # the next question of this command needs not wait for a leader
+            meta[_CONSISTENCY] = "stale"  # so that this command's next read does not wait for a leader
             age = "of unknown age" if reply.age_ms is None else f"at most {duration(reply.age_ms)} old"
             hint(f"There is no leader. This is what {reply.node} knows, {age}.")
         content = dict(reply.content)
@@ -118,12 +119,12 @@ def read(path: str, **query: str | int | None) -> dict[str, Any]:
 
 
 def need_leader() -> None:
-    """From now on ``read`` fails without a leader. A command that changes something must not go by an old state."""
+    """Disable the stale fallback of ``read``, so that a command does not base a change on outdated state."""
     click.get_current_context().meta[_CONSISTENCY] = "linearizable"
 
 
 def write(path: str, body: Mapping[str, object], request_id: str | None = None) -> Reply:
-    """Change something. ``path``: what follows ``/api/``. ``request_id``: that of an earlier attempt."""
+    """POST to ``/api/<path>``. Pass the ``request_id`` of an earlier attempt to retry it idempotently."""
     request_id = request_id or uuid.uuid4().hex
     with connect() as client:
         try:

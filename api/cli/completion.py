@@ -1,4 +1,4 @@
-"""``artemis completion``: a shell completes commands, and the names of services and instances."""
+"""``artemis completion``: shell completion of commands, services and instances."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from artemis.api.cli.output import EXIT_USAGE, Failure, show
 from artemis.errors import ArtemisError
 
 NAMES_MAX = 100
-"""Names that a shell is told."""
 TIMEOUT_S = 0.3
-"""Time for a member to answer a shell. Somebody waits after each press of the key."""
+"""Short, because the user waits for it after each press of Tab."""
 
 
 @click.command(cls=Command, short_help="Print the completion script of a shell.")
@@ -33,12 +32,12 @@ def completion(shell: str) -> None:
 
 
 def service_names(context: click.Context, _argument: click.Parameter, prefix: str) -> list[str]:
-    """Services that begin with what was typed."""
+    """Complete a service name."""
     return _names(context, "services", "service_id", prefix)
 
 
 def instance_names(context: click.Context, _argument: click.Parameter, prefix: str) -> list[str]:
-    """Instances of the service that was typed before."""
+    """Complete an instance name of the service given earlier on the command line."""
     return _names(context, "instances", "instance_id", prefix, service=context.params.get("service"))
 
 
@@ -48,5 +47,5 @@ def _names(context: click.Context, kind: str, field: str, prefix: str, **query: 
         with context.scope(cleanup=False), connect(budget_s=TIMEOUT_S, attempts=1) as client:
             rows = client.request(f"/api/{kind}", query).content[kind]
     except (ArtemisError, Failure):
-        return []  # nobody wants to read an error between two words
+        return []  # an error message would garble the command line
     return [row[field] for row in rows if row[field].lower().startswith(prefix.lower())]

@@ -1,4 +1,4 @@
-"""``artemis config``: what a node would do with its settings, and a node that reads them again."""
+"""``artemis config``: checks and prints a node's settings, and makes a running node reload them."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def reload() -> None:
     """
     if len(servers()) > 1:
         raise click.UsageError("it is for one node: name that with --server")
-    with connect(attempts=1) as client:  # another attempt could reach another node
+    with connect(attempts=1) as client:  # a retry could reach a different node
         found = client.request("/api/status/reload", body={}).content
     changed = [*found["changed"], *(["certificates"] if found["certificates"] else [])]
     waiting = [f"need a restart: {', '.join(found['waiting'])}"] if found["waiting"] else []
@@ -99,7 +99,7 @@ def reload() -> None:
 
 
 def _read(file: Path | None) -> tuple[Config, Mapping[str, Given]]:
-    """The settings, and those that were given. Raises ``Failure``."""
+    """Return the complete configuration and the settings that were set explicitly. Raises ``Failure``."""
     from artemis.api.config.sources import complete, read
     from artemis.api.config.table import ConfigError
 

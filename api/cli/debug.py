@@ -1,4 +1,4 @@
-"""``artemis debug``: an archive with what each member knows of itself."""
+"""``artemis debug``: collects diagnostics from every member into an archive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from artemis.api.cli.options import FILE, Command
 from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, Failure, hint, show
 from artemis.api.cli.status import reports_of
 
-if TYPE_CHECKING:  # importing it takes longer than printing a help text
+if TYPE_CHECKING:  # imported lazily, to keep --help fast
     import httpx
 
 FILES = {
@@ -26,7 +26,7 @@ FILES = {
     "settings.json": "/api/status/config",
     "log-and-tasks.json": "/api/status/debug",
 }
-"""What each member is asked for."""
+"""The path to fetch from each member, by file name in the archive."""
 
 
 @click.command(cls=Command, short_help="Collect what helps to find a fault.")
@@ -66,7 +66,7 @@ def debug(file: Path | None) -> None:
 
 
 def _fetch_files(client: httpx.Client, url: str, missing: list[str]) -> Iterator[tuple[str, bytes]]:
-    """The files of one member. ``missing`` gets what it does not answer."""
+    """Yield the files of one member, and append the ones that fail to ``missing``."""
     import httpx
 
     for name, path in FILES.items():

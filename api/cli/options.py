@@ -1,4 +1,4 @@
-"""Options that every command of ``artemis`` takes, before and after its name."""
+"""The options that every ``artemis`` command accepts, before or after its name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _UNITS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def seconds(text: str) -> float:
-    """The type of an option that is a duration. Raises ``BadParameter``."""
+    """Parse a duration option such as ``500ms`` or ``2h`` into seconds. Raises ``BadParameter``."""
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?)(ms|s|m|h|d|)", text)
     value = float(match[1]) * _UNITS[match[2]] if match else 0.0
     if not value:
@@ -28,12 +28,12 @@ def seconds(text: str) -> float:
 
 
 def combine(*options: Callable[[F], F]) -> Callable[[F], F]:
-    """One decorator for arguments and options that several commands have."""
+    """Combine click decorators into one, for parameters that several commands share."""
     return lambda command: reduce(lambda built, add: add(built), reversed(options), command)
 
 
 class Options(NamedTuple):
-    """The options as they were given."""
+    """The values of the common options."""
 
     server: tuple[str, ...] = ("http://127.0.0.1:8080",)
     token_file: Path | None = None
@@ -41,24 +41,24 @@ class Options(NamedTuple):
     cert: Path | None = None
     key: Path | None = None
     timeout: float | None = None
-    """In seconds. None: as long as the command thinks fit."""
+    """In seconds. None leaves it to the command."""
     json: bool = False
     quiet: bool = False
 
 
 def options() -> Options:
-    """Those of the command that runs."""
+    """Return the common options of the running command."""
     return Options(**click.get_current_context().meta.get(_KEY, {}))
 
 
 def _remember(context: click.Context, option: click.Parameter, value: Any) -> None:
-    if value:  # those after the name of the command are read last, and win
+    if value:  # options after the command name are parsed last, so they win
         context.meta.setdefault(_KEY, {})[option.name] = value
 
 
 def _common_options(*, hidden: bool) -> list[click.Option]:
     def option(*names: str, env: str | None = None, **kwargs: Any) -> click.Option:
-        # Read once, at the beginning, so that a flag at any place wins over it.
+        # Only the top level reads the environment, so that a flag at any level overrides it.
         env = None if hidden else env
         return click.Option(
             names, envvar=env, show_envvar=True, hidden=hidden, expose_value=False, callback=_remember, **kwargs
@@ -83,24 +83,23 @@ _VISIBLE, _HIDDEN = _common_options(hidden=False), _common_options(hidden=True)
 
 
 class Command(click.Command):
-    """A command that takes the common options. Only the help of ``artemis`` itself shows them."""
+    """A command that accepts the common options. Only the top-level help lists them."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # The mark keeps click from wrapping an example, which could not be pasted then.
+        # The backspace marker stops click from wrapping the example, so that it can be pasted.
         self.help = re.sub(r"(?m)^( *)Example:", "\\1\b\n\\1Example:", self.help or "")
 
     def get_short_help_str(self, limit: int = 0) -> str:
-        """Never cut: lists of commands wrap it."""
+        """Return the summary untruncated; command lists wrap it instead."""
         return super().get_short_help_str(sys.maxsize)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """Its own, and the common ones."""
         return [*super().get_params(ctx), *(_HIDDEN if ctx.parent else _VISIBLE)]
 
 
 class Group(Command, click.Group):
-    """Commands with a common first name."""
+    """A command group whose subcommands accept the common options."""
 
     command_class = Command
     group_class = type

@@ -1,7 +1,7 @@
-"""What ``artemis`` prints, and its exit codes.
+"""Output and exit codes of ``artemis``.
 
-Results go to stdout, everything else to stderr. Tables have a heading in capitals and columns separated by blanks, for
-``awk`` and ``grep``. With ``--json`` results and errors are JSON.
+Results go to stdout and everything else to stderr. Tables have an upper-case header and space-separated columns, for
+``awk`` and ``grep``. With ``--json``, results and errors are JSON.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from artemis.api.cli.options import options
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 
 EXIT_NO = 1
-"""It is not so: not healthy, not found, not in time."""
+"""A negative result: unhealthy, not found or timed out."""
 EXIT_USAGE = 2
-"""Wrong command line or file."""
+"""Invalid command line or file."""
 EXIT_UNAVAILABLE = 3
-"""No member answered, or no leader."""
+"""No member responded, or there is no leader."""
 EXIT_FORBIDDEN = 4
 EXIT_UNKNOWN = 5
 """The change may have happened, or may still happen."""
@@ -37,10 +37,10 @@ _FORBIDDEN = ("http-401", "http-403", "no-permission")
 
 
 class Failure(Exception):
-    """The end of a command without a result."""
+    """Ends a command with an error message and an exit code."""
 
     def __init__(self, message: str, exit_code: int = EXIT_NO, code: str | None = None) -> None:
-        """``code``: for programs; None for that of the exit code."""
+        """``code`` is the machine-readable error code. By default it follows from ``exit_code``."""
         super().__init__(message)
         self.message = message
         self.exit_code = exit_code
@@ -48,7 +48,7 @@ class Failure(Exception):
 
 
 def failure_of(error: ArtemisError) -> Failure:
-    """The failure of a command whose call to the cluster raised ``error``."""
+    """Map an error from the Python client to a ``Failure`` with the matching exit code."""
     code = getattr(error, "code", None)
     if not error.definite:
         exit_code = EXIT_UNKNOWN
@@ -62,7 +62,7 @@ def failure_of(error: ArtemisError) -> Failure:
 
 
 def error_line(program: str, error: Failure, *, as_json: bool) -> str:
-    """``error`` for stderr. ``definite``: nothing was changed, and nothing will be."""
+    """Format an error for stderr. In JSON, ``definite`` means that nothing was or will be changed."""
     message = " ".join(error.message.split())
     if not as_json:
         return f"{program}: error: {message}"
@@ -70,7 +70,7 @@ def error_line(program: str, error: Failure, *, as_json: bool) -> str:
 
 
 def show(found: object, lines: Iterable[str]) -> None:
-    """Print a result: ``lines`` for people, ``found`` as JSON."""
+    """Print a result: ``found`` with ``--json``, otherwise ``lines``."""
     given = options()
     if given.quiet:
         return
@@ -79,13 +79,13 @@ def show(found: object, lines: Iterable[str]) -> None:
 
 
 def hint(text: str) -> None:
-    """Say something on stderr that is no result."""
+    """Print a remark on stderr, unless ``--quiet`` is set."""
     if not options().quiet:
         click.echo(text, err=True)
 
 
 def table(*rows: Sequence[object]) -> Iterator[str]:
-    """The lines of a table. The first row is its heading. What is None or empty becomes ``-``."""
+    """Yield the aligned lines of a table whose first row is the header. Empty cells become ``-``."""
     cells = [[_cell(value) for value in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
@@ -98,17 +98,17 @@ def _cell(value: object) -> str:
 
 
 def counted(count: int, what: str) -> str:
-    """``1 instance``, ``2 instances``."""
+    """Format a count with its noun: ``1 instance``, ``2 instances``."""
     return f"{count} {what}" if count == 1 else f"{count} {what}s"
 
 
 def printable(text: str) -> str:
-    """``text`` on one line. Ids may contain anything, also what moves the cursor of a terminal."""
+    """Escape control characters. Ids are arbitrary text, and may contain terminal escape sequences."""
     return text if text.isprintable() else repr(text)[1:-1]
 
 
 def duration(ms: float | None) -> str | None:
-    """``40ms``, ``12s``, ``3m``, ``5h``, ``2d``."""
+    """Format a duration in its largest unit: ``40ms``, ``12s``, ``3m``, ``5h``, ``2d``."""
     if ms is None:
         return None
     for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
@@ -118,5 +118,5 @@ def duration(ms: float | None) -> str | None:
 
 
 def time_of(at_ms: int | None) -> str | None:
-    """``2026-12-21T05:10:03Z``."""
+    """Format Unix milliseconds as ``2026-12-21T05:10:03Z``."""
     return None if not at_ms else f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"

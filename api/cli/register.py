@@ -33,11 +33,11 @@ instance_options = combine(
     click.option("--group", metavar="GROUP", help="Its group, for route rules."),
     click.option("--metadata", metavar="NAME=VALUE", multiple=True, help="Anything that clients should know."),
 )
-"""Options that describe an instance. ``instance_fields`` reads them."""
+"""The options that describe an instance, for ``instance_fields``."""
 
 
 def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """The instance as the API has it. Raises ``UsageError``."""
+    """Build an instance in the API's format from ``instance_options``. Raises ``UsageError``."""
     url, pairs = given["url"], given["metadata"]
     if wrong := [pair for pair in pairs if "=" not in pair]:
         raise click.BadParameter(f"must be NAME=VALUE, not {wrong[0]!r}", param_hint="--metadata")
@@ -65,7 +65,7 @@ def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> di
 
 
 def _local_address() -> str:
-    """The address from which this machine reaches the cluster. Nothing is sent."""
+    """Return the local IP address on the route to the cluster. Connecting a UDP socket sends nothing."""
     parts = urlsplit(servers()[0])
     try:
         found = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)
@@ -124,7 +124,7 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
 
 
 def _raise_if_rejected(response: Mapping[str, Any]) -> None:
-    """Raise ``Failure`` if the registry refused an instance."""
+    """Raise ``Failure`` if the response lists a rejected instance."""
     for failed in [*response.get("failed_instances", ()), *response.get("failed_instance_keys", ())]:
         code = failed.get("error_code", "refused")
         exit_code = EXIT_FORBIDDEN if code == "no-permission" else EXIT_NO
@@ -144,7 +144,7 @@ def wait(service: str, count: int) -> None:
     deadline = time.monotonic() + (options().timeout or WAIT_S)
     with connect(budget_s=min(TIMEOUT_S, options().timeout or WAIT_S)) as client:
         view = client.follow(service)
-        if view.revision is None:  # a view bears every error, but waiting does not mend a refused token
+        if view.revision is None:  # a view retries after any error, so check once for a rejected token
             with connect(budget_s=min(1.0, timeout_s())) as once, suppress(Unavailable):
                 once.lookup(service)
         while (up := len(view.instances)) < count or view.stale:

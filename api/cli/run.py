@@ -1,7 +1,7 @@
-"""``artemis run``: a program that is registered while it runs.
+"""``artemis run``: keeps a program registered while it runs.
 
-The program lives as if it had been started alone: it keeps the terminal, gets the signals, and its exit code is that of
-``artemis run``. The registry can neither stop nor delay it.
+The program behaves as if it had been started directly: it keeps the terminal, receives signals, and its exit code is
+passed on. A registry outage neither stops nor delays it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from artemis.client import ArtemisClient, Instance, Registration
 
 POLL_S = 0.1
-"""Pause between two attempts to connect to the port of the program."""
+"""Interval between attempts to connect to the program's port."""
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
-"""As shells have them."""
+"""The exit codes that shells use."""
 _FORWARDED_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 
@@ -75,7 +75,7 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
 
 
 def _queue_signals() -> SimpleQueue[int]:
-    """Signals that arrive from now on."""
+    """Install handlers that put signals on the returned queue. SIGCHLD only wakes up its reader."""
     signals = SimpleQueue[int]()
     for name in (*_FORWARDED_SIGNALS, "SIGCHLD"):
         signal.signal(getattr(signal, name), lambda number, _: signals.put(number))
@@ -84,7 +84,7 @@ def _queue_signals() -> SimpleQueue[int]:
 
 @dataclass
 class _RegisteredProcess:
-    """A running program and its registration."""
+    """A child process that is registered once it listens, and drained before it is terminated."""
 
     _child: subprocess.Popen[bytes]
     _signals: SimpleQueue[int]
@@ -94,10 +94,10 @@ class _RegisteredProcess:
     _drain_s: float
     _registration: Registration | None = None
     _terminate_at: float | None = None
-    """When the program is told to stop. None: nobody wants it to."""
+    """When to forward SIGTERM. None until one has arrived, infinity once it was forwarded."""
 
     def wait(self) -> int:
-        """Returns the exit code."""
+        """Supervise the process until it exits, and return its exit code in the shell's convention."""
         while (code := self._child.poll()) is None:
             if self._registration is None and self._terminate_at is None and self._is_listening():
                 self._registration = self._client.register(self._instance, self._ttl_ms, wait=False)
@@ -112,7 +112,7 @@ class _RegisteredProcess:
         return code if code >= 0 else 128 - code
 
     def _next_signal(self) -> int | None:
-        """One to pass on. None if it is time to look at something else."""
+        """Wait for a signal to forward. Returns None when the process or a deadline needs checking instead."""
         if self._terminate_at is not None:
             timeout_s = max(0.0, min(self._terminate_at - time.monotonic(), 3600.0))
         else:
@@ -121,12 +121,12 @@ class _RegisteredProcess:
             number = self._signals.get(timeout=timeout_s)
         except Empty:
             return None
-        # Ctrl-C reaches all processes of a terminal, and the program must not get it twice.
+        # The terminal sends Ctrl-C to the whole process group, so forwarding it would deliver it twice.
         child_got_it = number == signal.SIGINT and sys.stdin is not None and sys.stdin.isatty()
         return None if number == signal.SIGCHLD or child_got_it else number
 
     def _is_listening(self) -> bool:
-        """Whether the program accepts connections at its port, if it has one."""
+        """Whether the program accepts connections on its port. True if it has no port."""
         if not self._instance.port:
             return True
         for host in dict.fromkeys(("127.0.0.1", "::1", self._instance.ip)):
@@ -138,7 +138,7 @@ class _RegisteredProcess:
         return False
 
     def _drain(self, registration: Registration) -> None:
-        """Unregister, and let clients notice before the program stops to serve them."""
+        """Unregister, and give clients time to notice before the program is terminated."""
         self._terminate_at = time.monotonic() + self._drain_s
         try:
             registration.unregister()

@@ -1,4 +1,4 @@
-"""``artemis services``, ``instances``, ``find`` and ``describe``: what is registered. ``listeners``: who watches it."""
+"""``artemis services``, ``instances``, ``find``, ``describe`` and ``listeners``: read-only views of the registry."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def describe(service: str, instance: str) -> None:
 
 
 def fail_not_found(service: str, instance: str) -> NoReturn:
-    """Raise ``Failure`` with what the registry knows of an instance that it does not have."""
+    """Raise ``Failure`` with the registry's explanation of a missing instance, or of a service if it is "-"."""
     reasons = read("why", service=service, instance=instance)["reasons"]
     if instance == "-" and reasons[0]["code"] != "other-spelling":
         raise Failure(f"there is no service {service!r}", code="not-found")
@@ -111,19 +111,19 @@ def _cells(row: Row) -> tuple[object, ...]:
 
 
 def address_of(row: Row) -> str | None:
-    """Where the instance is reached: its URL, or its IP address and port."""
+    """Return an instance's URL, or else its IP address and port."""
     return row.get("url") or (f"{row['ip']}:{row['port']}" if row.get("ip") else None)
 
 
 def _state(row: Row) -> str:
-    """What matters most of the status, as one word."""
+    """Summarize an instance's state in one word."""
     if not row["in_traffic"]:
         return "pulled-out"
     return "silent" if row["held"] else (row.get("status") or "up").lower()
 
 
 def _fields(row: Row) -> Iterator[str]:
-    """A line for each field that has a value."""
+    """Yield a ``name: value`` line for each field that has a value."""
     times = {"registered_at", "renewed_at"}
     for name, value in row.items():
         if isinstance(value, dict):
@@ -149,7 +149,7 @@ def listeners(service: str) -> None:
 
 
 def _watched(listener: Row) -> object:
-    """Its services. The answer has only the first ones of many."""
+    """Return the services that a watcher follows. The API truncates long lists."""
     if "services" not in listener:
         return "all"
     more = listener["service_count"] - len(listener["services"])

@@ -1,4 +1,4 @@
-"""``artemis tls``: certificates for those who have no authority of their own."""
+"""``artemis tls``: issues certificates for clusters that have no CA of their own."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> Non
         raise click.UsageError(f"{name!r}: must be a name for a directory in {directory}, without a slash")
     with _load_ca(directory) as authority:
         issued = authority.issue(name, hosts, days)
-        trusted = (directory / "ca.pem").read_bytes()  # perhaps another authority too
+        trusted = (directory / "ca.pem").read_bytes()  # may list a second CA during a rotation
     target = directory / name
     _write(target / "ca.pem", trusted, overwrite=True)
     _write(target / "key.pem", issued.key, overwrite=True)
@@ -136,7 +136,7 @@ def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> Non
 
 @contextmanager
 def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
-    """That of ``init``. Errors of its use become a ``Failure``."""
+    """Yield the CA that ``init`` created, and turn errors while using it into a ``Failure``."""
     from artemis.api.cli.authority import CertificateAuthority, KeyPair
 
     try:
@@ -150,7 +150,7 @@ def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
 
 
 def _write(path: Path, content: bytes, *, overwrite: bool = False) -> None:
-    """A file that only its owner can read."""
+    """Write a file that only its owner can read."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         flags = os.O_CREAT | os.O_WRONLY | (os.O_TRUNC if overwrite else os.O_EXCL)

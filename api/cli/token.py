@@ -1,4 +1,4 @@
-"""``artemis token``: who may do what."""
+"""``artemis token``: manages access tokens."""
 
 from __future__ import annotations
 

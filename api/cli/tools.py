@@ -1,4 +1,4 @@
-"""The command ``artemis``: everything that users and operators ask of a cluster."""
+"""Entry point of ``artemis``, the command for users and operators of a cluster."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "The cluster": (member, leader, snapshot, recover, token, tls, debug),
     "This machine": (config, convert_config, completion),
 }
-"""All commands, as the help shows them."""
+"""All commands, grouped and ordered as in the help."""
 
 
 class _Program(Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """By section, in their order."""
+        """List the commands by section instead of alphabetically."""
         for title, commands in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(each.name or "", each.get_short_help_str()) for each in commands])
@@ -65,7 +65,7 @@ def command() -> None:
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Every failure is one line on stderr and an exit code."""
+    """Run a command. Every failure becomes one line on stderr and an exit code."""
     given = list(sys.argv[1:] if args is None else args)
     try:
         result = command.main(args=given, prog_name=PROGRAM, standalone_mode=False)
@@ -81,7 +81,7 @@ def main(args: Sequence[str] | None = None) -> int:
         error = exc
     except ArtemisError as exc:
         error = failure_of(exc)
-    # The options of a wrong command line were not read to their end.
+    # Parsing may have stopped before it reached --json, so look for that flag directly.
     own = given[: given.index("--")] if "--" in given else given
     print(error_line(PROGRAM, error, as_json="--json" in own), file=sys.stderr)  # noqa: T201
     return error.exit_code

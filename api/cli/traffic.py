@@ -34,7 +34,7 @@ _target_options = combine(
     _DRY_RUN,
     REQUEST_ID,
 )
-"""The arguments and options of both orders."""
+"""The parameters that ``pull-out`` and ``bring-back`` share."""
 
 
 @click.command("pull-out", cls=Command, short_help="Take instances out of traffic.")
@@ -80,7 +80,7 @@ def _change_traffic(path: str, past_tense: str, params: Mapping[str, Any], extra
 
 
 def _submit(path: str, what: Mapping[str, object], params: Mapping[str, Any]) -> Reply:
-    """Send an order, or ask what it would do. ``params``: the options that all orders have."""
+    """Send a change, or its dry run. ``params`` has the values of ``--by``, ``--reason`` and the like."""
     body = {**what, "by": params["by"] or _user(), "reason": params["reason"], "dry_run": params["dry_run"]}
     if not params["dry_run"]:
         return write(path, body, params["request_id"])
@@ -96,7 +96,7 @@ def _user() -> str:
 
 
 def _target(params: Mapping[str, Any]) -> dict[str, object]:
-    """The target as the API has it, in the region where its instances are registered."""
+    """Return the target in the API's format. Without ``--region``, use the region where its instances are."""
     service, instance, ip, zone, group = (params[name] for name in ("service", "instance", "ip", "zone", "group"))
     match bool(service), bool(instance), bool(ip), bool(zone), bool(group):
         case False, False, True, False, False:
@@ -226,7 +226,7 @@ def _instance_prefix(reason: Mapping[str, Any]) -> str:
 
 
 def event_table(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
-    """What happened, a line for each event."""
+    """Format history events as a table."""
     rows = [
         (
             time_of(event["at"]),
@@ -242,7 +242,7 @@ def event_table(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def _subject(event: Mapping[str, Any]) -> str | None:
-    """The instance, or the machine, zone or group that an order names."""
+    """Return the instance, machine, zone or group that an event is about."""
     match event.get("target"):
         case "machine":
             return f"ip={event['ip']}"

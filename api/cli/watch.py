@@ -1,4 +1,4 @@
-"""``artemis watch``: a line for each change, and a command for each batch of them."""
+"""``artemis watch``: prints each change, or runs a command for each batch of changes."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ def watch(services: tuple[str, ...], since: int | None, command: str | None) -> 
 
 
 def _format_state(state: WatchState) -> tuple[list[JsonObject], list[str]]:
-    """One object that replaces everything before it, and its lines for people."""
+    """Format a full snapshot as one JSON object and as lines of text."""
     instances = [instance for service in state.services for instance in service.instances]
     lines = [_line(None, state.revision, "present", instance) for instance in instances]
     return [{"revision": state.revision, "instances": [each.to_dict() for each in instances]}], lines
 
 
 def _format_changes(batch: WatchChanges) -> tuple[list[JsonObject], list[str]]:
-    """An object and a line for each change."""
+    """Format each change as a JSON object and as a line of text."""
     objects: list[JsonObject] = [
         {
             "revision": change.revision,

@@ -1,4 +1,4 @@
-"""Addresses as an operator writes them. Each class is text that is checked when it is made."""
+"""Address types for settings. Each is a string that is validated on construction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
 NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
-"""Of members, clusters and tokens. Also a directory name, hence no slash and no leading dot."""
+"""Pattern for the names of members, clusters and tokens. No slash or leading dot, since it may name a directory."""
 NAME_RULE = "1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 
 _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|[A-Za-z0-9._-]+):([0-9]{1,5})")
@@ -29,7 +29,7 @@ class Address(str):
 
     @property
     def host(self) -> str:
-        """Without the brackets of IPv6."""
+        """The host, without the brackets of an IPv6 address."""
         return self.rpartition(":")[0].strip("[]")
 
     @property
@@ -37,12 +37,13 @@ class Address(str):
         return int(self.rpartition(":")[2])
 
     def with_port(self, port: int) -> Address:
-        """The same host. Raises ``ValueError`` for a port beyond 1 to 65535."""
+        """Return this address with another port. Raises ``ValueError`` unless that is 1 to 65535."""
         return Address(f"{self.rpartition(':')[0]}:{port}")
 
     @property
     def is_loopback(self) -> bool:
-        """Certainly reachable from this machine only. A name other than localhost may resolve to anything: False."""
+        """Whether only this machine can connect. False for names other than localhost, which may resolve to
+        anything."""
         try:
             return ip_address(self.host).is_loopback
         except ValueError:
@@ -50,7 +51,7 @@ class Address(str):
 
     @property
     def is_unspecified(self) -> bool:
-        """All interfaces: an address to listen on, not one to connect to."""
+        """Whether this is the wildcard address, which can be listened on but not connected to."""
         try:
             return ip_address(self.host).is_unspecified
         except ValueError:
@@ -58,7 +59,7 @@ class Address(str):
 
 
 class Url(str):
-    """The URL of a node: http or https, a host, perhaps a port and a path, no slash at the end."""
+    """A node's URL: http or https, a host, an optional port and path, and no trailing slash."""
 
     __slots__ = ()
 
@@ -73,7 +74,7 @@ class Url(str):
 
     @property
     def address(self) -> Address:
-        """Where it leads, the scheme's port included."""
+        """The host and port, with the scheme's default port if there is none."""
         parts = urlsplit(self)
         host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
         # Not validated again: a URL allows more hosts than a listen address, such as international names.
@@ -81,7 +82,7 @@ class Url(str):
 
 
 class IpAddress(str):
-    """An IPv4 or IPv6 address in its shortest spelling."""
+    """An IPv4 or IPv6 address in canonical form."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""Rules that hold between settings, and the secret."""
+"""Validation across settings, security warnings, and the reading of secret files."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from artemis.api.config.table import ConfigError, Given, quote, shown, values
 SECRET_BYTES_MIN = 16
 
 Rule = tuple[str, bool, str]
-"""The setting to blame, whether the rule holds, and the rule in words."""
+"""The setting to blame, whether the rule is satisfied, and the message if it is not."""
 
 
 def check(config: Config, given: Mapping[str, Given]) -> None:
-    """Raise ``ConfigError`` for the first broken rule; it names the setting, its source and its value."""
+    """Raise ``ConfigError`` for the first violated rule, naming the setting, its source and its value."""
     for rules in (_membership_rules, _address_rules, _range_rules, _dns_rules):
         for key, satisfied, rule in rules(config, given):
             if satisfied:
@@ -85,7 +85,7 @@ def _address_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule
 
 
 def weaknesses(config: Config) -> list[str]:
-    """What other machines can do because of the settings, for warnings."""
+    """Return a warning for each way in which the settings expose the node to other machines."""
     tls, listen, plain, raft = config.tls, config.listen, config.http.plain_listen, config.raft_listen
     plain_is_open = plain is not None and not plain.is_loopback
     is_open = plain_is_open or not listen.is_loopback
@@ -147,12 +147,12 @@ def _dns_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
 
 
 def read_secrets(config: Config) -> tuple[bytes, ...]:
-    """The secrets between members. Raises ``ConfigError``."""
+    """Return the secrets that authenticate members to each other. Raises ``ConfigError``."""
     return tuple(map(read_secret, config.secret_file))
 
 
 def read_secret(path: Path) -> bytes:
-    """The secret without its line end. Raises ``ConfigError`` if it is missing, short, or open to others."""
+    """Return a secret without its trailing newline. Raises ``ConfigError`` if it is missing, short or not private."""
     secret = read_private("secret_file", path).rstrip(b"\r\n")
     if not SECRET_BYTES_MIN <= len(secret) <= 65_536:
         key = f"secret_file = {quote(str(path))}"
@@ -161,7 +161,7 @@ def read_secret(path: Path) -> bytes:
 
 
 def read_private(setting: str, path: Path) -> bytes:
-    """The first 64 KiB of the file. Raises ``ConfigError`` if it is missing or open to others."""
+    """Return a file's first 64 KiB. Raises ``ConfigError`` if it is missing or other users have access."""
     key = f"{setting} = {quote(str(path))}"
     try:
         found = path.stat()
@@ -172,7 +172,7 @@ def read_private(setting: str, path: Path) -> bytes:
             content = file.read(65_537)
     except OSError as exc:
         raise ConfigError(f"{key}: cannot be read: {exc.strerror}") from exc
-    # Kubernetes gives a secret to a process that is not root as a file of root's that its group may read.
+    # Kubernetes mounts secrets for a non-root process as group-readable files owned by root.
     forbidden = 0o037 if owner == 0 != os.geteuid() else 0o077
     if mode & forbidden:
         raise ConfigError(f"{key}: other users have access (mode {mode & 0o777:o}); run chmod 600 {quote(str(path))}")

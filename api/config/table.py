@@ -1,4 +1,4 @@
-"""Settings as an operator sees them, derived from the fields of ``Config`` and of the structs inside it."""
+"""The table of settings (keys, flags, variables, help and parsing), derived from the fields of ``Config``."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ GROUPS = {
     "heartbeat_ms": "Timing",
     "log_level": "Logs",
 }
-"""Headings of ``--help`` and of the manual, by the first setting below each."""
+"""The headings in ``--help`` and in the manual, by the first setting under each."""
 
 LIVE_GROUPS = ("Access", "Health checks", "Protection", "Quota", "Operation log", "Logs")
 LIVE = (
     *("secret_file", "insecure", "advertise", "allowed_origins", "allowed_hosts"),
     *("tls_members", "tls_client_certificates"),
 )
-"""Groups and settings that can change while a node runs."""
+"""Together with ``LIVE_GROUPS``, the settings that a reload can change."""
 
 DERIVED = {
     "node_id": "n1 if peers is not set",
@@ -54,26 +54,26 @@ DERIVED = {
     "sockets_max": "80 % of connections_max",
     "rate_limits": ", ".join(f"{operation}={limit}" for operation, limit in DEFAULT_LIMITS.items()),
 }
-"""Defaults that are not in the fields, in words. ``sources.complete`` makes them from other settings."""
+"""Descriptions of the defaults that are not field defaults. ``sources.complete`` computes them."""
 
 UNITS = {"ms": "MS", "s": "SECONDS", "bytes": "BYTES", "percent": "PERCENT"}
 
 
 class ConfigError(Exception):
-    """One line for the operator: where the value came from, the setting, the value, and what is allowed."""
+    """An invalid setting. The one-line message names its source, the setting, the value and what is allowed."""
 
 
 class Given(NamedTuple):
-    """A value that was set."""
+    """A value that was set explicitly, with its origin for error messages."""
 
     value: Any
     source: str
-    """The flag, the variable, or the file and the key."""
+    """The flag, the environment variable, or the file and key."""
     shown: str
 
 
 class Setting(NamedTuple):
-    """One setting, as flags, variables, files and the manual have it."""
+    """The description of one setting, for parsing and documentation."""
 
     key: str
     type: Any
@@ -83,11 +83,11 @@ class Setting(NamedTuple):
     group: str
     help: str
     default: str
-    """As text; in words if it depends on other settings."""
+    """The default as text, or a description if it depends on other settings."""
 
     @property
     def is_live(self) -> bool:
-        """Whether it can change while a node runs."""
+        """Whether a reload can change it."""
         return self.group in LIVE_GROUPS or self.key in LIVE
 
     @property
@@ -104,9 +104,9 @@ class Setting(NamedTuple):
         return ENV_PREFIX + self.key.upper()
 
     def read(self, value: object, *, is_text: bool) -> Any:
-        """The setting's value from text, as in flags and variables, or from TOML, where ``"5"`` is no number.
+        """Parse a value. ``is_text`` is for flags and variables; in TOML, ``"5"`` is not a number.
 
-        Raises ``ValueError`` with the rule; it can follow "key = value: ".
+        Raises ``ValueError`` with a message that can follow "key = value: ".
         """
         is_list = isinstance(self.kind, inspect.DictType | inspect.VarTupleType)
         if self.is_path_list and isinstance(value, str) and os.path.exists(os.path.expanduser(value)):
@@ -126,7 +126,7 @@ class Setting(NamedTuple):
 
 
 def _parse_pairs(items: list[str], key: str) -> dict[str, str]:
-    """From ``name=value`` or ``name:value``."""
+    """Parse items of the form ``name=value`` or ``name:value``."""
     pairs: dict[str, str] = {}
     for item in items:
         name, value = (*re.split("[=:]", item, maxsplit=1), "")[:2]
@@ -142,7 +142,7 @@ def _without_leading_zeros(text: str) -> str:
 
 
 def _decode_custom(kind: type, value: object) -> object:
-    """For msgspec: a value of a type that is not its own, all of which are made from text."""
+    """Decode ``Path`` and the address types from strings, as msgspec's ``dec_hook``."""
     if not isinstance(value, str) or not value or "\0" in value:
         raise ValueError(f"{value!r} is not text")
     if kind is not Path:
@@ -154,7 +154,7 @@ def _decode_custom(kind: type, value: object) -> object:
 
 
 def shown(value: object) -> str:
-    """A setting's value as a flag would give it; empty for None."""
+    """Format a setting's value as it would be written in a flag. None becomes the empty string."""
     match value:
         case None:
             return ""
@@ -169,7 +169,7 @@ def shown(value: object) -> str:
 
 
 def quote(text: str) -> str:
-    """A value inside a one-line message."""
+    """Escape and shorten a value for a one-line message."""
     printable = text if text.isprintable() and text == text.strip() and text else repr(text)
     return printable if len(printable) <= 120 else printable[:117] + "…"
 
@@ -182,7 +182,7 @@ def _is_group(field: FieldInfo) -> bool:
 
 
 def values(struct: msgspec.Struct) -> dict[str, object]:
-    """Every setting by key."""
+    """Flatten a struct and its nested structs into values by setting key."""
     found: dict[str, object] = {}
     for field in _fields(type(struct)):
         value = getattr(struct, field.name)
@@ -191,7 +191,7 @@ def values(struct: msgspec.Struct) -> dict[str, object]:
 
 
 def filled(struct: type[S], given: Mapping[str, object]) -> S:
-    """The struct and those inside it, with the values that were given by key."""
+    """Build a struct and its nested structs from values by setting key."""
     return struct(
         **{
             field.name: filled(field.type, given) if _is_group(field) else given[field.encode_name]
@@ -208,7 +208,7 @@ def _leaves(struct: type[msgspec.Struct]) -> Iterator[FieldInfo]:
 
 @functools.cache
 def settings() -> Mapping[str, Setting]:
-    """All settings by key, in the order of the fields."""
+    """Return all settings by key, in field order."""
     found: dict[str, Setting] = {}
     group = ""
     for field in _leaves(Config):
@@ -221,10 +221,10 @@ def settings() -> Mapping[str, Setting]:
 
 
 def _describe_type(key: str, annotated: object) -> tuple[inspect.Type, str, str]:
-    """The type without its description, what it allows in words, and the placeholder for a value."""
+    """Return a field's bare type, a description of the allowed values, and the placeholder for ``--help``."""
     info = inspect.type_info(annotated)
     if isinstance(info, inspect.UnionType):
-        info = info.types[0]  # the other is None
+        info = info.types[0]  # the union is always "X | None"
     kind = info.type if isinstance(info, inspect.Metadata) else info
     match kind:
         case inspect.BoolType():
@@ -233,7 +233,7 @@ def _describe_type(key: str, annotated: object) -> tuple[inspect.Type, str, str]
             units = [UNITS[part] for part in key.split("_") if part in UNITS]
             return kind, f"an integer, {minimum} to {maximum}", units[0] if units else "N"
         case inspect.LiteralType():
-            texts = get_args(get_args(annotated)[0])  # the type has them sorted
+            texts = get_args(get_args(annotated)[0])  # msgspec sorts them, and we want the declared order
             return kind, f"{', '.join(texts[:-1])} or {texts[-1]}", "|".join(texts)
     assert isinstance(info, inspect.Metadata)
     assert info.extra is not None

@@ -1,4 +1,4 @@
-"""Backups as files: ``write`` makes one, ``BackupSchedule`` keeps a directory of them."""
+"""Backup files: ``write`` stores one atomically, and ``BackupSchedule`` maintains a directory of them."""
 
 from __future__ import annotations
 
@@ -25,15 +25,14 @@ logger = logging.getLogger(__name__)
 VERSION = version("artemis-registry")
 READ_BYTES = 1 << 20
 READY_POLL_SECONDS = 1.0
-"""Pause between two looks whether the node is ready."""
 RETRY_SECONDS = 60.0
-"""Pause after a backup that could not be written."""
+"""Delay after a failed backup."""
 
 
 def write(path: Path, pieces: Iterable[bytes], check: Callable[[Path], T]) -> T:
-    """Write a backup under another name, ``check`` that file, and give it its name. Only its owner may read it.
+    """Write a private temporary file, ``check`` it, and rename it to ``path``.
 
-    Returns what ``check`` returns. After an exception, of ``check`` too, a former file is still there.
+    Returns the result of ``check``. If anything raises, an existing file at ``path`` is left intact.
     """
     temporary = path.with_name(f"{path.name}.tmp")
     try:
@@ -62,13 +61,13 @@ def _check(path: Path) -> None:
 
 
 def label_of(node: ReplicatedRegistry, cluster: str, now_ms: int) -> backup.Label:
-    """The label of a backup that ``node`` makes now."""
+    """Return the metadata for a backup that ``node`` takes now."""
     status = node.status()
     return backup.Label(cluster, status.node_id, VERSION, now_ms)
 
 
 class BackupSchedule:
-    """Writes the state of one node into a directory at intervals, and deletes old files."""
+    """Periodically writes a node's state to a directory, and deletes old backups."""
 
     def __init__(
         self,
@@ -79,14 +78,13 @@ class BackupSchedule:
         now_ms: Callable[[], int],
     ) -> None:
         self.failures = 0
-        """Backups that could not be written."""
         self.interval_s = settings.every_s
         self._node = node
         self._keep = settings.keep
         self._directory = directory
         self._cluster = cluster
         self._now_ms = now_ms
-        # A shared directory may have the backups of several members, and each deletes its own only.
+        # Members may share the directory, so each manages only the files with its own prefix.
         self._prefix = f"{cluster}-{node.status().node_id}-"
         files = self._files()
         self._last_saved_s = files[-1].stat().st_mtime if files else 0.0
@@ -94,7 +92,7 @@ class BackupSchedule:
 
     @property
     def age_s(self) -> float:
-        """Time since the last backup. Without one, since the start of this process."""
+        """Seconds since the last backup or, if there is none, since this process started."""
         return max(0.0, self._now_ms() / 1000 - (self._last_saved_s or self._started_s))
 
     async def run(self) -> None:
@@ -108,7 +106,7 @@ class BackupSchedule:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def save(self) -> bool:
-        """Write a backup now. False if that failed."""
+        """Write a backup now, and return whether that succeeded."""
         now_ms = self._now_ms()
         label, frozen = label_of(self._node, self._cluster, now_ms), self._node.registry.freeze()
         time = datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
@@ -125,12 +123,12 @@ class BackupSchedule:
 
     def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for leftover in self._directory.glob(f"{self._prefix}*.tmp"):  # by a process that was killed
+        for leftover in self._directory.glob(f"{self._prefix}*.tmp"):  # from a process that was killed
             leftover.unlink()
         write(path, pieces, _check)
         for old in self._files()[: -self._keep]:
             old.unlink()
 
     def _files(self) -> list[Path]:
-        """This member's backups, the oldest first."""
+        """Return this member's backups, oldest first."""
         return sorted(self._directory.glob(f"{self._prefix}????????T??????Z.backup"))

@@ -1,4 +1,4 @@
-"""Messages on a socket between a node and a process that it has started."""
+"""Length-prefixed MessagePack frames between a node and its child processes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _encoder = msgspec.msgpack.Encoder(enc_hook=str)  # addresses in settings are su
 
 
 def frame(message: object) -> bytes:
-    """``message`` with its length before it."""
+    """Encode a message with its length prefix."""
     encoded = _encoder.encode(message)
     return len(encoded).to_bytes(4, "big") + encoded
 
 
 async def read_frame(reader: asyncio.StreamReader, decoder: msgspec.msgpack.Decoder[T]) -> T:
-    """The next message. Raises ``IncompleteReadError`` when the other side is gone."""
+    """Read the next message. Raises ``IncompleteReadError`` if the other side has closed."""
     size = int.from_bytes(await reader.readexactly(4), "big")
     return decoder.decode(await reader.readexactly(size))

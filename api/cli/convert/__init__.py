@@ -1,1 +1,1 @@
-"""Settings of the earlier Artemis servers, turned into a file for ``artemis-node``."""
+"""Converts the configuration of the Java or Rust server into a file for ``artemis-node``."""

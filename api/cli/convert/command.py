@@ -41,7 +41,7 @@ def convert_config(
 
     Example: artemis convert-config application.properties member.toml --also artemis.properties
     """
-    # They load the table of settings.
+    # Imported here because they load the settings table, which would slow down every other command.
     from artemis.api.cli.convert.draft import ConvertError, Draft
     from artemis.api.cli.convert.java import convert_java, read_properties
     from artemis.api.cli.convert.rust import convert_rust

@@ -1,4 +1,4 @@
-"""The new file: settings with the keys they come from, and the keys that have no counterpart."""
+"""Builds the output file and the report of a conversion."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECRET_REMARK = (
 
 
 class ConvertError(Failure):
-    """One line for the operator: the file, the key, its value, and what is allowed."""
+    """The input cannot be converted. The one-line message names the file, the key, its value and what is allowed."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, EXIT_USAGE)
@@ -97,10 +97,10 @@ class Draft:
         return url
 
     def set_membership(self, own: Url, others: Collection[Address], raft_port_offset: int, peers_key: str) -> None:
-        """Which member this node is, and how others reach it. ``listen`` is set before.
+        """Set this node's id, its addresses and its peers. ``listen`` must already be set.
 
-        Files are converted one machine at a time, and all must name the same members. So a member's id and Raft port
-        follow from its HTTP address alone.
+        Files are converted one machine at a time and must all name the same members, so a member's id and Raft port are
+        derived from its HTTP address alone.
         """
         self.set("advertise", own, "the URL of this node")
         members = {_member_id(address): address for address in sorted({own.address, *others})}
@@ -117,7 +117,7 @@ class Draft:
             )
 
     def finish(self, secret_file: str | None) -> str:
-        """The text of the file. Raises ``ConvertError`` if the settings cannot work together."""
+        """Return the text of the file. Raises ``ConvertError`` if the settings conflict."""
         listens = [self.settings[key].value for key in ("listen", "raft_listen") if key in self.settings]
         lines = [f"# Made from {self.source} by artemis convert-config."]
         if secret_file is not None:
@@ -132,7 +132,7 @@ class Draft:
             for key, line in self.settings.items()
         }
         try:
-            # The secret may still have to be given.
+            # Validate as if insecure, because the operator may add the secret later.
             complete({"insecure": Given(True, "", ""), **given})
         except ConfigError as exc:
             raise ConvertError(str(exc)) from exc
@@ -156,5 +156,5 @@ def _to_json(value: object) -> object:
 
 
 def _toml(value: object) -> str:
-    """JSON of a text, number, boolean or list is TOML as well."""
+    """Format a TOML value. For strings, numbers, booleans and lists, JSON is valid TOML."""
     return json.dumps(value, ensure_ascii=False, default=str)

@@ -1,4 +1,4 @@
-"""The ``.properties`` of the Java servers (``java-http.md`` 9)."""
+"""Converts the ``.properties`` files of the Java server (``java-http.md`` 9)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DIRECT_KEYS = {
     SERVICE + "websocket.session.ttl": "push_session_ms",
     SAFE_CHECK + "time-window": "protection_window_ms",
 }
-"""Keys whose value means the same here."""
+"""The setting for each key whose value needs no conversion."""
 
 DENIED = {
     SERVICE + "service-heartbeat.ws-ip.black-list": "push_heartbeat_denied",
@@ -39,7 +39,7 @@ LIMITERS = {
     "cluster": ("up-registry-nodes", "up-discovery-nodes"),
     "status": ("get-cluster", "get-leases", "get-legacy-leases", "get-config", "get-deployment"),
 }
-"""The operations of each. ``rate_limits`` has the same names, those of replication with a prefix."""
+"""The operations of each Java rate limiter. ``rate_limits`` uses the same names, with a prefix for replication."""
 
 SKIP_REASONS = {
     "replicat": "members share one log",
@@ -47,11 +47,11 @@ SKIP_REASONS = {
     "cluster.node": "the health of a node is measured, not set",
     "safe-checker": "protection counts leases, not renewals",
 }
-"""Reasons by a part of the key."""
+"""Why a key has no counterpart, by a substring of the key."""
 
 
 def read_properties(data: bytes) -> dict[str, str]:
-    """UTF-8, as the earlier servers' files, or ISO 8859-1, as the format was before Java 9. Raises ``ValueError``."""
+    """Parse a file in UTF-8 or, as before Java 9, in ISO 8859-1. Raises ``ValueError``."""
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError:
@@ -60,9 +60,9 @@ def read_properties(data: bytes) -> dict[str, str]:
 
 
 def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, offset: int | None) -> None:
-    """Raises ``ConvertError``."""
+    """Fill ``draft`` from the Java properties ``given``. Raises ``ConvertError``."""
     host = advertise.address.host if advertise else given.get("host.ip")
-    # ``key.<IP of the host>`` beats ``key``.
+    # A key that ends in this host's IP address overrides the plain key.
     own = {key.removesuffix(f".{host}"): value for key, value in given.items() if key.endswith(f".{host}")}
     keys = {key: value for key, value in {**given, **own}.items() if value and not key.endswith(f".{host}")}
     if not any(key == "region.id" or key.startswith(SERVICE) for key in keys):
@@ -75,7 +75,7 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
             draft.set(setting, keys.pop(key), key)
     remaining = keys.pop(SAFE_CHECK + "percentage-threshold", "")
     if remaining.isdecimal():
-        # It was the share of renewals that must remain.
+        # Java's threshold is the share that must remain; ours is the share that may expire.
         draft.set("protection_share_percent", max(1, 100 - int(remaining)), SAFE_CHECK + "percentage-threshold")
     elif remaining:
         raise ConvertError(f"{draft.source}: {SAFE_CHECK}percentage-threshold = {quote(remaining)}: must be an integer")
@@ -128,7 +128,7 @@ def _convert_rate_limits(draft: Draft, keys: dict[str, str]) -> None:
 def _convert_addresses(
     draft: Draft, keys: dict[str, str], advertise: Url | None, host: str | None, offset: int
 ) -> None:
-    """Which of the listed nodes this one is, where it listens, and the context path of its URL."""
+    """Work out which listed node this is, and set its listen address, context path and peers."""
     port = keys.pop("app.port", "8080")
     draft.set("listen", f"0.0.0.0:{port}", "app.port")
     listed = _parse_nodes(draft, keys.pop(NODES, ""))
@@ -161,7 +161,7 @@ def _convert_addresses(
 
 
 def _parse_nodes(draft: Draft, nodes: str) -> dict[Url, str]:
-    """The zone of each node, from ``zone:url,url;zone:url``."""
+    """Parse ``zone:url,url;zone:url`` into the zone of each URL."""
     try:
         return {
             Url(url.strip()): zone.strip()

@@ -1,4 +1,4 @@
-"""The TOML of the Rust server (``rust-http.md`` 3.2)."""
+"""Converts the TOML file of the Rust server (``rust-http.md`` 3.2)."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ SKIP_REASONS = {
     "lease": "leases end when they expire, without a sweep",
     "cache": "an answer is replaced when its service changes; see cache_bytes_max",
 }
-"""Reasons by section."""
+"""Why a key has no counterpart, by section."""
 
 
 def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int | None) -> None:
-    """Raises ``ConvertError``."""
+    """Fill ``draft`` from the contents of the file. Raises ``ConvertError``."""
     try:
         document = tomllib.loads(data.decode("utf-8-sig"))
     except ValueError as exc:  # TOMLDecodeError and UnicodeDecodeError
@@ -84,6 +84,6 @@ def _convert_addresses(draft: Draft, keys: dict[str, object], advertise: Url | N
 
 
 def _address(peer: str) -> Address:
-    """From ``host:port``, ``host`` or a URL. Raises ``ValueError``."""
+    """Parse ``host:port``, ``host`` or a URL. Raises ``ValueError``."""
     bare = peer.rpartition("://")[2].strip("/")
     return Address(bare if ":" in bare else f"{bare}:8080")

@@ -1,14 +1,14 @@
-"""What the names of the DNS zone stand for.
+"""Maps the names in the DNS zone to services and members.
 
-| name under the zone | is |
+| name under the zone | resolves to |
 |---|---|
 | ``orders.service``, ``orders.service.<region>`` | the instances of a service |
-| ``blue.orders.service`` | those with a tag |
-| ``_orders._tcp.service``, ``_orders._tcp``, ``_orders._blue`` | the same in the form of RFC 2782 |
+| ``blue.orders.service`` | its instances with a tag |
+| ``_orders._tcp.service``, ``_orders._tcp``, ``_orders._blue`` | its instances, in the form of RFC 2782 |
 | ``n1.node.<region>`` | a member of the cluster |
 | ``ns`` | this node |
 
-Names of addresses say everything by themselves (``zone``).
+Names under ``addr`` encode their own address, so ``zone`` resolves them without the node.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from artemis.model import Member, Record, canonical, is_available
 
 VIEW = "dns"
 HOSTS_BYTES_MAX = 65_535
-"""Nothing larger fits into an answer."""
+"""Maximum size of a DNS message."""
 FRESH_MS = 200
 FRESH_MS_PER_RECORD = 0.2
-"""To read a service of 5,000 instances takes some 40 ms. It is read at most once a second."""
+"""Large services are cached longer: reading 5,000 instances takes about 40 ms, so do it once a second."""
 TEXT_BYTES_MAX = 255
 
 
 class NameDirectory:
-    """Answers the look-ups of the DNS process from the applied state, also without a majority."""
+    """Resolves the DNS process's queries from the applied state, which also works without a quorum."""
 
     def __init__(self, node: ReplicatedRegistry, left_out: LeftOut, region: str, filters: DiscoveryFilters) -> None:
-        """``region``: the label for this cluster in longer names, in lower case."""
+        """``region`` is the label of this cluster in qualified names, in lower case."""
         self._node = node
         self._filters = filters
         self._left_out = left_out
@@ -51,13 +51,13 @@ class NameDirectory:
             region,
             *(f"{name}.{region}" for name in ("service", "node", "addr")),
         }
-        """Names that others end with. They exist, or resolvers would not ask for the others."""
+        """Names that only have subdomains. They must exist, or resolvers would not query below them."""
 
     async def find(self, lookup: NameQuery) -> NameResult | None:
-        """None if the DNS process has the present version."""
+        """Resolve a name. Returns None if the version that the DNS process has cached is current."""
         status, registry = self._node.status(), self._node.registry
         if not status.ready:
-            # Never "missing" because of the state of this node: programs would drop every server.
+            # SERVFAIL rather than NXDOMAIN, which would make load balancers drop every server.
             return NameResult("unable")
         name, revision = lookup.name, registry.revision
         for service_id, tag in self._services(name):
@@ -80,8 +80,7 @@ class NameDirectory:
         return NameResult("present" if exists else "missing", revision)
 
     def _services(self, name: str) -> Iterator[tuple[str, str | None]]:
-        """Services that ``name`` may mean, each with the tag of its instances, if only some are meant. The first one
-        that exists is it: ids may have dots."""
+        """Yield the (service id, tag) pairs that ``name`` could mean, best first. Ids may contain dots."""
         ending = next(filter(name.endswith, self._service_suffixes), "")
         if not ending and not name.startswith("_"):
             return
@@ -95,7 +94,7 @@ class NameDirectory:
             yield service_id, tag
 
     async def _hosts(self, records: Sequence[Record], tag: str | None, *, with_text: bool) -> list[Host]:
-        """The healthy instances, as many as fit into an answer."""
+        """Return the available instances, as many as fit into a DNS message."""
         hosts: list[Host] = []
         size = 0
         async for some in slices(records, HEAVY_BATCH_SIZE):
@@ -116,7 +115,7 @@ class NameDirectory:
 
 
 def _address_and_name(host: str) -> tuple[bytes, str]:
-    """Address and name as in ``Host``."""
+    """Split a host into the ``address`` and ``name`` of a ``Host``, one of which is empty."""
     try:
         return ip_address(host).packed, ""
     except ValueError:
@@ -129,7 +128,7 @@ def _host_of(member: Member) -> Host:
 
 
 def _txt_data(target: Target) -> bytes:
-    """The metadata, without entries that no text record can hold."""
+    """Encode the metadata as TXT record data, omitting entries that are too long for it."""
     entries = [f"{key}={value}".encode() for key, value in target.metadata.items()]
     return b"".join([len(entry).to_bytes() + entry for entry in entries if len(entry) <= TEXT_BYTES_MAX])
 

@@ -35,7 +35,7 @@ class _CachedResponse(msgspec.Struct):
     response: EncodedResponse
     name: CachedName
     end: int
-    """Where the question ends in a message."""
+    """Offset at which the question section ends."""
     variant: int = 0
 
 
