@@ -18,7 +18,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.sockets import OpenSockets
-from artemis.api.metrics import HttpMetrics, Scraped, of_node
+from artemis.api.metrics import CallbackCollector, HttpMetrics, node_metrics
 from artemis.api.protocols import views_urls as views
 from artemis.api.protocols.admin import urls as admin
 from artemis.api.protocols.artemis import urls as artemis
@@ -103,7 +103,7 @@ def create_app(
 
 def _register_collectors(metrics: CollectorRegistry, components: Components, requests: HttpMetrics) -> None:
     deps, deployment, sockets, sessions, views = components
-    metrics.register(Scraped(of_node, deps, sessions, sockets, views))
+    metrics.register(CallbackCollector(node_metrics, deps, sessions, sockets, views))
     ProcessCollector(registry=metrics)
     text = "What other machines can do because of the settings; /readyz?verbose names it."
     Gauge("artemis_weaknesses", text, registry=metrics).set_function(lambda: len(deployment.weaknesses))

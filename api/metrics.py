@@ -88,7 +88,7 @@ def _labelled(family: CounterMetricFamily | GaugeMetricFamily, values: Iterable[
     return family
 
 
-class Scraped(Collector):
+class CallbackCollector(Collector):
     """A collector that calls a function at each scrape."""
 
     def __init__(self, read: Callable[P, Iterator[Metric]], *of: P.args, **named: P.kwargs) -> None:
@@ -171,7 +171,7 @@ class EventLoopMetrics(Collector):
             yield _histogram(f"artemis_event_loop_{name}", text, lags)
 
 
-def of_links(counters: TransportCounters) -> Iterator[Metric]:
+def link_metrics(counters: TransportCounters) -> Iterator[Metric]:
     """Counters of the connections between members."""
     yield from _counters(
         ("artemis_raft_link_accepted", "Authenticated connections from peers.", counters.accepted),
@@ -198,7 +198,7 @@ def of_links(counters: TransportCounters) -> Iterator[Metric]:
         yield _labelled(family, reasons.items())
 
 
-def of_log(
+def log_metrics(
     journal_syncs: DurationHistogram, commits: DurationHistogram, disk_bytes: Callable[[], Mapping[str, int]]
 ) -> Iterator[Metric]:
     """Write latency and disk usage of the replicated log."""
@@ -210,7 +210,7 @@ def of_log(
     yield _labelled(size, disk_bytes().items())
 
 
-def of_dns(process: DnsProcess) -> Iterator[Metric]:
+def dns_metrics(process: DnsProcess) -> Iterator[Metric]:
     """The counters that the DNS process last reported, at most a second ago. They reset when it restarts."""
     report = process.report
     answers = CounterMetricFamily("artemis_dns_answers", "DNS answers, by response code.", labels=("code",))
@@ -223,7 +223,7 @@ def of_dns(process: DnsProcess) -> Iterator[Metric]:
     )
 
 
-def of_readers(current: int, lent: int, failures: int) -> Iterator[Metric]:
+def reader_metrics(current: int, lent: int, failures: int) -> Iterator[Metric]:
     """State of the reader processes. Their lookups are included in the node's HTTP metrics."""
     yield from _gauges(
         ("artemis_readers", "Reader processes that keep up with the node.", current),
@@ -232,7 +232,7 @@ def of_readers(current: int, lent: int, failures: int) -> Iterator[Metric]:
     yield from _counters(("artemis_reader_failures", "Readers that ended, fell behind or differed.", failures))
 
 
-def of_children(children: Sequence[ChildProcess]) -> Iterator[Metric]:
+def child_process_metrics(children: Sequence[ChildProcess]) -> Iterator[Metric]:
     """State of the supervised child processes."""
     up = GaugeMetricFamily("artemis_child_process_up", "1 if the child process is serving.", labels=("process",))
     yield _labelled(up, [(child.name, child.problem is None) for child in children])
@@ -241,7 +241,7 @@ def of_children(children: Sequence[ChildProcess]) -> Iterator[Metric]:
     yield _labelled(failures, [(child.name, child.failures) for child in children])
 
 
-def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:
+def backup_metrics(found: BackupSchedule | None) -> Iterator[Metric]:
     """State of the scheduled backups. Without ``backup_dir``, the metrics have no samples."""
     age, interval, failures = (found.age_s, found.interval_s, found.failures) if found else (None,) * 3
     text = "Time since the last backup of this node, or since its start if there is none."
@@ -252,7 +252,7 @@ def of_backups(found: BackupSchedule | None) -> Iterator[Metric]:
     yield from _counters(("artemis_backup_failures", "Backups that could not be written.", failures))
 
 
-def of_certificates(found: Certificates | None) -> Iterator[Metric]:
+def certificate_metrics(found: Certificates | None) -> Iterator[Metric]:
     """State of the node's certificate. Without TLS, the metrics have no samples."""
     ends, failures, errors = (found.current.not_after, found.failures, found.client_errors) if found else (None,) * 3
     text = "When the certificate of this node or its CA ends, in seconds since 1970."
@@ -263,7 +263,7 @@ def of_certificates(found: Certificates | None) -> Iterator[Metric]:
     )
 
 
-def of_node(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
+def node_metrics(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
     """State of the registry, Raft and the HTTP layer."""
     build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
     yield _labelled(build, [((VERSION, python_version()), 1)])

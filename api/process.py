@@ -28,22 +28,22 @@ from artemis.api.config.sources import LiveSettings
 from artemis.api.config.tls import config_error, load_certificates
 from artemis.api.jobs.backups import BackupSchedule
 from artemis.api.metrics import (
+    CallbackCollector,
     EventLoopMetrics,
     HttpMetrics,
-    Scraped,
-    of_backups,
-    of_certificates,
-    of_children,
-    of_dns,
-    of_links,
-    of_log,
+    backup_metrics,
+    certificate_metrics,
+    child_process_metrics,
+    dns_metrics,
+    link_metrics,
+    log_metrics,
 )
 from artemis.api.protocols.artemis.status.probes import summary
 from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
 from artemis.api.protocols.common.targets import LeftOut
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.readers.lending import LendingProtocol, Readers
-from artemis.api.reload import Reload, announced, cluster_settings, record_legacy_access
+from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
 from artemis.api.server import logs, systemd
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import tune_interpreter
@@ -59,7 +59,7 @@ from artemis.errors import InvalidInput
 
 logger = logging.getLogger(__name__)
 
-FILES_BESIDE_CONNECTIONS = 200
+RESERVED_FILES = 200
 """Listeners, links to peers, journal segments, the connections that are refused, and some to spare."""
 
 
@@ -105,11 +105,11 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
         logger.warning("insecure: %s", weakness)
     for problem in certificates.problems() if certificates else ():
         logger.warning("%s", problem)
-    config = _within_file_limit(config)
-    audit = _audit(config)
-    reload = Reload(live, certificates, audit)
-    node_config = _node_config(config, live.secrets, reload.link_tls, raft_socket, rejoin=rejoin)
-    parts = _parts(config, listeners, node_config, dns_sockets, audit, reload)
+    config = _fit_to_file_limit(config)
+    audit = _open_audit_log(config)
+    reloader = Reloader(live, certificates, audit)
+    node_config = _node_config(config, live.secrets, reloader.link_tls, raft_socket, rejoin=rejoin)
+    parts = _parts(config, listeners, node_config, dns_sockets, audit, reloader)
     tune_interpreter()
     faulthandler.enable()  # the watchdog of systemd aborts a process that hangs: the log then shows where
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -152,7 +152,7 @@ def _node_config(
         secrets=secrets,
         tls=tls,
         policy=StartPolicy(bootstrap=config.bootstrap, auto_rejoin=config.auto_rejoin, rejoin=rejoin),
-        member=announced(config),
+        member=member_info(config),
         timing=Timing(
             heartbeat_ms=config.heartbeat_ms,
             election_timeout_ms_min=config.election_timeout_ms,
@@ -163,7 +163,7 @@ def _node_config(
     )
 
 
-def _audit(config: Config) -> AuditLog | None:
+def _open_audit_log(config: Config) -> AuditLog | None:
     try:
         return None if config.audit.file is None else AuditLog(config.audit, config.node_id, _now_ms)
     except OSError as exc:
@@ -184,20 +184,20 @@ def _dns(
     return DnsProcess(node, left_out, sockets, config.dns, config.http, DiscoveryFilters(filters))
 
 
-def _beside_requests(
-    config: Config, node: Node, reload: Reload, certificates: Certificates | None, metrics: CollectorRegistry
+def _start_background_jobs(
+    config: Config, node: Node, reloader: Reloader, certificates: Certificates | None, metrics: CollectorRegistry
 ) -> Iterator[asyncio.Future[None]]:
     """Start what the node does by itself, and measure it."""
-    metrics.register(Scraped(of_links, node.transport_counters))
-    metrics.register(Scraped(of_log, node.journal_syncs, node.commits, node.disk_bytes))
-    metrics.register(Scraped(of_certificates, certificates))
-    metrics.register(Scraped(of_children, reload.deployment.children))
-    yield asyncio.ensure_future(reload.watch_certificates())
+    metrics.register(CallbackCollector(link_metrics, node.transport_counters))
+    metrics.register(CallbackCollector(log_metrics, node.journal_syncs, node.commits, node.disk_bytes))
+    metrics.register(CallbackCollector(certificate_metrics, certificates))
+    metrics.register(CallbackCollector(child_process_metrics, reloader.deployment.children))
+    yield asyncio.ensure_future(reloader.watch_certificates())
     backups = None
     if config.backup.dir is not None:
         backups = BackupSchedule(node, config.backup, config.backup.dir, config.cluster_name, _now_ms)
         yield asyncio.ensure_future(backups.run())
-    metrics.register(Scraped(of_backups, backups))
+    metrics.register(CallbackCollector(backup_metrics, backups))
 
 
 def _parts(
@@ -206,7 +206,7 @@ def _parts(
     node_config: NodeConfig,
     dns_sockets: DnsSockets | None,
     audit: AuditLog | None,
-    reload: Reload,
+    reloader: Reloader,
 ) -> Parts[Node]:
     certificates = listeners[0].certificates
     loop_metrics = EventLoopMetrics()
@@ -226,30 +226,30 @@ def _parts(
 
     def make_app(node: Node) -> ASGIApp:
         logger.info("node %s has its data and serves %s", config.node_id, config.advertise)
-        tasks.extend(_beside_requests(config, node, reload, certificates, metrics))
+        tasks.extend(_start_background_jobs(config, node, reloader, certificates, metrics))
         ProtectionLog(node)
         left_out, filters = LeftOut(), installed()
-        reload.deployment.children.extend(readers.children)
+        reloader.deployment.children.extend(readers.children)
         if dns_sockets is not None:
             dns = _dns(config, node, dns_sockets, left_out, filters)
-            reload.deployment.children.append(dns.child)
-            metrics.register(Scraped(of_dns, dns))
+            reloader.deployment.children.append(dns.child)
+            metrics.register(CallbackCollector(dns_metrics, dns))
             tasks.append(asyncio.ensure_future(dns.run()))
         app = create_app(
             node,
             config.http,
             now_ms=_now_ms,
             metrics=metrics,
-            deployment=reload.deployment,
+            deployment=reloader.deployment,
             left_out=left_out,
             filters=filters,
             authorizer=_authorizer(config, node, audit),
             requests=requests,
         )
-        metrics.register(Scraped(readers.metrics))
+        metrics.register(CallbackCollector(readers.metrics))
         if config.readers:
             tasks.extend(readers.begin(node, app, requests))
-        reload.begin(node, app, readers)
+        reloader.attach(node, app, readers)
         return app
 
     def on_stall(seconds: float) -> None:
@@ -266,16 +266,16 @@ def _parts(
         keep_alive_s=config.keep_alive_s,
         shutdown_timeout_s=config.shutdown_timeout_s,
         in_terminal=sys.stderr.isatty(),
-        reload=reload.on_hangup,
-        report=partial(_while_serving, reload, config.http.request_timeout_ms),
+        reload=reloader.on_hangup,
+        report=partial(_while_serving, reloader, config.http.request_timeout_ms),
         plain_protocol=partial(LendingProtocol, readers) if config.readers else HttpProtocol,
     )
 
 
-async def _while_serving(reload: Reload, request_timeout_ms: int, node: Node) -> None:
+async def _while_serving(reloader: Reloader, request_timeout_ms: int, node: Node) -> None:
     """Run the jobs that must end as soon as shutdown begins."""
-    jobs = [reload.serve_hangups()]
-    children = reload.deployment.children
+    jobs = [reloader.serve_hangups()]
+    children = reloader.deployment.children
     if address := os.environ.get("NOTIFY_SOCKET"):
         jobs.append(systemd.report(address, lambda: summary(node.status(), request_timeout_ms, children)))
     await asyncio.gather(*jobs)
@@ -305,23 +305,23 @@ def _start_error(config: Config, exc: OSError) -> StartError:
     return StartError(f"data_dir = {config.data_dir}: {named}{reason}")
 
 
-def _within_file_limit(config: Config) -> Config:
+def _fit_to_file_limit(config: Config) -> Config:
     """Every client connection is an open file, and the usual soft limit is 1,024.
 
     If the hard limit is too low, clients must leave enough for the journal and the links: fewer may connect.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = config.connections_max + FILES_BESIDE_CONNECTIONS
+    wanted = config.connections_max + RESERVED_FILES
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return config
     limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     if limit >= wanted:
         return config
-    connections_max = limit - FILES_BESIDE_CONNECTIONS
+    connections_max = limit - RESERVED_FILES
     if connections_max < 1:
         raise StartError(
-            f"the limit of open files is {limit}; more than {FILES_BESIDE_CONNECTIONS} are needed, and one for each of"
+            f"the limit of open files is {limit}; more than {RESERVED_FILES} are needed, and one for each of"
             f" connections_max = {config.connections_max}: raise it (ulimit -n, LimitNOFILE= of systemd)"
         )
     logger.warning(

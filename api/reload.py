@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Collection
 from artemis.api.config import legacy
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
-from artemis.api.config.sources import LiveSettings, Reloaded
+from artemis.api.config.sources import LiveSettings, ReloadResult
 from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import tls_policy
 from artemis.api.http.application import Application
@@ -28,11 +28,11 @@ from artemis.model import Member
 
 logger = logging.getLogger(__name__)
 
-RENEW_SECONDS = 60.0
+CERTIFICATE_POLL_SECONDS = 60.0
 """Pause between two looks at the certificate files."""
 
 
-class Reload:
+class Reloader:
     """Reads settings and certificates again, for a running node."""
 
     def __init__(self, live: LiveSettings, certificates: Certificates | None, audit: AuditLog | None) -> None:
@@ -42,42 +42,42 @@ class Reload:
         self._certificates = certificates
         self.link_tls = None if certificates is None else LinkTls(certificates, live.config.tls.members)
         self.deployment = of_config(live.config)
-        self.deployment.reload = self.read
-        self._running = asyncio.Event()
-        self._one_at_a_time = asyncio.Lock()
+        self.deployment.reload = self.reload
+        self._attached = asyncio.Event()
+        self._lock = asyncio.Lock()
 
-    def begin(self, node: Node, app: Application, readers: Readers) -> None:
+    def attach(self, node: Node, app: Application, readers: Readers) -> None:
         """``node`` runs, and is served by ``app`` and ``readers``."""
         self._node = node
         self._app = app
         self._readers = readers
-        self._running.set()
+        self._attached.set()
 
-    async def read(self) -> Reloaded:
+    async def reload(self) -> ReloadResult:
         """Take over what has changed. Raises ``ConfigError`` for wrong settings. Then all stay as they were."""
-        await self._running.wait()
+        await self._attached.wait()
         if self._audit is not None:
             self._audit.reopen()  # first, so that invalid settings do not prevent it
-        async with self._one_at_a_time:
+        async with self._lock:
             before = self._live.config
             certificates = self._certificates
             contexts = certificates and certificates.current
-            reloaded = await asyncio.to_thread(self._live.reload, self._reload_certificates)
+            result = await asyncio.to_thread(self._live.reload, self._reload_certificates)
             config = self._live.config
             if certificates is not None:
                 replaced = certificates.current is not contexts
-                reloaded = reloaded._replace(certificates=replaced, error=certificates.error)
-            if reloaded.changed:
-                self._use(config, before, reloaded.changed)
+                result = result._replace(certificates=replaced, error=certificates.error)
+            if result.changed:
+                self._apply(config, before, result.changed)
             try:
                 await asyncio.to_thread(record_legacy_access, self._live)
             except OSError as exc:
                 logger.error("data_dir cannot be written: %s", exc)
-        if reloaded.changed:
-            logger.info("changed settings are in force: %s", ", ".join(reloaded.changed))
-        if reloaded.waiting:
-            logger.warning("these changed settings need a restart: %s", ", ".join(reloaded.waiting))
-        return reloaded
+        if result.changed:
+            logger.info("changed settings are in force: %s", ", ".join(result.changed))
+        if result.waiting:
+            logger.warning("these changed settings need a restart: %s", ", ".join(result.waiting))
+        return result
 
     def on_hangup(self) -> None:
         """Request a reload. Signals that arrive before it begins share it."""
@@ -89,13 +89,13 @@ class Reload:
             await self._hangup.wait()
             self._hangup.clear()
             logger.info("SIGHUP: settings and certificate files are read again")
-            await _log_failure(self.read())
+            await _log_failure(self.reload())
 
     async def watch_certificates(self) -> None:
         """Poll the certificate files for changes, until cancelled."""
         while self._certificates is not None:
-            await asyncio.sleep(RENEW_SECONDS)
-            async with self._one_at_a_time:
+            await asyncio.sleep(CERTIFICATE_POLL_SECONDS)
+            async with self._lock:
                 await _log_failure(asyncio.to_thread(self._reload_certificates, self._live.config))
 
     def _reload_certificates(self, config: Config) -> None:
@@ -112,20 +112,22 @@ class Reload:
         if self._certificates.policy != policy:
             raise ConfigError(self._certificates.error)
 
-    def _use(self, config: Config, before: Config, changed: Collection[str]) -> None:
+    def _apply(self, config: Config, before: Config, changed: Collection[str]) -> None:
         logs.configure(config.log_level, config.log_format)
         if self.link_tls is not None:
             self.link_tls.mode = config.tls.members
         if "secret_file" in changed or "tls_members" in changed:
             self._node.reconnect(self._live.secrets)
-        earlier = cluster_settings(before)
-        self._node.announce_later(announced(config), [each for each in cluster_settings(config) if each not in earlier])
+        previous = cluster_settings(before)
+        self._node.announce_later(
+            member_info(config), [each for each in cluster_settings(config) if each not in previous]
+        )
         self._app.use(config.http)
         self._readers.use(config)
-        earlier_weaknesses = set(self.deployment.weaknesses)
+        previous_weaknesses = set(self.deployment.weaknesses)
         self.deployment.become(of_config(config))
         for weakness in self.deployment.weaknesses:
-            if weakness not in earlier_weaknesses:
+            if weakness not in previous_weaknesses:
                 logger.warning("insecure: %s", weakness)
 
 
@@ -145,7 +147,7 @@ def record_legacy_access(live: LiveSettings) -> None:
     legacy.record(live.config.data_dir, in_use=live.uses_legacy_access)
 
 
-def announced(config: Config) -> Member:
+def member_info(config: Config) -> Member:
     """What other members and clients are told of this one."""
     return Member(
         node_id=config.node_id,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from artemis.api.cli.cluster import connect
+from artemis.api.cli.api_client import connect
 from artemis.api.cli.options import Command
-from artemis.api.cli.output import EXIT_USAGE, Failure, show
+from artemis.api.cli.output import EXIT_USAGE, CommandError, show
 from artemis.errors import ArtemisError
 
 NAMES_MAX = 100
@@ -26,7 +26,7 @@ def completion(shell: str) -> None:
     program = click.get_current_context().find_root()
     completion_class = get_completion_class(shell)
     if completion_class is None or program.info_name is None:
-        raise Failure(f"click has no completion for {shell}", EXIT_USAGE)
+        raise CommandError(f"click has no completion for {shell}", EXIT_USAGE)
     script = completion_class(program.command, {}, program.info_name, f"_{program.info_name}_COMPLETE".upper()).source()
     show({"script": script}, [script])
 
@@ -46,6 +46,6 @@ def _names(context: click.Context, kind: str, field: str, prefix: str, **query: 
     try:
         with context.scope(cleanup=False), connect(budget_s=TIMEOUT_S, attempts=1) as client:
             rows = client.request(f"/api/{kind}", query).content[kind]
-    except (ArtemisError, Failure):
+    except (ArtemisError, CommandError):
         return []  # an error message would garble the command line
     return [row[field] for row in rows if row[field].lower().startswith(prefix.lower())]

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from artemis.api.cli.cluster import connect, servers
+from artemis.api.cli.api_client import connect, servers
 from artemis.api.cli.options import FILE, Group
-from artemis.api.cli.output import EXIT_USAGE, Failure, show, table
+from artemis.api.cli.output import EXIT_USAGE, CommandError, show, table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from artemis.api.config.settings import Config
-    from artemis.api.config.table import Given
+    from artemis.api.config.table import ExplicitValue
 
 _FILE = click.argument("file", type=FILE, required=False)
 
@@ -48,7 +48,7 @@ def check(file: Path | None) -> None:
         read_secrets(found)
         certificates = load_certificates(found)
     except ConfigError as exc:
-        raise Failure(str(exc), EXIT_USAGE) from exc
+        raise CommandError(str(exc), EXIT_USAGE) from exc
     others = [f"{name}={address}" for name, address in found.peers.items() if name != found.node_id]
     size = f"a member of {found.cluster_name} with {', '.join(others)}" if others else "a cluster of its own"
     open_to = [*weaknesses(found), *(certificates.problems() if certificates else ())]
@@ -71,11 +71,12 @@ def print_settings(file: Path | None) -> None:
 
     Example: artemis config print /etc/artemis/member.toml | grep -v default
     """
-    from artemis.api.config.table import shown, values
+    from artemis.api.config.table import flatten, format_value
 
     found, given = _read(file)
     rows = [
-        (key, shown(value), given[key].source if key in given else "default") for key, value in values(found).items()
+        (key, format_value(value), given[key].source if key in given else "default")
+        for key, value in flatten(found).items()
     ]
     settings = {key: {"value": value, "source": source} for key, value, source in rows}
     show({"settings": settings}, table(("SETTING", "VALUE", "SOURCE"), *rows))
@@ -95,11 +96,11 @@ def reload() -> None:
     waiting = [f"need a restart: {', '.join(found['waiting'])}"] if found["waiting"] else []
     show(found, [f"in force now: {', '.join(changed) or 'nothing has changed'}", *waiting])
     if found.get("error"):
-        raise Failure(f"the earlier certificates stay: {found['error']}", EXIT_USAGE)
+        raise CommandError(f"the earlier certificates stay: {found['error']}", EXIT_USAGE)
 
 
-def _read(file: Path | None) -> tuple[Config, Mapping[str, Given]]:
-    """Return the complete configuration and the settings that were set explicitly. Raises ``Failure``."""
+def _read(file: Path | None) -> tuple[Config, Mapping[str, ExplicitValue]]:
+    """Return the complete configuration and the settings that were set explicitly. Raises ``CommandError``."""
     from artemis.api.config.sources import complete, read
     from artemis.api.config.table import ConfigError
 
@@ -107,4 +108,4 @@ def _read(file: Path | None) -> tuple[Config, Mapping[str, Given]]:
         given = read({}, os.environ, str(file) if file is not None else None)
         return complete(given), given
     except ConfigError as exc:
-        raise Failure(str(exc), EXIT_USAGE) from exc
+        raise CommandError(str(exc), EXIT_USAGE) from exc

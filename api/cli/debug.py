@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from artemis.api.cli.cluster import http, servers
+from artemis.api.cli.api_client import http, servers
 from artemis.api.cli.options import FILE, Command
-from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, Failure, hint, show
-from artemis.api.cli.status import reports_of
+from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, hint, show
+from artemis.api.cli.status import fetch_reports
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
     import httpx
@@ -38,7 +38,7 @@ def debug(file: Path | None) -> None:
 
     Example: artemis debug before-restart.tar.gz
     """
-    reports, _ = reports_of(servers())
+    reports, _ = fetch_reports(servers())
     member_urls = {member["node_id"]: member["url"] for report in reports.values() for member in report["members"]}
     urls = member_urls or {f"server-{number}": url for number, url in enumerate(servers(), 1)}
     target = file or Path(time.strftime("artemis-debug-%Y%m%d-%H%M%S.tar.gz", time.gmtime()))
@@ -50,7 +50,7 @@ def debug(file: Path | None) -> None:
             for name, content in _fetch_files(client, url.rstrip("/"), missing)
         }
     if not found:
-        raise Failure(f"no member answers: {missing[0]}", EXIT_UNAVAILABLE)
+        raise CommandError(f"no member answers: {missing[0]}", EXIT_UNAVAILABLE)
     found["missing.txt"] = "\n".join(missing).encode()
     try:
         with tarfile.open(target, "x:gz") as archive:
@@ -59,7 +59,7 @@ def debug(file: Path | None) -> None:
                 entry.size, entry.mtime = len(content), int(time.time())
                 archive.addfile(entry, io.BytesIO(content))
     except OSError as exc:
-        raise Failure(f"{target}: {exc.strerror}", EXIT_USAGE) from exc
+        raise CommandError(f"{target}: {exc.strerror}", EXIT_USAGE) from exc
     show({"file": str(target), "missing": missing}, [f"wrote {target}"])
     for each in missing:
         hint(f"missing: {each}")

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from artemis.api.cli.cluster import read, write
+from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import Group
-from artemis.api.cli.output import EXIT_UNKNOWN, Failure, hint, show, table
+from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, show, table
 from artemis.api.config.addresses import NAME, NAME_RULE, Address
 from artemis.errors import ArtemisError, InvalidInput
 
@@ -65,10 +65,10 @@ def add(node_id: str, address: str, read_replica: bool) -> None:
     _add(node_id, address, "--read-replica" if read_replica else "")
 
 
-def _add(node_id: str, address: str, more: str = "") -> None:
+def _add(node_id: str, address: str, extra_flags: str = "") -> None:
     found = write("members/change", {"id": node_id, "change": "add", "address": address}).content
     peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
-    start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {more}".rstrip()
+    start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {extra_flags}".rstrip()
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
     warnings = _bootstrap_warnings()
     show({**found, "start": start, "warnings": warnings}, [start])
@@ -120,7 +120,9 @@ def replace(old: str, new: str, address: str) -> None:
     try:
         _add(new, address)
     except ArtemisError as exc:
-        raise Failure(f"{old} is removed, but {new} is not added: {exc}; repeat the command", EXIT_UNKNOWN) from exc
+        raise CommandError(
+            f"{old} is removed, but {new} is not added: {exc}; repeat the command", EXIT_UNKNOWN
+        ) from exc
 
 
 def _check_replacement(old: str, new: str, address: str) -> None:
@@ -136,16 +138,18 @@ def _check_replacement(old: str, new: str, address: str) -> None:
         rule = "can be used again once all members run version 0.3.0 or later; until then take another id"
         raise InvalidInput("NEW_ID", f"{new} {rule}")
     for each in found["members"]:
-        name, there = each["node_id"], each.get("address")
+        name, current_address = each["node_id"], each.get("address")
         if name == old:
             if each["connected"]:
-                raise Failure(
+                raise CommandError(
                     f"{old} runs: add {new} first, and remove {old} when {new} has its vote"
                     if new != old
                     else f"{old} runs: stop it first"
                 )
-        elif (name == new) != (there == wanted):  # both: the command is repeated
-            raise InvalidInput("NEW_ID" if name == new else "address", f"{name} is a member already, at {there}")
+        elif (name == new) != (current_address == wanted):  # both: the command is repeated
+            raise InvalidInput(
+                "NEW_ID" if name == new else "address", f"{name} is a member already, at {current_address}"
+            )
 
 
 @member.command()
@@ -170,7 +174,7 @@ def leader() -> None:
 
 @leader.command("move")
 @click.argument("node_id", metavar="[ID]", default="")
-def move_lead(node_id: str) -> None:
+def transfer_leadership(node_id: str) -> None:
     """Let the member ID lead. Without it, any other that is connected.
 
     Example: artemis leader move n3
@@ -179,10 +183,10 @@ def move_lead(node_id: str) -> None:
         members = read("status/report")["members"]
         others = [each["node_id"] for each in members if each["votes"] and each["connected"] and not each["leads"]]
         if not others:
-            raise Failure("no other member is connected")
+            raise CommandError("no other member is connected")
         node_id = others[0]
     _change("lead", node_id, "leads")
 
 
-def _change(change: str, node_id: str, now: str) -> None:
-    show(write("members/change", {"id": node_id, "change": change}).content, [f"{node_id} {now}"])
+def _change(change: str, node_id: str, outcome: str) -> None:
+    show(write("members/change", {"id": node_id, "change": change}).content, [f"{node_id} {outcome}"])

@@ -36,7 +36,7 @@ _CODES = {
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
 
 
-class Failure(Exception):
+class CommandError(Exception):
     """Ends a command with an error message and an exit code."""
 
     def __init__(self, message: str, exit_code: int = EXIT_NO, code: str | None = None) -> None:
@@ -47,8 +47,8 @@ class Failure(Exception):
         self.code = code or _CODES[exit_code]
 
 
-def failure_of(error: ArtemisError) -> Failure:
-    """Map an error from the Python client to a ``Failure`` with the matching exit code."""
+def to_command_error(error: ArtemisError) -> CommandError:
+    """Map an error from the Python client to a ``CommandError`` with the matching exit code."""
     code = getattr(error, "code", None)
     if not error.definite:
         exit_code = EXIT_UNKNOWN
@@ -58,10 +58,10 @@ def failure_of(error: ArtemisError) -> Failure:
         exit_code = EXIT_USAGE
     else:
         exit_code = EXIT_NO if code else EXIT_UNAVAILABLE
-    return Failure(error.message, exit_code, code if exit_code == EXIT_NO else None)
+    return CommandError(error.message, exit_code, code if exit_code == EXIT_NO else None)
 
 
-def error_line(program: str, error: Failure, *, as_json: bool) -> str:
+def error_line(program: str, error: CommandError, *, as_json: bool) -> str:
     """Format an error for stderr. In JSON, ``definite`` means that nothing was or will be changed."""
     message = " ".join(error.message.split())
     if not as_json:

@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 
 from artemis.api.cli.options import Command
-from artemis.api.cli.output import EXIT_USAGE, Failure, hint, show
-from artemis.api.cli.snapshots import begin_with, config_of
+from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show
+from artemis.api.cli.snapshots import load_node_config, restore_data_dir
 
 BACKUP = "recovered.backup"
-FORMER = "before-recovery"
+PREVIOUS_DATA_DIR = "before-recovery"
 
 
 @click.command(cls=Command, context_settings={"ignore_unknown_options": True})
@@ -33,11 +33,11 @@ def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
     from artemis.consensus.storage.restore import OURS, read_survivor
     from artemis.errors import ArtemisError, InvalidInput
 
-    config = config_of(settings)
+    config = load_node_config(settings)
     name, data_dir = config.cluster_name, config.data_dir
     hint(f"A new cluster begins with what {config.node_id} has in {data_dir}. Members of the former one cannot join.")
     if (confirm or click.prompt(f"Type its name, {name}, to go on", err=True)) != name:
-        raise Failure(f"the name of the cluster is {name}", EXIT_USAGE)
+        raise CommandError(f"the name of the cluster is {name}", EXIT_USAGE)
     now_ms = int(time.time() * 1000)
     try:
         found = read_survivor(
@@ -45,27 +45,27 @@ def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
         )
         label = backup.Label(name, config.node_id, VERSION, now_ms)
         file = data_dir / BACKUP
-        write(file, backup.encode(label, found.freeze()), lambda aside: backup.decode(aside.read_bytes()))
-        _put_aside(data_dir, OURS)
+        write(file, backup.encode(label, found.freeze()), lambda temporary: backup.decode(temporary.read_bytes()))
+        _move_previous_data(data_dir, OURS)
     except (ArtemisError, OSError) as exc:
         reason = exc.rule if isinstance(exc, InvalidInput) else exc
-        raise Failure(f"data_dir = {data_dir}: {reason}", EXIT_USAGE) from exc
-    about = begin_with(file, config)
+        raise CommandError(f"data_dir = {data_dir}: {reason}", EXIT_USAGE) from exc
+    summary = restore_data_dir(file, config)
     address = config.peers[config.node_id]
     show(
-        about,
+        summary,
         [
-            f"recovered {data_dir}: revision {about['revision']}, digest {about['digest']}",
+            f"recovered {data_dir}: revision {summary['revision']}, digest {summary['digest']}",
             f"Start {config.node_id} with --peers {config.node_id}={address} --no-bootstrap.",
             "Then add the others: artemis member add",
         ],
     )
 
 
-def _put_aside(data_dir: Path, ours: tuple[str, ...]) -> None:
+def _move_previous_data(data_dir: Path, ours: tuple[str, ...]) -> None:
     """Keep the former data. If this is interrupted, restore ``BACKUP`` when the rest is moved too."""
-    former = data_dir / FORMER
-    former.mkdir()
+    previous = data_dir / PREVIOUS_DATA_DIR
+    previous.mkdir()
     for path in sorted(data_dir.iterdir()):
         if path.name.startswith(ours):
-            path.rename(former / path.name)
+            path.rename(previous / path.name)

@@ -12,10 +12,19 @@ from urllib.parse import urlsplit
 
 import click
 
-from artemis.api.cli.cluster import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
+from artemis.api.cli.api_client import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import Command, combine, options, seconds
-from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_NO, EXIT_UNAVAILABLE, Failure, counted, duration, show, time_of
+from artemis.api.cli.output import (
+    EXIT_FORBIDDEN,
+    EXIT_NO,
+    EXIT_UNAVAILABLE,
+    CommandError,
+    counted,
+    duration,
+    show,
+    time_of,
+)
 from artemis.api.cli.services import fail_not_found
 from artemis.errors import Unavailable
 
@@ -124,11 +133,11 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
 
 
 def _raise_if_rejected(response: Mapping[str, Any]) -> None:
-    """Raise ``Failure`` if the response lists a rejected instance."""
+    """Raise ``CommandError`` if the response lists a rejected instance."""
     for failed in [*response.get("failed_instances", ()), *response.get("failed_instance_keys", ())]:
         code = failed.get("error_code", "refused")
         exit_code = EXIT_FORBIDDEN if code == "no-permission" else EXIT_NO
-        raise Failure(failed.get("error_message", "the registry refused it"), exit_code, code)
+        raise CommandError(failed.get("error_message", "the registry refused it"), exit_code, code)
 
 
 @click.command(cls=Command, short_help="Wait until instances are up.")
@@ -154,7 +163,9 @@ def wait(service: str, count: int) -> None:
     show({"service_id": service, "up": up, "revision": view.revision}, [f"{counted(up, 'instance')} of {service} up"])
 
 
-def _timeout_error(service: str, up: int, count: int, *, known: bool) -> Failure:
+def _timeout_error(service: str, up: int, count: int, *, known: bool) -> CommandError:
     if known:
-        return Failure(f"{counted(up, 'instance')} of {service} up, not {count}", code="not-in-time")
-    return Failure(f"no member could tell how many instances of {service} are up; see artemis status", EXIT_UNAVAILABLE)
+        return CommandError(f"{counted(up, 'instance')} of {service} up, not {count}", code="not-in-time")
+    return CommandError(
+        f"no member could tell how many instances of {service} are up; see artemis status", EXIT_UNAVAILABLE
+    )

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.cluster import connect
+from artemis.api.cli.api_client import connect
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import Command, options, seconds
-from artemis.api.cli.output import Failure, hint
+from artemis.api.cli.output import CommandError, hint
 from artemis.api.cli.register import instance_fields, instance_options
 from artemis.errors import ArtemisError
 
@@ -65,7 +65,7 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
         child = subprocess.Popen(command)
     except OSError as exc:
         exit_code = EXIT_NOT_FOUND if isinstance(exc, FileNotFoundError) else EXIT_NOT_EXECUTABLE
-        raise Failure(f"{command[0]}: {exc.strerror}", exit_code, "not-started") from exc
+        raise CommandError(f"{command[0]}: {exc.strerror}", exit_code, "not-started") from exc
     with connect() as client:
         if not options().quiet:
             log = logging.StreamHandler()

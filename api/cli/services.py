@@ -7,10 +7,10 @@ from typing import Any, NoReturn
 
 import click
 
-from artemis.api.cli.cluster import read
+from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import Command
-from artemis.api.cli.output import Failure, duration, hint, printable, show, table, time_of
+from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
 from artemis.api.cli.traffic import event_table
 
 EVENTS_SHOWN = 10
@@ -30,7 +30,7 @@ def services(text: str) -> None:
     result = read("services", text=text, limit=1000)
     rows = [(each["service_id"], each["up"], each["registered"], each["zones"]) for each in result["services"]]
     if text and not rows:
-        raise Failure(f"no service has {text!r} in its name", code="not-found")
+        raise CommandError(f"no service has {text!r} in its name", code="not-found")
     show(result, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
 
 
@@ -60,7 +60,7 @@ def find(text: str) -> None:
     """
     result = read("instances", text=text, limit=1000)
     if not result["instances"]:
-        raise Failure(f"no instance has {text!r} in its id, address, machine or URL", code="not-found")
+        raise CommandError(f"no instance has {text!r} in its id, address, machine or URL", code="not-found")
     show(result, _table(result["instances"], service=True))
 
 
@@ -93,11 +93,11 @@ def describe(service: str, instance: str) -> None:
 
 
 def fail_not_found(service: str, instance: str) -> NoReturn:
-    """Raise ``Failure`` with the registry's explanation of a missing instance, or of a service if it is "-"."""
+    """Raise ``CommandError`` with the registry's explanation of a missing instance, or of a service if it is "-"."""
     reasons = read("why", service=service, instance=instance)["reasons"]
     if instance == "-" and reasons[0]["code"] != "other-spelling":
-        raise Failure(f"there is no service {service!r}", code="not-found")
-    raise Failure(" ".join(reason["text"] for reason in reasons), code="not-found")
+        raise CommandError(f"there is no service {service!r}", code="not-found")
+    raise CommandError(" ".join(reason["text"] for reason in reasons), code="not-found")
 
 
 def _table(rows: Iterable[Row], *, service: bool = False) -> Iterator[str]:

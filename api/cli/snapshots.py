@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from artemis.api.cli.cluster import http, servers
+from artemis.api.cli.api_client import http, servers
 from artemis.api.cli.options import FILE, Group
-from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, Failure, printable, show, time_of
+from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, printable, show, time_of
 
 if TYPE_CHECKING:  # importing it takes longer than printing a help text
     from artemis.api.config.settings import Config
@@ -37,8 +37,11 @@ def save(file: Path, stale: bool) -> None:
 
     Example: artemis snapshot save artemis.backup --token-file /var/lib/artemis/admin-token
     """
-    about = _described(_download(file, "stale" if stale else "linearizable"), file)
-    show(about, [f"saved {file}: revision {about['revision']}, {about['size_bytes']} bytes, digest {about['digest']}"])
+    summary = _summarize(_download(file, "stale" if stale else "linearizable"), file)
+    show(
+        summary,
+        [f"saved {file}: revision {summary['revision']}, {summary['size_bytes']} bytes, digest {summary['digest']}"],
+    )
 
 
 @snapshot.command()
@@ -48,8 +51,8 @@ def inspect(file: Path) -> None:
 
     Example: artemis snapshot inspect artemis.backup
     """
-    about = _described(_read(file), file)
-    show(about, [f"{name:<18}{printable(str(value))}" for name, value in about.items()])
+    summary = _summarize(_read(file), file)
+    show(summary, [f"{name:<18}{printable(str(value))}" for name, value in summary.items()])
 
 
 @snapshot.command(context_settings={"ignore_unknown_options": True})
@@ -63,16 +66,16 @@ def restore(file: Path, settings: tuple[str, ...]) -> None:
 
     Example: artemis snapshot restore artemis.backup --config /etc/artemis/member.toml
     """
-    config = config_of(settings)
-    about = begin_with(file, config)
+    config = load_node_config(settings)
+    summary = restore_data_dir(file, config)
     others = ", ".join(name for name in config.peers if name != config.node_id)
-    lines = [f"restored {config.data_dir}: revision {about['revision']}, digest {about['digest']}"]
+    lines = [f"restored {config.data_dir}: revision {summary['revision']}, digest {summary['digest']}"]
     if others:
         lines.append(f"Restore the same file on {others} too, and then start all members.")
-    show(about, lines)
+    show(summary, lines)
 
 
-def config_of(settings: tuple[str, ...]) -> Config:
+def load_node_config(settings: tuple[str, ...]) -> Config:
     """The settings of a member, from the flags of ``artemis-node``."""
     from artemis.api.cli import node
     from artemis.api.config.sources import load
@@ -83,10 +86,10 @@ def config_of(settings: tuple[str, ...]) -> Config:
     try:
         return load(flags, os.environ, file)
     except ConfigError as exc:
-        raise Failure(str(exc), EXIT_USAGE) from exc
+        raise CommandError(str(exc), EXIT_USAGE) from exc
 
 
-def begin_with(file: Path, config: Config) -> dict[str, object]:
+def restore_data_dir(file: Path, config: Config) -> dict[str, object]:
     """Write the data directory of a member that begins with the backup ``file``. Returns what is in it."""
     from artemis import backup
     from artemis.consensus.storage.disk import FileDisk
@@ -106,9 +109,9 @@ def begin_with(file: Path, config: Config) -> dict[str, object]:
         )
     except (ArtemisError, OSError) as exc:
         reason = exc.rule if isinstance(exc, InvalidInput) else exc
-        raise Failure(f"data_dir = {config.data_dir}: {reason}", EXIT_USAGE) from exc
+        raise CommandError(f"data_dir = {config.data_dir}: {reason}", EXIT_USAGE) from exc
     if backup.digest(registry) != digest:
-        raise Failure(f"data_dir = {config.data_dir}: differs from {file} after it was written")
+        raise CommandError(f"data_dir = {config.data_dir}: differs from {file} after it was written")
     return {
         "data_dir": str(config.data_dir),
         "node_id": config.node_id,
@@ -130,20 +133,20 @@ def _download(file: Path, consistency: str) -> Backup:
     headers = {"x-artemis-consistency": consistency}
     for url in servers():
         try:
-            with http() as client, client.stream("GET", f"{url.rstrip('/')}/api/snapshot", headers=headers) as answer:
-                if answer.status_code == httpx.codes.OK:
-                    return write(file, answer.iter_bytes(), lambda aside: backup.decode(aside.read_bytes()))
-                answer.read()
-                can_be_stale = answer.status_code == httpx.codes.SERVICE_UNAVAILABLE and consistency != "stale"
+            with http() as client, client.stream("GET", f"{url.rstrip('/')}/api/snapshot", headers=headers) as response:
+                if response.status_code == httpx.codes.OK:
+                    return write(file, response.iter_bytes(), lambda temporary: backup.decode(temporary.read_bytes()))
+                response.read()
+                can_be_stale = response.status_code == httpx.codes.SERVICE_UNAVAILABLE and consistency != "stale"
                 advice = "; --stale saves what it has" if can_be_stale else ""
-                failures.append(f"{url}: {answer.json()['message']}{advice}")
-                if answer.status_code in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
+                failures.append(f"{url}: {response.json()['message']}{advice}")
+                if response.status_code in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
                     exit_code = EXIT_FORBIDDEN
         except (httpx.HTTPError, httpx.InvalidURL, DataDamaged, ValueError, KeyError) as exc:
             failures.append(f"{url}: {exc}")
         except OSError as exc:
-            raise Failure(f"{exc.filename or file}: {exc.strerror or exc}", EXIT_USAGE) from exc
-    raise Failure("; ".join(failures), exit_code)
+            raise CommandError(f"{exc.filename or file}: {exc.strerror or exc}", EXIT_USAGE) from exc
+    raise CommandError("; ".join(failures), exit_code)
 
 
 def _read(file: Path) -> Backup:
@@ -153,12 +156,12 @@ def _read(file: Path) -> Backup:
     try:
         return backup.decode(file.read_bytes())
     except OSError as exc:
-        raise Failure(f"{file}: {exc.strerror}", EXIT_USAGE) from exc
+        raise CommandError(f"{file}: {exc.strerror}", EXIT_USAGE) from exc
     except DataDamaged as exc:
-        raise Failure(f"{file}: {exc}") from exc
+        raise CommandError(f"{file}: {exc}") from exc
 
 
-def _described(found: Backup, file: Path) -> dict[str, object]:
+def _summarize(found: Backup, file: Path) -> dict[str, object]:
     from artemis import backup
 
     label, registry = found.label, found.registry

@@ -8,22 +8,22 @@ from typing import Any
 
 import click
 
-from artemis.api.cli.cluster import connect, servers, timeout_s
+from artemis.api.cli.api_client import connect, servers, timeout_s
 from artemis.api.cli.options import Command
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
     EXIT_NO,
     EXIT_UNAVAILABLE,
-    Failure,
+    CommandError,
     counted,
     duration,
-    failure_of,
     show,
     table,
+    to_command_error,
 )
 from artemis.errors import ArtemisError
 
-PATIENCE_S = 2.0
+MEMBER_TIMEOUT_S = 2.0
 """Time for one member to answer."""
 
 Report = Mapping[str, Any]
@@ -39,26 +39,26 @@ def status() -> int:
 
     Example: artemis status --server http://10.0.0.1:8080
     """
-    reports, errors = reports_of(servers())
+    reports, errors = fetch_reports(servers())
     if not reports:
         for error in errors.values():
-            if failure_of(error).exit_code != EXIT_UNAVAILABLE:
+            if to_command_error(error).exit_code != EXIT_UNAVAILABLE:
                 raise error
         reasons = "; ".join(f"{url}: {_reason(error)}" for url, error in errors.items())
-        raise Failure(f"no member answers: {reasons}", EXIT_UNAVAILABLE)
+        raise CommandError(f"no member answers: {reasons}", EXIT_UNAVAILABLE)
     cluster_id = next((report["cluster_id"] for report in reports.values() if "cluster_id" in report), None)
     foreign = _take_foreign(reports, cluster_id)
     newest = max(reports.values(), key=lambda report: (report["term"], report["committed_index"]))
     members = [*newest["members"]]
     others = [member["url"] for member in members if member["node_id"] not in reports and member["url"] not in errors]
-    more, failed = reports_of(filter(None, others))
+    more, failed = fetch_reports(filter(None, others))
     foreign |= _take_foreign(more, cluster_id)
     reports, errors = reports | more, errors | failed
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
     problems = [f"the node that answers as {name} belongs to another cluster" for name in sorted(foreign)]
     ours = [member for member in members if member["node_id"] not in foreign]
     problems += [problem for member in ours for problem in _problems(member, reports, errors)]
-    refusing = [each for each in members if each["node_id"] not in reports and _forbids(errors.get(each["url"]))]
+    refusing = [each for each in members if each["node_id"] not in reports and _is_forbidden(errors.get(each["url"]))]
     health = "degraded" if len(problems) > len(refusing) else "unknown" if refusing else "healthy"
     found = {
         "health": "down" if leader_id is None else health,
@@ -66,7 +66,7 @@ def status() -> int:
         "leader_id": leader_id,
         "problems": problems,
         "warnings": [f"{name}: {text}" for name, report in reports.items() for text in report["warnings"]],
-        "members": [{**member, **_own(reports.get(member["node_id"]))} for member in members],
+        "members": [{**member, **_member_fields(reports.get(member["node_id"]))} for member in members],
     }
     show(found, _lines(found, newest))
     return EXIT_NO if leader_id is None or health == "degraded" else EXIT_FORBIDDEN if refusing else 0
@@ -87,21 +87,21 @@ def _reason(error: ArtemisError) -> str:
     return attempts[0].reason if attempts else str(error)
 
 
-def _forbids(error: ArtemisError | None) -> bool:
-    return error is not None and failure_of(error).exit_code == EXIT_FORBIDDEN
+def _is_forbidden(error: ArtemisError | None) -> bool:
+    return error is not None and to_command_error(error).exit_code == EXIT_FORBIDDEN
 
 
-def reports_of(urls: Iterable[str]) -> tuple[dict[str, Report], dict[str, ArtemisError]]:
+def fetch_reports(urls: Iterable[str]) -> tuple[dict[str, Report], dict[str, ArtemisError]]:
     """What each member says of itself by node id, and why the others say nothing by URL. All are asked at once."""
-    clients = {url.rstrip("/"): connect([url], min(timeout_s(), PATIENCE_S), attempts=1) for url in urls}
+    clients = {url.rstrip("/"): connect([url], min(timeout_s(), MEMBER_TIMEOUT_S), attempts=1) for url in urls}
     reports: dict[str, Report] = {}
     errors: dict[str, ArtemisError] = {}
     with ThreadPoolExecutor(len(clients) or 1) as pool:
-        asked = {url: pool.submit(client.request, "/api/status/report") for url, client in clients.items()}
-    for url, answer in asked.items():
+        futures = {url: pool.submit(client.request, "/api/status/report") for url, client in clients.items()}
+    for url, future in futures.items():
         clients[url].close()
         try:
-            report = answer.result().content
+            report = future.result().content
         except ArtemisError as exc:
             errors[url] = exc
         else:
@@ -115,7 +115,7 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
     if report is not None:
         reasons = report["reasons"] or ([] if report["ready"] else ["not ready"])
         yield from (f"{node_id}: {reason}" for reason in reasons)
-    elif _forbids(errors.get(url)):
+    elif _is_forbidden(errors.get(url)):
         yield f"{node_id} refuses to tell: {errors[url]}"
     elif url in errors:
         yield f"{node_id} does not answer at {url}: {_reason(errors[url])}"
@@ -123,7 +123,7 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
         yield f"{node_id} has never been heard of"
 
 
-def _own(report: Report | None) -> dict[str, Any]:
+def _member_fields(report: Report | None) -> dict[str, Any]:
     """The part of a report that is about its member alone."""
     if report is None:
         return {"ready": False}

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.options import Group
-from artemis.api.cli.output import EXIT_USAGE, Failure, show
+from artemis.api.cli.output import EXIT_USAGE, CommandError, show
 
 if TYPE_CHECKING:
     from artemis.api.cli.authority import CertificateAuthority
@@ -136,7 +136,7 @@ def _issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> Non
 
 @contextmanager
 def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
-    """Yield the CA that ``init`` created, and turn errors while using it into a ``Failure``."""
+    """Yield the CA that ``init`` created, and turn errors while using it into a ``CommandError``."""
     from artemis.api.cli.authority import CertificateAuthority, KeyPair
 
     try:
@@ -144,9 +144,9 @@ def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
             KeyPair((directory / "ca.pem").read_bytes(), (directory / "ca-key.pem").read_bytes())
         )
     except OSError as exc:
-        raise Failure(f"{exc.filename}: {exc.strerror}; artemis tls makes it", EXIT_USAGE) from exc
+        raise CommandError(f"{exc.filename}: {exc.strerror}; artemis tls makes it", EXIT_USAGE) from exc
     except ValueError as exc:
-        raise Failure(f"{directory}: {exc}", EXIT_USAGE) from exc
+        raise CommandError(f"{directory}: {exc}", EXIT_USAGE) from exc
 
 
 def _write(path: Path, content: bytes, *, overwrite: bool = False) -> None:
@@ -157,4 +157,4 @@ def _write(path: Path, content: bytes, *, overwrite: bool = False) -> None:
         with open(os.open(path, flags, 0o600), "wb") as file:
             file.write(content)
     except OSError as exc:
-        raise Failure(f"{path}: {exc.strerror}", EXIT_USAGE) from exc
+        raise CommandError(f"{path}: {exc.strerror}", EXIT_USAGE) from exc

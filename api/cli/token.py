@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from artemis.api.cli.cluster import read, write
+from artemis.api.cli.api_client import read, write
 from artemis.api.cli.options import Group
 from artemis.api.cli.output import show, table, time_of
 from artemis.auth.tokens import PERMISSIONS

@@ -13,7 +13,7 @@ from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.debug import debug
 from artemis.api.cli.member import leader, member
 from artemis.api.cli.options import Group
-from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, Failure, error_line, failure_of
+from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
 from artemis.api.cli.recover import recover
 from artemis.api.cli.register import register, unregister, wait
 from artemis.api.cli.run import run
@@ -76,11 +76,11 @@ def main(args: Sequence[str] | None = None) -> int:
         exc.show()
         return EXIT_USAGE
     except click.ClickException as exc:
-        error = Failure(exc.format_message(), EXIT_USAGE)
-    except Failure as exc:
+        error = CommandError(exc.format_message(), EXIT_USAGE)
+    except CommandError as exc:
         error = exc
     except ArtemisError as exc:
-        error = failure_of(exc)
+        error = to_command_error(exc)
     # Parsing may have stopped before it reached --json, so look for that flag directly.
     own = given[: given.index("--")] if "--" in given else given
     print(error_line(PROGRAM, error, as_json="--json" in own), file=sys.stderr)  # noqa: T201

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.cluster import REQUEST_ID, connect, need_leader, read, write
+from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import Command, combine, seconds
 from artemis.api.cli.output import hint, show, table, time_of

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli.cluster import connect
+from artemis.api.cli.api_client import connect
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import Command, options
 from artemis.api.cli.output import hint, printable, time_of

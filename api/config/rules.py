@@ -10,7 +10,7 @@ from pathlib import Path
 
 from artemis.api.config.addresses import Address
 from artemis.api.config.settings import Config
-from artemis.api.config.table import ConfigError, Given, quote, shown, values
+from artemis.api.config.table import ConfigError, ExplicitValue, flatten, format_value, quote
 
 SECRET_BYTES_MIN = 16
 
@@ -18,21 +18,21 @@ Rule = tuple[str, bool, str]
 """The setting to blame, whether the rule is satisfied, and the message if it is not."""
 
 
-def check(config: Config, given: Mapping[str, Given]) -> None:
+def check(config: Config, given: Mapping[str, ExplicitValue]) -> None:
     """Raise ``ConfigError`` for the first violated rule, naming the setting, its source and its value."""
     for rules in (_membership_rules, _address_rules, _range_rules, _dns_rules):
         for key, satisfied, rule in rules(config, given):
             if satisfied:
                 continue
-            value = values(config)[key]
+            value = flatten(config)[key]
             if key in given:
-                named = f"{given[key].source} = {given[key].shown}"
+                named = f"{given[key].source} = {given[key].text}"
             else:
-                named = f"{key} is not set" if value is None else f"{key} = {quote(shown(value))} (default)"
+                named = f"{key} is not set" if value is None else f"{key} = {quote(format_value(value))} (default)"
             raise ConfigError(f"{named}: {rule}")
 
 
-def _membership_rules(config: Config, given: Mapping[str, Given]) -> Iterator[Rule]:
+def _membership_rules(config: Config, given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
     node_id, peers, own = config.node_id, config.peers, config.raft_listen
     yield "node_id", node_id in peers, f"must be one of the peers: {', '.join(peers)}"
     owners: dict[str, str] = {}
@@ -48,7 +48,7 @@ def _membership_rules(config: Config, given: Mapping[str, Given]) -> Iterator[Ru
         yield "raft_listen", owner == node_id, f"is the address of member {owner}; this node is {node_id}"
 
 
-def _address_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
+def _address_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
     listen, raft = config.listen, config.raft_listen
     yield "listen", raft is None or not _overlap(listen, raft), f"must differ from raft_listen ({raft})"
     tls, plain = config.tls, config.http.plain_listen
@@ -116,7 +116,7 @@ def _overlap(one: Address, other: Address) -> bool:
     return same_host and one.port == other.port
 
 
-def _range_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
+def _range_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
     http, beat_ms = config.http, config.heartbeat_ms
     rule = f"must be more than three times heartbeat_ms ({beat_ms})"
     yield "election_timeout_ms", config.election_timeout_ms > 3 * beat_ms, rule
@@ -133,7 +133,7 @@ def _range_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
     yield "request_timeout_ms", http.request_timeout_ms <= http.request_timeout_ms_max, rule
 
 
-def _dns_rules(config: Config, _given: Mapping[str, Given]) -> Iterator[Rule]:
+def _dns_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
     own = config.dns.listen
     if own is None:
         return

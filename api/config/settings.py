@@ -37,52 +37,53 @@ Count = Annotated[int, Meta(ge=1, le=1_000_000)]
 Bytes = Annotated[int, Meta(ge=1, le=1 << 40)]
 
 
-def _like(metavar: str, allowed: str, pattern: str | None = None) -> Meta:
+def _format(metavar: str, allowed: str, pattern: str | None = None) -> Meta:
     """Placeholder in ``--help``, rule in words and pattern of values that are not numbers, booleans or choices."""
     return Meta(pattern=pattern and rf"^(?:{pattern})\Z", extra={"metavar": metavar, "allowed": allowed})
 
 
-Name = Annotated[str, _like("NAME", NAME_RULE, NAME)]
+Name = Annotated[str, _format("NAME", NAME_RULE, NAME)]
 Text = Annotated[
     str,
-    _like(
+    _format(
         "TEXT", "up to 255 printable characters, without spaces at the ends", r"(?! )[^\x00-\x1f\x7f-\xa0]{0,255}(?<! )"
     ),
 ]
-HostPort = Annotated[Address, _like("HOST:PORT", "host:port, port 1 to 65535 (IPv6: [host]:port)")]
-File = Annotated[Path, _like("PATH", "a path")]
-Files = Annotated[tuple[Path, ...], _like("PATH,…", "a path, or several separated by commas")]
+HostPort = Annotated[Address, _format("HOST:PORT", "host:port, port 1 to 65535 (IPv6: [host]:port)")]
+File = Annotated[Path, _format("PATH", "a path")]
+Files = Annotated[tuple[Path, ...], _format("PATH,…", "a path, or several separated by commas")]
 Peers = Annotated[
-    Mapping[Name, Address], _like("ID=HOST:PORT,…", "id=host:port,id=host:port,… with every member, this node included")
+    Mapping[Name, Address],
+    _format("ID=HOST:PORT,…", "id=host:port,id=host:port,… with every member, this node included"),
 ]
 Contexts = Annotated[
     tuple[Annotated[str, Meta(pattern=r"^(?:/[A-Za-z0-9._~-]+)+\Z")], ...],
-    _like("/PREFIX,…", "path prefixes such as /artemis-service, without a slash at the end, separated by commas"),
+    _format("/PREFIX,…", "path prefixes such as /artemis-service, without a slash at the end, separated by commas"),
 ]
 Origins = Annotated[
     tuple[Annotated[str, Meta(pattern=r"^(?:\*|https?://[A-Za-z0-9.:\[\]_-]+)\Z")], ...],
-    _like("ORIGIN,…", "origins such as https://tools.example.com, without a path, separated by commas; * for all"),
+    _format("ORIGIN,…", "origins such as https://tools.example.com, without a path, separated by commas; * for all"),
 ]
 HostNames = Annotated[
     tuple[Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]+\Z")], ...],
-    _like("NAME,…", "host names without ports, separated by commas"),
+    _format("NAME,…", "host names without ports, separated by commas"),
 ]
 RateLimits = Annotated[
     Mapping[
         Annotated[str, Meta(pattern=rf"^(?:{'|'.join(DEFAULT_LIMITS)})\Z")], Annotated[int, Meta(ge=1, le=LIMIT_MAX)]
     ],
-    _like("OPERATION=N,…", f"operation=number,… with numbers from 1 to {LIMIT_MAX}"),
+    _format("OPERATION=N,…", f"operation=number,… with numbers from 1 to {LIMIT_MAX}"),
 ]
-IpAddresses = Annotated[tuple[IpAddress, ...], _like("IP,…", "IP addresses separated by commas")]
+IpAddresses = Annotated[tuple[IpAddress, ...], _format("IP,…", "IP addresses separated by commas")]
 
 IpNetworks = Annotated[
-    tuple[IpNetwork, ...], _like("IP,…", "IP addresses and networks such as 10.0.0.0/8, separated by commas")
+    tuple[IpNetwork, ...], _format("IP,…", "IP addresses and networks such as 10.0.0.0/8, separated by commas")
 ]
 
 
 DomainName = Annotated[
     str,
-    _like(
+    _format(
         "DOMAIN",
         "a domain name of up to 100 letters, digits, '-' and dots",
         r"(?=.{1,100}\Z)[A-Za-z0-9-]{1,63}(?:\.[A-Za-z0-9-]{1,63})*\.?",
@@ -336,7 +337,7 @@ class Config(Struct, frozen=True, kw_only=True):
 
     listen: Annotated[HostPort, "Address on which this node accepts clients."] = Address("127.0.0.1:8080")
     advertise: Annotated[
-        Annotated[Url, _like("URL", "an http:// or https:// URL with a host, a port and a path at most")],
+        Annotated[Url, _format("URL", "an http:// or https:// URL with a host, a port and a path at most")],
         "URL at which clients reach this node.",
     ]
     connections_max: Annotated[

@@ -14,7 +14,7 @@ from artemis.api.config import legacy
 from artemis.api.config.addresses import Url
 from artemis.api.config.rules import check, read_secrets
 from artemis.api.config.settings import Config
-from artemis.api.config.table import ENV_PREFIX, ConfigError, Given, filled, quote, settings, values
+from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:
@@ -24,7 +24,7 @@ def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], con
 
 def read(
     flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None
-) -> dict[str, Given]:
+) -> dict[str, ExplicitValue]:
     """What was set, by key. ``ConfigError`` names the first thing that is wrong and where it was set.
 
     ``flags``: by key; None for those that were not given. ``config_file`` (a flag) beats ``ARTEMIS_CONFIG``.
@@ -36,11 +36,11 @@ def read(
         if value is None:
             continue
         text = str(value).lower() if isinstance(value, bool) else value
-        given[key] = _read(settings()[key].flag, key, text, quote(text), is_text=True)
+        given[key] = _parse(settings()[key].flag, key, text, quote(text), is_text=True)
     return given
 
 
-def complete(given: Mapping[str, Given]) -> Config:
+def complete(given: Mapping[str, ExplicitValue]) -> Config:
     """The configuration, with defaults for what was not given. ``ConfigError`` if the values cannot work together."""
     if "peers" in given and "node_id" not in given:
         raise ConfigError(f"node_id is not set: must be one of the peers: {', '.join(given['peers'].value)}")
@@ -53,26 +53,26 @@ def complete(given: Mapping[str, Given]) -> Config:
     chosen.setdefault("advertise", Url(f"{scheme}://{chosen['listen']}"))
     chosen.setdefault("peers", {node_id: chosen["listen"]})
     chosen.setdefault("sockets_max", chosen["connections_max"] * 4 // 5)
-    config = filled(Config, chosen)
+    config = build_struct(Config, chosen)
     if "access" not in given and legacy.qualifies(config):
-        config = filled(Config, chosen | {"access": "warn"})
+        config = build_struct(Config, chosen | {"access": "warn"})
     check(config, given)
     return config
 
 
-def uses_legacy_access(config: Config, given: Mapping[str, Given]) -> bool:
+def uses_legacy_access(config: Config, given: Mapping[str, ExplicitValue]) -> bool:
     """Whether ``access`` got its value from the exception in ``legacy``."""
     return "access" not in given and config.http.access.mode == "warn"
 
 
-def _read(source: str, key: str, value: object, shown: str, *, is_text: bool) -> Given:
+def _parse(source: str, key: str, value: object, text: str, *, is_text: bool) -> ExplicitValue:
     try:
-        return Given(settings()[key].read(value, is_text=is_text), source, shown)
+        return ExplicitValue(settings()[key].read(value, is_text=is_text), source, text)
     except ValueError as exc:
-        raise ConfigError(f"{source} = {shown}: {exc}") from exc
+        raise ConfigError(f"{source} = {text}: {exc}") from exc
 
 
-_OF_COMMANDS = frozenset(
+_NON_SETTINGS = frozenset(
     f"{ENV_PREFIX}{name}" for name in ("CONFIG", "SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
 )
 """``ARTEMIS_CONFIG``, and variables of the command ``artemis``."""
@@ -83,20 +83,20 @@ _KUBERNETES_LINK = re.compile(
 """Kubernetes sets such variables in every pod if there is a service ``artemis`` or ``artemis-…``."""
 
 
-def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, Given]]:
+def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, ExplicitValue]]:
     """Variables that are set and not empty. An unknown ``ARTEMIS_`` name is an error: a misspelt ``ARTEMIS_PEERS``
     would otherwise start three clusters of one node each."""
     keys = {setting.env: key for key, setting in settings().items()}
     for name, value in sorted(environ.items()):
-        if not name.startswith(ENV_PREFIX) or name in _OF_COMMANDS or not value:
+        if not name.startswith(ENV_PREFIX) or name in _NON_SETTINGS or not value:
             continue
         if name in keys:
-            yield keys[name], _read(name, keys[name], value, quote(value), is_text=True)
+            yield keys[name], _parse(name, keys[name], value, quote(value), is_text=True)
         elif not _KUBERNETES_LINK.fullmatch(name.removeprefix(ENV_PREFIX)):
-            raise ConfigError(f"{name} = {quote(value)}: unknown setting{_similar(name, list(keys))}")
+            raise ConfigError(f"{name} = {quote(value)}: unknown setting{_suggestion(name, list(keys))}")
 
 
-def _from_file(path: Path) -> Iterator[tuple[str, Given]]:
+def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
     try:
         document = tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as exc:
@@ -105,15 +105,15 @@ def _from_file(path: Path) -> Iterator[tuple[str, Given]]:
         raise ConfigError(f"{path}: is not TOML: save it as UTF-8; byte {exc.start} is of another encoding") from exc
     except ValueError as exc:
         raise ConfigError(f"{path}: is not TOML: {quote(str(exc))}") from exc
-    for key, value in _flat(document):
+    for key, value in _flatten_tables(document):
         source = f"{path}: {quote(key)}"
-        shown = quote(json.dumps(value, ensure_ascii=False, default=str))  # text keeps its quotes: "5" is not 5
+        text = quote(json.dumps(value, ensure_ascii=False, default=str))  # text keeps its quotes: "5" is not 5
         if key not in settings():
-            raise ConfigError(f"{source} = {shown}: unknown setting{_similar(key, list(settings()))}")
-        yield key, _read(source, key, value, shown, is_text=False)
+            raise ConfigError(f"{source} = {text}: unknown setting{_suggestion(key, list(settings()))}")
+        yield key, _parse(source, key, value, text, is_text=False)
 
 
-def _flat(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
+def _flatten_tables(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
     """``reads.default`` is the setting ``reads_default``; a table that is a setting's value stays one."""
     for key, value in document.items():
         inner = value if key not in settings() and isinstance(value, dict) else {}
@@ -123,14 +123,14 @@ def _flat(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
             yield key, value
 
 
-def _similar(name: str, known: list[str]) -> str:
+def _suggestion(name: str, known: list[str]) -> str:
     if name.lower().removeprefix("artemis_") == "rejoin":
         return "; --rejoin is a flag only, for one start; the setting is auto_rejoin"
     close = difflib.get_close_matches(name, known, n=1)
     return f"; did you mean {close[0]}?" if close else "; artemis-node --help lists all"
 
 
-class Reloaded(NamedTuple):
+class ReloadResult(NamedTuple):
     """What has changed since before."""
 
     changed: list[str]
@@ -146,7 +146,7 @@ class Reloaded(NamedTuple):
 class LiveSettings:
     """The settings that are in force."""
 
-    def __init__(self, read: Callable[[], Mapping[str, Given]]) -> None:
+    def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]]) -> None:
         """``read`` reads all sources. Raises ``ConfigError``, also for a bad secret."""
         self._read = read
         self._given = read()
@@ -157,25 +157,25 @@ class LiveSettings:
     def uses_legacy_access(self) -> bool:
         return uses_legacy_access(self.config, self._given)
 
-    def reload(self, validate: Callable[[Config], None] = lambda _: None) -> Reloaded:
+    def reload(self, validate: Callable[[Config], None] = lambda _: None) -> ReloadResult:
         """Apply the settings that can change while the node runs.
 
         Raises ``ConfigError``, and changes nothing, if a setting is invalid or conflicts with one that needs a restart.
         ``validate`` is called last, with the new configuration, and may veto it by raising ``ConfigError`` too.
         """
         given = self._read()
-        wanted = values(complete(given))
-        fixed = {key for key, setting in settings().items() if not setting.is_live}
+        wanted = flatten(complete(given))
+        needs_restart = {key for key, setting in settings().items() if not setting.is_live}
         if self.config.tls.cert_file is None:
-            fixed |= {key for key in settings() if key.startswith("tls_")}
-        mixed = {key: item for key, item in self._given.items() if key in fixed}
-        mixed |= {key: item for key, item in given.items() if key not in fixed}
-        config = complete(mixed)
+            needs_restart |= {key for key in settings() if key.startswith("tls_")}
+        effective = {key: item for key, item in self._given.items() if key in needs_restart}
+        effective |= {key: item for key, item in given.items() if key not in needs_restart}
+        config = complete(effective)
         secrets = read_secrets(config)
         validate(config)
-        before, now = values(self.config), values(config)
+        before, now = flatten(self.config), flatten(config)
         changed = [key for key, value in now.items() if value != before[key]]
         if secrets != self.secrets and "secret_file" not in changed:
             changed.append("secret_file")
-        self._given, self.config, self.secrets = mixed, config, secrets
-        return Reloaded(changed, [key for key, value in now.items() if value != wanted[key]])
+        self._given, self.config, self.secrets = effective, config, secrets
+        return ReloadResult(changed, [key for key, value in now.items() if value != wanted[key]])

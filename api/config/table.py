@@ -63,13 +63,13 @@ class ConfigError(Exception):
     """An invalid setting. The one-line message names its source, the setting, the value and what is allowed."""
 
 
-class Given(NamedTuple):
+class ExplicitValue(NamedTuple):
     """A value that was set explicitly, with its origin for error messages."""
 
     value: Any
     source: str
     """The flag, the environment variable, or the file and key."""
-    shown: str
+    text: str
 
 
 class Setting(NamedTuple):
@@ -153,7 +153,7 @@ def _decode_custom(kind: type, value: object) -> object:
         raise ValueError(str(exc)) from exc
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Format a setting's value as it would be written in a flag. None becomes the empty string."""
     match value:
         case None:
@@ -181,20 +181,20 @@ def _is_group(field: FieldInfo) -> bool:
     return isinstance(field.type, type) and issubclass(field.type, msgspec.Struct)
 
 
-def values(struct: msgspec.Struct) -> dict[str, object]:
+def flatten(struct: msgspec.Struct) -> dict[str, object]:
     """Flatten a struct and its nested structs into values by setting key."""
     found: dict[str, object] = {}
     for field in _fields(type(struct)):
         value = getattr(struct, field.name)
-        found.update(values(value) if _is_group(field) else {field.encode_name: value})
+        found.update(flatten(value) if _is_group(field) else {field.encode_name: value})
     return found
 
 
-def filled(struct: type[S], given: Mapping[str, object]) -> S:
+def build_struct(struct: type[S], given: Mapping[str, object]) -> S:
     """Build a struct and its nested structs from values by setting key."""
     return struct(
         **{
-            field.name: filled(field.type, given) if _is_group(field) else given[field.encode_name]
+            field.name: build_struct(field.type, given) if _is_group(field) else given[field.encode_name]
             for field in _fields(struct)
             if _is_group(field) or field.encode_name in given
         }
@@ -215,7 +215,7 @@ def settings() -> Mapping[str, Setting]:
         key = field.encode_name
         group = GROUPS.get(key, group)
         help_text = next(text for text in field.type.__metadata__ if isinstance(text, str))
-        default = DERIVED.get(key) or shown(field.default) or "none"
+        default = DERIVED.get(key) or format_value(field.default) or "none"
         found[key] = Setting(key, field.type, *_describe_type(key, field.type), group, help_text, default)
     return found
 

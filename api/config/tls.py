@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
-from artemis.api.config.table import ConfigError, quote, shown, values
+from artemis.api.config.table import ConfigError, flatten, format_value, quote
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import InvalidInput
 
@@ -31,4 +31,4 @@ def load_certificates(config: Config) -> Certificates | None:
 
 def config_error(config: Config, exc: InvalidInput) -> ConfigError:
     """Convert an error about one setting into a message that also shows the setting's value."""
-    return ConfigError(f"{exc.field} = {quote(shown(values(config).get(exc.field)))}: {exc.rule}")
+    return ConfigError(f"{exc.field} = {quote(format_value(flatten(config).get(exc.field)))}: {exc.rule}")

@@ -17,7 +17,7 @@ from prometheus_client.core import Metric
 from artemis.api.config.settings import Config
 from artemis.api.http.application import Application
 from artemis.api.jobs.supervisor import ChildProcess
-from artemis.api.metrics import HttpMetrics, of_readers
+from artemis.api.metrics import HttpMetrics, reader_metrics
 from artemis.api.readers.feed import TICK_SECONDS, Feed
 from artemis.api.readers.heads import LookupHeads
 from artemis.api.readers.messages import Applied, Loan, Settings
@@ -72,7 +72,7 @@ class Readers:
         """For a scrape."""
         current = sum(reader.feed.is_current for reader in self._running)
         failures = sum(child.failures for child in self.children)
-        return of_readers(current, sum(len(reader.lent) for reader in self._running), failures)
+        return reader_metrics(current, sum(len(reader.lent) for reader in self._running), failures)
 
     def _on_entry(self, index: int, payload: bytes | None) -> None:
         for reader in self._running:

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from artemis.api.config.addresses import Address
 from artemis.api.config.settings import HttpSettings
-from artemis.api.protocols.artemis.status.probes import SAMPLES_AT_ONCE, written
+from artemis.api.protocols.artemis.status.probes import SAMPLE_BATCH_SIZE, render_metrics
 from artemis.consensus.status import NO_LEADER
 from artemis.members import Announce
 from artemis.model import Member
@@ -164,11 +164,11 @@ def test_many_metrics_are_written_in_turns() -> None:
     registry = CollectorRegistry()
     families = [Gauge(f"g{number}", "", ["n"], registry=registry) for number in range(9)]
     for size, family in enumerate(families):
-        for number in range(size * SAMPLES_AT_ONCE // 3):
+        for number in range(size * SAMPLE_BATCH_SIZE // 3):
             family.labels(number).set(1)
 
     async def run() -> tuple[int, bytes]:
-        answer = asyncio.ensure_future(written(registry))
+        answer = asyncio.ensure_future(render_metrics(registry))
         turns = 0
         while not answer.done():
             await asyncio.sleep(0)

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import pytest
 
-from artemis.api.cli import cluster, tools
+from artemis.api.cli import api_client, tools
 from artemis.api.cli.options import options
 from artemis.api.cli.output import duration, table
 from artemis.client import Instance
@@ -155,7 +155,7 @@ def test_a_shell_completes_commands_services_and_instances(capsys: pytest.Captur
 def test_a_list_of_several_pages_is_whole_and_names_no_further_page(monkeypatch: pytest.MonkeyPatch) -> None:
     with registry() as memory, memory.client() as client, click.Context(tools.command):
         client.register_all(Instance(service_id=name, instance_id="1", url="http://a/") for name in "abc")
-        monkeypatch.setattr(cluster, "connect", lambda **_: memory.client())
-        found = cluster.read("services", limit=1)
+        monkeypatch.setattr(api_client, "connect", lambda **_: memory.client())
+        found = api_client.read("services", limit=1)
     assert [row["service_id"] for row in found["services"]] == ["a", "b", "c"]
     assert "next" not in found

@@ -14,7 +14,7 @@ from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.sources import LiveSettings, read
 from artemis.api.config.table import ConfigError
 from artemis.api.config.tls import load_certificates
-from artemis.api.reload import Reload
+from artemis.api.reload import Reloader
 
 CA, OTHER_CA = CertificateAuthority.create("first"), CertificateAuthority.create("second")
 HOST = "n1.test"
@@ -43,8 +43,8 @@ class Member:
         self.flags |= {"advertise": f"https://{HOST}:8443", "tls_members": "require", **flags}
         self.live = LiveSettings(lambda: read(self.flags, {}))
         self.certificates = load_certificates(self.live.config)
-        self.reloader = Reload(self.live, self.certificates, None)
-        self.reloader.begin(Mock(), Mock(), Mock())
+        self.reloader = Reloader(self.live, self.certificates, None)
+        self.reloader.attach(Mock(), Mock(), Mock())
 
     def install(self, issued, cas=(CA,)):
         self.files["cert"].write_bytes(issued.certificate)
@@ -54,7 +54,7 @@ class Member:
     def reload(self):
         """Return the reason for the rejection, or None."""
         before = self.certificates.current
-        result = asyncio.run(self.reloader.read())
+        result = asyncio.run(self.reloader.reload())
         assert result.certificates == (self.certificates.current is not before) == (result.error is None)
         return result.error
 
@@ -143,7 +143,7 @@ def test_an_expired_certificate_is_replaced_but_only_by_a_good_one(tmp_path):
 
 
 def test_the_file_watch_applies_the_same_checks(tmp_path, monkeypatch):
-    monkeypatch.setattr(reload_module, "RENEW_SECONDS", 0.01)
+    monkeypatch.setattr(reload_module, "CERTIFICATE_POLL_SECONDS", 0.01)
     member = Member(tmp_path)
     before = member.certificates.current
     member.install(CA.issue("n2", [HOST]))

@@ -16,7 +16,7 @@ from artemis.api.cli import node
 from artemis.api.config.addresses import Address
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
-from artemis.api.config.table import settings, shown, values
+from artemis.api.config.table import flatten, format_value, settings
 from artemis.api.server.lifecycle import StartError
 from jepsen_lite.cluster import free_ports
 
@@ -140,8 +140,8 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
             args += [setting.flag, value]
     assert node.main(args) == 0
     (config,) = started
-    assert {key: shown(value) for key, value in values(config).items()} == {
-        key: shown(value) for key, value in wanted.items()
+    assert {key: format_value(value) for key, value in flatten(config).items()} == {
+        key: format_value(value) for key, value in wanted.items()
     }
 
 

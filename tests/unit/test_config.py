@@ -14,7 +14,7 @@ from artemis.api.config import sources
 from artemis.api.config.addresses import Address
 from artemis.api.config.rules import read_secret, weaknesses
 from artemis.api.config.settings import Config, HttpSettings
-from artemis.api.config.sources import LiveSettings, Reloaded, load
+from artemis.api.config.sources import LiveSettings, ReloadResult, load
 from artemis.api.config.table import ConfigError, settings
 from artemis.leases.protection import ProtectionSettings
 from tools import reference
@@ -393,15 +393,15 @@ def live(path: str, **flags: str) -> LiveSettings:
 def test_some_settings_change_while_a_node_runs_and_the_others_are_named(tmp_path: Path) -> None:
     path = toml(tmp_path, 'access = "warn"\nregion = "one"\n')
     running = live(path, log_level="error")
-    assert running.reload() == Reloaded([], [])
+    assert running.reload() == ReloadResult([], [])
     toml(tmp_path, 'access = "enforce"\nregion = "two"\nlog_level = "debug"\nquota_instances = 7\n')
-    assert running.reload() == Reloaded(["access", "quota_instances"], ["region"])
+    assert running.reload() == ReloadResult(["access", "quota_instances"], ["region"])
     config = running.config
     assert (config.http.access.mode, config.quota.instances) == ("enforce", 7)
     assert (config.http.region_id, config.log_level) == ("one", "error")
-    assert running.reload() == Reloaded([], ["region"])
+    assert running.reload() == ReloadResult([], ["region"])
     toml(tmp_path, 'region = "one"\n')
-    assert running.reload() == Reloaded(["access", "quota_instances"], [])
+    assert running.reload() == ReloadResult(["access", "quota_instances"], [])
     assert running.config.http.access.mode == "off"
 
 
@@ -424,10 +424,10 @@ def test_tls_begins_with_a_restart_and_changes_without_one(tmp_path: Path) -> No
     files = "".join(f'{key} = "{value}"\n' for key, value in tls.items())
     running = live(toml(tmp_path, member))
     toml(tmp_path, f'{member}{files}tls_members = "accept"\n')
-    assert running.reload() == Reloaded([], ["advertise", *tls, "tls_members"])
+    assert running.reload() == ReloadResult([], ["advertise", *tls, "tls_members"])
     running = live(str(tmp_path / "node.toml"))
     toml(tmp_path, f'{member}{files}tls_members = "send"\n')
-    assert running.reload() == Reloaded(["tls_members"], [])
+    assert running.reload() == ReloadResult(["tls_members"], [])
 
 
 def test_a_secret_is_replaced_in_steps(tmp_path: Path) -> None:

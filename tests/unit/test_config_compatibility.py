@@ -6,7 +6,7 @@ import pytest
 
 from artemis.api.cli import tools
 from artemis.api.config.sources import LiveSettings, load, read
-from artemis.api.config.table import ConfigError, values
+from artemis.api.config.table import ConfigError, flatten
 from artemis.api.reload import record_legacy_access
 
 MEMBER_TOML = """
@@ -108,7 +108,7 @@ def test_a_raft_port_that_differs_from_peers_is_a_warning(tmp_path, capsys):
     ],
 )
 def test_old_spellings_of_flags(key, text, value):
-    assert values(load({key: text}, {}))[key] == value
+    assert flatten(load({key: text}, {}))[key] == value
 
 
 def test_items_of_a_toml_list_may_hold_commas_and_spaces(tmp_path):

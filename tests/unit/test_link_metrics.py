@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry
 
-from artemis.api.metrics import Scraped, of_links
+from artemis.api.metrics import CallbackCollector, link_metrics
 from artemis.consensus.transport.settings import TransportCounters
 
 
 def test_the_counters_are_read_at_the_scrape_and_by_reason() -> None:
     counters = TransportCounters()
     registry = CollectorRegistry()
-    registry.register(Scraped(of_links, counters))
+    registry.register(CallbackCollector(link_metrics, counters))
     assert registry.get_sample_value("artemis_raft_link_connects_total") == 0
     assert registry.get_sample_value("artemis_raft_link_refused_total", {"reason": "proof"}) is None
     counters.connects, counters.bytes_in = 3, 1000

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from artemis.api.cli.output import EXIT_USAGE, Failure
+from artemis.api.cli.output import EXIT_USAGE, CommandError
 from artemis.api.config.addresses import Address, Url
 from artemis.api.config.sources import complete
-from artemis.api.config.table import ConfigError, Given, quote, settings, shown
+from artemis.api.config.table import ConfigError, ExplicitValue, format_value, quote, settings
 
 RAFT_PORT_OFFSET = 1_000
 SECRET_LINE = '# secret_file = "/etc/artemis/secret"  # the members need a common secret: see docs/configuration.md'
@@ -22,7 +22,7 @@ SECRET_REMARK = (
 )
 
 
-class ConvertError(Failure):
+class ConvertError(CommandError):
     """The input cannot be converted. The one-line message names the file, the key, its value and what is allowed."""
 
     def __init__(self, message: str) -> None:
@@ -55,7 +55,7 @@ class Draft:
 
         Raises ``ConvertError`` if the value is invalid.
         """
-        text = shown(value)
+        text = format_value(value)
         try:
             parsed = settings()[setting].read(text, is_text=True)
         except ValueError as exc:
@@ -66,7 +66,9 @@ class Draft:
     def report(self, target: str, input_format: str) -> object:
         """Return the output of ``--json``. The values of skipped keys are omitted, because they may be passwords."""
         # Scripts may read either the first four fields (version 0.2.0) or the others (version 0.1.0).
-        values = {key: shown(line.value) if key == "secret_file" else line.value for key, line in self.settings.items()}
+        values = {
+            key: format_value(line.value) if key == "secret_file" else line.value for key, line in self.settings.items()
+        }
         report = {
             "source": self.source,
             "settings": self.settings,
@@ -128,12 +130,12 @@ class Draft:
         if not self.settings["listen"].value.is_loopback:
             self.set("access", "warn", "the earlier servers asked for no tokens")
         given = {
-            key: Given(line.value, f"{self.source}: {line.origin} makes {key}", quote(shown(line.value)))
+            key: ExplicitValue(line.value, f"{self.source}: {line.origin} makes {key}", quote(format_value(line.value)))
             for key, line in self.settings.items()
         }
         try:
             # Validate as if insecure, because the operator may add the secret later.
-            complete({"insecure": Given(True, "", ""), **given})
+            complete({"insecure": ExplicitValue(True, "", ""), **given})
         except ConfigError as exc:
             raise ConvertError(str(exc)) from exc
         tables = {key: line for key, line in self.settings.items() if isinstance(line.value, Mapping)}

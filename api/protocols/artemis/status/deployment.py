@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 from artemis.api.config.rules import weaknesses
 from artemis.api.config.settings import Config, HttpSettings
-from artemis.api.config.sources import Reloaded
-from artemis.api.config.table import shown, values
+from artemis.api.config.sources import ReloadResult
+from artemis.api.config.table import flatten, format_value
 from artemis.api.jobs.supervisor import ChildProcess
 
 HIDDEN = "(hidden)"
@@ -33,7 +33,7 @@ class Deployment:
     """What other machines can do because of the settings."""
     children: list[ChildProcess] = field(default_factory=list)
 
-    reload: Callable[[], Awaitable[Reloaded]] | None = None
+    reload: Callable[[], Awaitable[ReloadResult]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""
 
     def become(self, other: Deployment) -> None:
@@ -44,7 +44,7 @@ class Deployment:
 def of_config(config: Config) -> Deployment:
     """For a node that runs with ``config``."""
     url = urlsplit(config.advertise)
-    properties = {key: HIDDEN if _SECRET.search(key) else shown(value) for key, value in values(config).items()}
+    properties = {key: HIDDEN if _SECRET.search(key) else format_value(value) for key, value in flatten(config).items()}
     place = {
         "appId": config.cluster_name,
         "ip": url.hostname,

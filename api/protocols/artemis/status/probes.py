@@ -27,7 +27,7 @@ from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
 from artemis.state import RegistryState
 
 QUOTA_WARNING = 0.8
-SAMPLES_AT_ONCE = 500
+SAMPLE_BATCH_SIZE = 500
 """Lines of ``/metrics`` written before other work gets its turn: about 4 ms."""
 
 
@@ -49,7 +49,7 @@ def operation_routes(
         return PlainTextResponse(text, 200 if ready else 503)
 
     async def metrics(_request: Request) -> Response:
-        return Response(await written(registry), headers={"content-type": CONTENT_TYPE_LATEST})
+        return Response(await render_metrics(registry), headers={"content-type": CONTENT_TYPE_LATEST})
 
     return [
         ProtectedRoute("/health", health, permission=None),
@@ -59,28 +59,28 @@ def operation_routes(
     ]
 
 
-async def written(registry: CollectorRegistry) -> bytes:
+async def render_metrics(registry: CollectorRegistry) -> bytes:
     """All metrics as text. Many take several turns of the event loop."""
-    parts, pieces = _Parts(registry.collect()), list[bytes]()
+    parts, pieces = _BatchedCollector(registry.collect()), list[bytes]()
     while piece := generate_latest(parts):
-        if parts.goes_on:
+        if parts.continues_family:
             piece = piece.split(b"\n", 2)[2]  # its HELP and TYPE were written before
         pieces.append(piece)
         await asyncio.sleep(0)
     return b"".join(pieces)
 
 
-class _Parts(Collector):
+class _BatchedCollector(Collector):
     """Gives out metrics, those of one turn of the event loop at a time. A large family comes in parts."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
         self._families = iter(families)
         self._rest: Metric | None = None
-        self.goes_on = False
+        self.continues_family = False
         """What was given out last began with the rest of a family."""
 
     def collect(self) -> Iterator[Metric]:
-        left, self.goes_on = SAMPLES_AT_ONCE, self._rest is not None
+        left, self.continues_family = SAMPLE_BATCH_SIZE, self._rest is not None
         while left > 0 and (family := self._rest or next(self._families, None)) is not None:
             samples, self._rest = family.samples, None
             if len(samples) > left:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.options import options
-from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, Failure, duration, failure_of, hint
+from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error
 from artemis.errors import ArtemisError, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -48,7 +48,7 @@ def token() -> str | None:
     try:
         return path.read_text("utf-8").strip()
     except (OSError, UnicodeDecodeError) as exc:
-        raise Failure(f"--token-file = {path}: cannot be read: {exc}", EXIT_USAGE) from exc
+        raise CommandError(f"--token-file = {path}: cannot be read: {exc}", EXIT_USAGE) from exc
 
 
 def connect(
@@ -134,4 +134,4 @@ def write(path: str, body: Mapping[str, object], request_id: str | None = None) 
                 raise
             takes_id = "request_id" in click.get_current_context().params
             again = f"it with --request-id {request_id}" if takes_id else "the command, which changes nothing twice"
-            raise Failure(f"{failure_of(exc).message}; to find out, repeat {again}", EXIT_UNKNOWN) from exc
+            raise CommandError(f"{to_command_error(exc).message}; to find out, repeat {again}", EXIT_UNKNOWN) from exc
