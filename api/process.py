@@ -1,4 +1,4 @@
-"""One ``artemis-node`` process: sockets first, then the node and its HTTP side in one event loop."""
+"""Assembles an ``artemis-node`` process: binds the sockets, then runs the node and its servers in one event loop."""
 
 from __future__ import annotations
 
@@ -60,17 +60,17 @@ from artemis.errors import InvalidInput
 logger = logging.getLogger(__name__)
 
 RESERVED_FILES = 200
-"""Listeners, links to peers, journal segments, the connections that are refused, and some to spare."""
+"""File descriptors for listeners, peers, journal segments and rejected connections, with a margin."""
 
 
 def bind(address: Address, key: str, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
-    """A socket bound to the address, not yet listening. ``StartError`` says which setting to change."""
+    """Return a socket that is bound but not yet listening. Raises ``StartError``, which names the setting ``key``."""
     try:
         found = socket.getaddrinfo(address.host, address.port, type=kind, flags=socket.AI_PASSIVE)
         family, _, protocol, _, where = found[0]
         bound = socket.socket(family, kind, protocol)
         try:
-            if kind is socket.SOCK_STREAM:  # for datagrams it would let two processes share the address
+            if kind is socket.SOCK_STREAM:  # for UDP, this would let two processes share the address
                 bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             bound.bind(where)
         except OSError:
@@ -83,7 +83,7 @@ def bind(address: Address, key: str, kind: socket.SocketKind = socket.SOCK_STREA
 
 
 def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
-    """Run until the node stops; returns the exit code. ``ConfigError`` for a bad key, ``StartError`` otherwise."""
+    """Run until the node stops and return the exit code. Raises ``ConfigError`` or ``StartError``."""
     config = live.config
     certificates = load_certificates(config)
     listeners = [Listener(bind(config.listen, "listen"), certificates)]
@@ -111,7 +111,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     node_config = _node_config(config, live.secrets, reloader.link_tls, raft_socket, rejoin=rejoin)
     parts = _parts(config, listeners, node_config, dns_sockets, audit, reloader)
     tune_interpreter()
-    faulthandler.enable()  # the watchdog of systemd aborts a process that hangs: the log then shows where
+    faulthandler.enable()  # logs a traceback when systemd's watchdog aborts a hung process
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:
             code = runner.run(serve(parts))
@@ -119,14 +119,14 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
             if audit is not None:
                 audit.close()
         if code in (EXIT_FATAL, EXIT_REMOVED):
-            # A disk that does not answer may hold a thread for ever, and a normal end would wait for it.
+            # A hung disk may block a thread forever, and a normal exit would wait for that thread.
             sys.stderr.flush()
             os._exit(code)
     return code
 
 
 def _bind_dns(address: Address) -> DnsSockets:
-    """Raises ``StartError``."""
+    """Bind the UDP and TCP sockets for DNS. Raises ``StartError``."""
     sockets = DnsSockets(bind(address, "dns_listen", socket.SOCK_DGRAM), bind(address, "dns_listen"))
     try:
         sockets.tcp.listen()
@@ -187,7 +187,7 @@ def _dns(
 def _start_background_jobs(
     config: Config, node: Node, reloader: Reloader, certificates: Certificates | None, metrics: CollectorRegistry
 ) -> Iterator[asyncio.Future[None]]:
-    """Start what the node does by itself, and measure it."""
+    """Start the certificate poll and the backups, and register the collectors of the process."""
     metrics.register(CallbackCollector(link_metrics, node.transport_counters))
     metrics.register(CallbackCollector(log_metrics, node.journal_syncs, node.commits, node.disk_bytes))
     metrics.register(CallbackCollector(certificate_metrics, certificates))
@@ -208,11 +208,12 @@ def _parts(
     audit: AuditLog | None,
     reloader: Reloader,
 ) -> Parts[Node]:
+    """Return the callbacks with which ``serve`` starts the node and builds the application."""
     certificates = listeners[0].certificates
     loop_metrics = EventLoopMetrics()
     metrics = CollectorRegistry()
     metrics.register(loop_metrics)
-    # The loop keeps weak references only. They are cancelled when it closes.
+    # The loop holds only weak references to tasks. It cancels them when it closes.
     tasks: list[asyncio.Future[None]] = []
     readers, requests = Readers(config), HttpMetrics()
 
@@ -282,7 +283,7 @@ async def _while_serving(reloader: Reloader, request_timeout_ms: int, node: Node
 
 
 def _create_data_dir(path: Path) -> None:
-    """Only its owner may read a new one: it has every instance with its metadata. An older one keeps its mode."""
+    """Create the directory, private because it holds all metadata. An existing one keeps its mode."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except FileExistsError as exc:
@@ -292,7 +293,7 @@ def _create_data_dir(path: Path) -> None:
 
 
 def _start_error(config: Config, exc: OSError) -> StartError:
-    """The error for a node that did not start: its data directory or its port is to blame."""
+    """Explain an ``OSError`` at start in terms of the setting to fix: ``raft_listen`` or ``data_dir``."""
     reason = exc.strerror or str(exc)
     if exc.errno == errno.EADDRINUSE:
         return StartError(f"raft_listen = {config.raft_listen}: cannot listen there: {reason}")
@@ -306,9 +307,10 @@ def _start_error(config: Config, exc: OSError) -> StartError:
 
 
 def _fit_to_file_limit(config: Config) -> Config:
-    """Every client connection is an open file, and the usual soft limit is 1,024.
+    """Raise the limit of open files, usually 1,024, to fit ``connections_max``.
 
-    If the hard limit is too low, clients must leave enough for the journal and the links: fewer may connect.
+    If the hard limit is too low, lower ``connections_max`` instead, so that clients cannot starve the journal and the
+    peers of file descriptors.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = config.connections_max + RESERVED_FILES

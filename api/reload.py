@@ -1,4 +1,4 @@
-"""What a node takes over while it runs: changed settings, and changed files of certificates."""
+"""Applies changed settings and certificates to a running node."""
 
 from __future__ import annotations
 
@@ -29,11 +29,10 @@ from artemis.model import Member
 logger = logging.getLogger(__name__)
 
 CERTIFICATE_POLL_SECONDS = 60.0
-"""Pause between two looks at the certificate files."""
 
 
 class Reloader:
-    """Reads settings and certificates again, for a running node."""
+    """Handles SIGHUP, the reload route and the polling of certificate files, one reload at a time."""
 
     def __init__(self, live: LiveSettings, certificates: Certificates | None, audit: AuditLog | None) -> None:
         self._live = live
@@ -47,14 +46,14 @@ class Reloader:
         self._lock = asyncio.Lock()
 
     def attach(self, node: Node, app: Application, readers: Readers) -> None:
-        """``node`` runs, and is served by ``app`` and ``readers``."""
+        """Provide the components to reconfigure, once they exist. Earlier reloads wait for this."""
         self._node = node
         self._app = app
         self._readers = readers
         self._attached.set()
 
     async def reload(self) -> ReloadResult:
-        """Take over what has changed. Raises ``ConfigError`` for wrong settings. Then all stay as they were."""
+        """Read all sources and apply the changes. Raises ``ConfigError``, and applies none, if any is invalid."""
         await self._attached.wait()
         if self._audit is not None:
             self._audit.reopen()  # first, so that invalid settings do not prevent it
@@ -148,15 +147,15 @@ def record_legacy_access(live: LiveSettings) -> None:
 
 
 def member_info(config: Config) -> Member:
-    """What other members and clients are told of this one."""
+    """Return the description of this member that is published to peers and clients."""
     return Member(
         node_id=config.node_id,
-        url=str(config.advertise),  # msgspec encodes no subclass of str
+        url=str(config.advertise),  # msgspec cannot encode a subclass of str
         region_id=config.http.region_id,
         zone_id=config.http.zone_id,
     )
 
 
 def cluster_settings(config: Config) -> tuple[ClusterSetting, ...]:
-    """Settings that all members share."""
+    """Return the commands for the settings that are replicated to all members."""
     return SetProtection(config.protection), SetQuota(config.quota), SetRetention(config.operation_log)

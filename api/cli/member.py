@@ -1,4 +1,4 @@
-"""``artemis member`` and ``artemis leader``: who belongs to the cluster, and who leads it."""
+"""``artemis member`` and ``artemis leader``: membership changes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def replace(old: str, new: str, address: str) -> None:
 
 
 def _check_replacement(old: str, new: str, address: str) -> None:
-    """Raise what the cluster would say only after the removal, which cannot be undone."""
+    """Detect up front the errors that the cluster would report only after the irreversible removal."""
     if not re.fullmatch(NAME, new):
         raise InvalidInput("NEW_ID", f"must be {NAME_RULE}")
     try:
@@ -146,7 +146,7 @@ def _check_replacement(old: str, new: str, address: str) -> None:
                     if new != old
                     else f"{old} runs: stop it first"
                 )
-        elif (name == new) != (current_address == wanted):  # both: the command is repeated
+        elif (name == new) != (current_address == wanted):  # if both match, this is a retry
             raise InvalidInput(
                 "NEW_ID" if name == new else "address", f"{name} is a member already, at {current_address}"
             )

@@ -1,4 +1,4 @@
-"""The command ``artemis-node``: flags from the table of settings, one-line errors, documented exit codes."""
+"""The command ``artemis-node``: its flags, which are generated from the settings table, and its exit codes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def help_line(setting: Setting) -> str:
 
 
 class _GroupedCommand(click.Command):
-    """Lists the flags under the headings of the table."""
+    """A command whose help lists the flags under the headings of the settings table."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         records = {param.name: param.get_help_record(ctx) for param in self.get_params(ctx)}
@@ -56,7 +56,7 @@ def _options() -> list[click.Parameter]:
             options.append(click.Option([setting.flag, setting.key], metavar=setting.metavar, help=help_line(setting)))
     help_text = "TOML file with settings. [default: none; env: ARTEMIS_CONFIG]"
     options.append(click.Option(["--config", "config_file"], metavar="PATH", help=help_text))
-    # A decision for one start, so neither the file nor the environment can hold it.
+    # Deliberately not a setting: it applies to one start, and must not linger in a file or the environment.
     help_text = "For one start, if this member has lost its data: copy the state from the other members."
     options.append(click.Option(["--rejoin"], is_flag=True, help=help_text))
     return options
@@ -82,7 +82,7 @@ def command() -> click.Command:
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Run until a signal. Every failure is one line on stderr and an exit code."""
+    """Run a node until it stops. Every failure becomes one line on stderr and an exit code."""
     try:
         result = command().main(args=args, prog_name=PROGRAM, standalone_mode=False)
     except (click.ClickException, ConfigError) as exc:

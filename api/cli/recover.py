@@ -1,4 +1,4 @@
-"""``artemis recover``: a new cluster from one member, after a majority was lost for good."""
+"""``artemis recover``: bootstraps a new cluster from one member after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
 
 
 def _move_previous_data(data_dir: Path, ours: tuple[str, ...]) -> None:
-    """Keep the former data. If this is interrupted, restore ``BACKUP`` when the rest is moved too."""
+    """Move the previous data into a subdirectory. If interrupted, move the rest and restore ``BACKUP``."""
     previous = data_dir / PREVIOUS_DATA_DIR
     previous.mkdir()
     for path in sorted(data_dir.iterdir()):

@@ -1,4 +1,4 @@
-"""``artemis snapshot``: backups of everything that the cluster knows."""
+"""``artemis snapshot``: saves, inspects and restores backups of the cluster's state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from artemis.api.cli.api_client import http, servers
 from artemis.api.cli.options import FILE, Group
 from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, printable, show, time_of
 
-if TYPE_CHECKING:  # importing it takes longer than printing a help text
+if TYPE_CHECKING:  # imported lazily, to keep --help fast
     from artemis.api.config.settings import Config
     from artemis.backup import Backup
 
@@ -76,7 +76,7 @@ def restore(file: Path, settings: tuple[str, ...]) -> None:
 
 
 def load_node_config(settings: tuple[str, ...]) -> Config:
-    """The settings of a member, from the flags of ``artemis-node``."""
+    """Load a member's configuration from ``artemis-node`` flags and the environment."""
     from artemis.api.cli import node
     from artemis.api.config.sources import load
     from artemis.api.config.table import ConfigError
@@ -90,7 +90,7 @@ def load_node_config(settings: tuple[str, ...]) -> Config:
 
 
 def restore_data_dir(file: Path, config: Config) -> dict[str, object]:
-    """Write the data directory of a member that begins with the backup ``file``. Returns what is in it."""
+    """Initialize a member's data directory from the backup ``file``, verify it, and return a summary."""
     from artemis import backup
     from artemis.consensus.storage.disk import FileDisk
     from artemis.consensus.storage.restore import restore as write
@@ -121,7 +121,7 @@ def restore_data_dir(file: Path, config: Config) -> dict[str, object]:
 
 
 def _download(file: Path, consistency: str) -> Backup:
-    """Save the backup of the first member that sends one."""
+    """Save the backup from the first member that provides one."""
     import httpx
 
     from artemis import backup

@@ -1,4 +1,4 @@
-"""``artemis status``: how the members are."""
+"""``artemis status``: the health of the cluster and of each member."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ from artemis.api.cli.output import (
 from artemis.errors import ArtemisError
 
 MEMBER_TIMEOUT_S = 2.0
-"""Time for one member to answer."""
 
 Report = Mapping[str, Any]
-"""The answer of ``/api/status/report``."""
+"""The response of ``/api/status/report``."""
 
 
 @click.command(cls=Command, short_help="Is the cluster well?")
@@ -92,7 +91,7 @@ def _is_forbidden(error: ArtemisError | None) -> bool:
 
 
 def fetch_reports(urls: Iterable[str]) -> tuple[dict[str, Report], dict[str, ArtemisError]]:
-    """What each member says of itself by node id, and why the others say nothing by URL. All are asked at once."""
+    """Query all ``urls`` concurrently. Returns the reports by node id and the errors by URL."""
     clients = {url.rstrip("/"): connect([url], min(timeout_s(), MEMBER_TIMEOUT_S), attempts=1) for url in urls}
     reports: dict[str, Report] = {}
     errors: dict[str, ArtemisError] = {}
@@ -124,7 +123,7 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
 
 
 def _member_fields(report: Report | None) -> dict[str, Any]:
-    """The part of a report that is about its member alone."""
+    """Return the fields of a report that describe the member rather than the cluster."""
     if report is None:
         return {"ready": False}
     return {name: value for name, value in report.items() if name not in ("members", "removed", "leader_id")}

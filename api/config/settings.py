@@ -1,8 +1,8 @@
-"""All settings of a node. Each is declared once, here: its name, type, range, meaning and default.
+"""All settings of a node, each declared once with its name, type, range, description and default.
 
-The name of a field is the TOML key, with dashes the flag, and in capitals after ``ARTEMIS_`` the environment variable.
-The text beside the type is its line in ``--help`` and in ``docs/configuration.md``. To add a setting, add a field; the
-part of the node that needs it gets the struct. Rules between two settings are in ``config/rules.py``.
+A field's name is the TOML key; with dashes it is the flag, and in capitals after ``ARTEMIS_`` the environment variable.
+The string in its annotation appears in ``--help`` and ``docs/configuration.md``. To add a setting, add a field. Rules
+that involve several settings are in ``config/rules.py``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from artemis.leases.protection import ProtectionSettings
 from artemis.management.model import LogBounds
 
 SERVICE_ID_CHARACTERS_MAX = 1_024
-"""Maximum length of an id that a session subscribes to. The session keeps it, and a message may have a megabyte."""
+"""Maximum length of a subscribed service id. Sessions store these ids, so their size must be bounded."""
 
 DAY_MS = 86_400_000
 _TIMING = Timing()
@@ -38,7 +38,7 @@ Bytes = Annotated[int, Meta(ge=1, le=1 << 40)]
 
 
 def _format(metavar: str, allowed: str, pattern: str | None = None) -> Meta:
-    """Placeholder in ``--help``, rule in words and pattern of values that are not numbers, booleans or choices."""
+    """Describe a string-like type: its placeholder in ``--help``, its allowed values in words, and its pattern."""
     return Meta(pattern=pattern and rf"^(?:{pattern})\Z", extra={"metavar": metavar, "allowed": allowed})
 
 
@@ -92,7 +92,7 @@ DomainName = Annotated[
 
 
 class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
-    """WebSockets of Java clients and of clients of the earlier Rust server. Times in milliseconds."""
+    """Settings of the WebSockets for Java and Rust clients."""
 
     # Java clients replace their connection after 5 minutes (``java-http.md`` 7).
     session_ms: Annotated[
@@ -101,8 +101,8 @@ class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
         "Maximum age of a Java client's WebSocket. Clients reconnect every 300000 ms.",
     ] = 360_000
     subscriptions_max: Annotated[Count, "Maximum number of services one WebSocket may subscribe to."] = 10_000
-    # Longer than for HTTP requests: these clients do not wait for the answer, and one that says ``service-unavailable``
-    # makes them change the node. Shorter than the 5 s between two heartbeats.
+    # Longer than for HTTP, because these clients do not block on the response and switch nodes when it is
+    # ``service-unavailable``. Shorter than their 5 s heartbeat interval.
     heartbeat_timeout_ms: Annotated[
         int,
         Meta(ge=1, le=60_000),
@@ -113,7 +113,7 @@ class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
         Meta(ge=1_024, le=1 << 20),
         "Maximum size of a message to a Java client. Its default buffer has 8192 bytes.",
     ] = 7_680
-    # It looked the service up before it subscribed, and would never learn of a change between the two.
+    # A Java client looks a service up before it subscribes, and would miss a change in between.
     reload_on_subscribe: Annotated[
         bool,
         "Tell a Java client to look up a service again when it subscribes to it, so that it misses no change. The"
@@ -127,7 +127,7 @@ class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
 
 
 class TlsSettings(Struct, frozen=True, kw_only=True, rename="tls_{}".format):
-    """Certificates. All files are PEM, and are read again when they change."""
+    """TLS settings. All files are PEM, and are reloaded when they change."""
 
     cert_file: Annotated[
         File | None,
@@ -152,7 +152,7 @@ class TlsSettings(Struct, frozen=True, kw_only=True, rename="tls_{}".format):
 
 
 class AccessSettings(Struct, frozen=True, kw_only=True, rename={"mode": "access"}):
-    """Who may do what without a token."""
+    """The access mode, and the networks that need no token."""
 
     mode: Annotated[
         Literal["off", "warn", "enforce"],
@@ -176,7 +176,7 @@ class CheckSettings(Struct, frozen=True, kw_only=True, rename="check_{}".format)
 
 
 class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format):
-    """The audit log."""
+    """Settings of the audit log."""
 
     file: Annotated[File | None, "File for a JSON line of each change and each refusal, or - for standard output."] = (
         None
@@ -187,7 +187,7 @@ class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format)
 
 
 class BackupSettings(Struct, frozen=True, kw_only=True, rename="backup_{}".format):
-    """Backups that a node makes by itself."""
+    """Settings of scheduled backups."""
 
     dir: Annotated[
         File | None,
@@ -198,7 +198,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True, rename="backup_{}".forma
 
 
 class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "region", "zone_id": "zone"}):
-    """The HTTP API. Times in milliseconds."""
+    """Settings of the HTTP API."""
 
     region_id: Annotated[Text, "Region of this node."] = ""
     zone_id: Annotated[Text, "Zone of this node."] = ""
@@ -243,7 +243,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     consul: Annotated[bool, "Answer clients of Consul, under /v1/."] = False
     rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
     rate_limits: Annotated[RateLimits, f"Maximum number of requests of one client in {WINDOW_S} s, by operation."] = {}
-    # Below the 2 s within which a node without a majority must answer.
+    # Below the 2 s within which a node without a quorum must respond.
     request_timeout_ms: Annotated[Milliseconds, "Timeout of requests that do not ask for one."] = 1_800
     request_timeout_ms_max: Annotated[Milliseconds, "Maximum timeout a request may ask for."] = 30_000
     body_bytes_max: Annotated[
@@ -295,7 +295,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
 
 
 class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
-    """The name server of a node."""
+    """Settings of the DNS server."""
 
     listen: Annotated[
         HostPort | None, "Address on which this node answers DNS questions, over UDP and TCP. Without it, it does not."
@@ -308,7 +308,7 @@ class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
 
 
 class Config(Struct, frozen=True, kw_only=True):
-    """A node process. Fields without a default get one from other settings (``config/sources.py``)."""
+    """The configuration of a node. ``sources.complete`` derives the fields without a default from other settings."""
 
     node_id: Annotated[Name, "Name of this node in the cluster."]
     peers: Annotated[Peers, "All members with their Raft addresses, this node included; the same on every member."]

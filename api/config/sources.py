@@ -1,4 +1,4 @@
-"""Reads the settings from flags, environment and TOML file, and again while the node runs."""
+"""Loads the settings from flags, the environment and a TOML file, and reloads them while the node runs."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, bui
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:
-    """The configuration from these sources. Raises ``ConfigError``."""
+    """Return the complete configuration from these sources. Raises ``ConfigError``."""
     return complete(read(flags, environ, config_file))
 
 
 def read(
     flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None
 ) -> dict[str, ExplicitValue]:
-    """What was set, by key. ``ConfigError`` names the first thing that is wrong and where it was set.
+    """Return the explicitly set values by key. Raises ``ConfigError`` for the first invalid one.
 
-    ``flags``: by key; None for those that were not given. ``config_file`` (a flag) beats ``ARTEMIS_CONFIG``.
+    Flags override the environment, which overrides the file. A flag whose value is None was not given. ``config_file``
+    overrides ``ARTEMIS_CONFIG``.
     """
     path = config_file or environ.get(ENV_PREFIX + "CONFIG")
     given = dict(_from_file(Path(path))) if path else {}
@@ -41,7 +42,7 @@ def read(
 
 
 def complete(given: Mapping[str, ExplicitValue]) -> Config:
-    """The configuration, with defaults for what was not given. ``ConfigError`` if the values cannot work together."""
+    """Fill in the defaults and validate the result. Raises ``ConfigError`` if settings conflict."""
     if "peers" in given and "node_id" not in given:
         raise ConfigError(f"node_id is not set: must be one of the peers: {', '.join(given['peers'].value)}")
     chosen = {key: item.value for key, item in given.items()}
@@ -75,7 +76,7 @@ def _parse(source: str, key: str, value: object, text: str, *, is_text: bool) ->
 _NON_SETTINGS = frozenset(
     f"{ENV_PREFIX}{name}" for name in ("CONFIG", "SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
 )
-"""``ARTEMIS_CONFIG``, and variables of the command ``artemis``."""
+"""``ARTEMIS_CONFIG`` and the variables of the ``artemis`` command, which are not node settings."""
 
 _KUBERNETES_LINK = re.compile(
     r"(?:.*_)?(?:SERVICE_HOST|SERVICE_PORT(?:_.*)?|PORT(?:_[0-9]+_(?:TCP|UDP|SCTP)(?:_.*)?)?)"
@@ -84,8 +85,10 @@ _KUBERNETES_LINK = re.compile(
 
 
 def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, ExplicitValue]]:
-    """Variables that are set and not empty. An unknown ``ARTEMIS_`` name is an error: a misspelt ``ARTEMIS_PEERS``
-    would otherwise start three clusters of one node each."""
+    """Yield the non-empty ``ARTEMIS_`` variables.
+
+    An unknown name is an error: a misspelled ``ARTEMIS_PEERS`` would otherwise start several one-node clusters.
+    """
     keys = {setting.env: key for key, setting in settings().items()}
     for name, value in sorted(environ.items()):
         if not name.startswith(ENV_PREFIX) or name in _NON_SETTINGS or not value:
@@ -114,7 +117,7 @@ def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
 
 
 def _flatten_tables(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    """``reads.default`` is the setting ``reads_default``; a table that is a setting's value stays one."""
+    """Yield TOML's ``reads.default`` as ``reads_default``. A table that is a setting's value stays a table."""
     for key, value in document.items():
         inner = value if key not in settings() and isinstance(value, dict) else {}
         if inner and all(f"{key}_{name}" in settings() for name in inner):
@@ -131,23 +134,23 @@ def _suggestion(name: str, known: list[str]) -> str:
 
 
 class ReloadResult(NamedTuple):
-    """What has changed since before."""
+    """The outcome of a reload. The field names are those of the API's response."""
 
     changed: list[str]
-    """Settings that are in force now."""
+    """The settings that were applied."""
     waiting: list[str]
-    """Settings that need a restart."""
+    """The changed settings that need a restart."""
     certificates: bool = False
-    """New connections use changed certificate files."""
+    """Whether a new certificate was installed."""
     error: str | None = None
-    """Why changed certificate files are not used."""
+    """Why the certificate files were rejected, if they were."""
 
 
 class LiveSettings:
-    """The settings that are in force."""
+    """The settings in effect for a running node."""
 
     def __init__(self, read: Callable[[], Mapping[str, ExplicitValue]]) -> None:
-        """``read`` reads all sources. Raises ``ConfigError``, also for a bad secret."""
+        """``read`` reads all sources. Raises ``ConfigError``, also for an invalid secret file."""
         self._read = read
         self._given = read()
         self.config = complete(self._given)

@@ -1,10 +1,10 @@
-"""The probes /health, /livez and /readyz, and /metrics.
+"""The probes ``/health``, ``/livez`` and ``/readyz``, and ``/metrics``.
 
-``/health`` and ``/livez`` report that the process answers. They ignore the cluster, because restarting a node does not
-restore a lost majority. ``/readyz`` reports whether the node should get requests (``is_ready``).
+``/health`` and ``/livez`` report that the process responds. They ignore the cluster, because restarting a node does not
+restore a lost quorum. ``/readyz`` reports whether the node should receive requests (``is_ready``).
 
-A change of leader is no reason to send requests elsewhere: it concerns all nodes at once, and requests wait for the new
-leader. Balancers would drop every node.
+An election does not make a node unready. It affects all nodes at once, so load balancers would drop every one of them,
+whereas requests can simply wait for the new leader.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from artemis.state import RegistryState
 
 QUOTA_WARNING = 0.8
 SAMPLE_BATCH_SIZE = 500
-"""Lines of ``/metrics`` written before other work gets its turn: about 4 ms."""
+"""Samples encoded per event-loop iteration: about 4 ms."""
 
 
 def operation_routes(
     node: ReplicatedRegistry, registry: CollectorRegistry, request_timeout_ms: int, deployment: Deployment
 ) -> list[ProtectedRoute]:
-    """The routes of the probes and of ``/metrics``. ``request_timeout_ms``: how long requests wait for a leader."""
+    """Return the probe and metrics routes. ``request_timeout_ms`` is how long requests wait for a leader."""
 
     async def health(_request: Request) -> Response:
         return PlainTextResponse("OK")
@@ -60,24 +60,24 @@ def operation_routes(
 
 
 async def render_metrics(registry: CollectorRegistry) -> bytes:
-    """All metrics as text. Many take several turns of the event loop."""
+    """Encode all metrics in Prometheus's text format, yielding to the event loop between batches."""
     parts, pieces = _BatchedCollector(registry.collect()), list[bytes]()
     while piece := generate_latest(parts):
         if parts.continues_family:
-            piece = piece.split(b"\n", 2)[2]  # its HELP and TYPE were written before
+            piece = piece.split(b"\n", 2)[2]  # drop the repeated HELP and TYPE lines
         pieces.append(piece)
         await asyncio.sleep(0)
     return b"".join(pieces)
 
 
 class _BatchedCollector(Collector):
-    """Gives out metrics, those of one turn of the event loop at a time. A large family comes in parts."""
+    """Returns the next batch of samples at each ``collect``, splitting large families."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
         self._families = iter(families)
         self._rest: Metric | None = None
         self.continues_family = False
-        """What was given out last began with the rest of a family."""
+        """Whether the last batch began in the middle of a family."""
 
     def collect(self) -> Iterator[Metric]:
         left, self.continues_family = SAMPLE_BATCH_SIZE, self._rest is not None
@@ -92,10 +92,10 @@ class _BatchedCollector(Collector):
 
 
 def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildProcess] = ()) -> bool:
-    """The answer of ``/readyz``: the node can serve, or will within the timeout of a request.
+    """Whether the node can serve requests, or will be able to before they time out.
 
-    The reasons against it come from ``consensus/readiness.py``. Without a leader, the age of the state tells how long
-    ago there was one.
+    The faults come from ``consensus/readiness.py``. Without a leader, the age of the state shows how long ago there was
+    one.
     """
     if any(child.required and child.problem for child in children):
         return False
@@ -105,7 +105,7 @@ def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[Chi
 
 
 def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildProcess] = ()) -> str:
-    """The verbose answer of ``/readyz`` in one line."""
+    """Return the readiness and its reasons in one line, for systemd."""
     state = "ready" if is_ready(status, request_timeout_ms, children) else "not ready"
     place = f"{status.role} in term {status.term}, leader {_leader(status)}"
     problems = [*status.reasons, *(_child_state(child) for child in children if child.problem)]
@@ -117,7 +117,7 @@ def _child_state(child: ChildProcess) -> str:
 
 
 def nearly_full(registry: RegistryState) -> list[str]:
-    """A warning for each quota that is used to more than 80 %."""
+    """Return a warning for each quota that is at least 80 % used."""
     quota = registry.quota
     used = {
         "quota_instances": registry.instance_count / quota.instances,
@@ -127,7 +127,7 @@ def nearly_full(registry: RegistryState) -> list[str]:
 
 
 def _report(status: NodeStatus, ready: bool, registry: RegistryState, deployment: Deployment) -> list[str]:
-    """The verbose answer: a line for each condition and each reason, as in etcd and Kubernetes."""
+    """Return the lines of ``/readyz?verbose``: one per check, as in etcd and Kubernetes."""
     lines = [
         f"[{'+' if status.ready else '-'}]caught up since start\n",
         f"[{'+' if status.known_leader else '-'}]leader known ({_leader(status)}, term {status.term})\n",
