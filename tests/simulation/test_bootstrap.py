@@ -215,7 +215,7 @@ def test_a_rejoining_member_hears_of_all_before_it_has_a_vote() -> None:
 
 def test_other_settings_do_not_change_the_members() -> None:
     """Else each of two halves of a cluster could see a majority."""
-    cluster = settled_cluster("members")
+    cluster = legacy_cluster("members")
     for name in cluster.members:
         cluster.kill(name)
         cluster.machines[name].peers = ("n1", "n2", "n3", "n4", "n5")
