@@ -1,6 +1,6 @@
-"""Envoy's discovery of endpoints (EDS) over REST: ``POST /v3/discovery:endpoints``.
+"""Envoy's endpoint discovery service (EDS) over REST: ``POST /v3/discovery:endpoints``.
 
-Envoy refuses the whole answer for one host that is no IP address, or a service that is missing from it.
+Envoy rejects the whole response if one host is not an IP address, or if a requested service is missing.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from artemis.model import canonical
 
 TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 NAMES_MAX = 1_000
-"""Envoy asks for each cluster by itself."""
+"""Envoy requests each cluster separately, so this is generous."""
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """The part of a request that matters. Envoy also describes itself, each time in 77 kB."""
+    """The only field that is used. Envoy also sends a 77 kB description of itself with every request."""
 
     resource_names: list[str]
 
 
 def line(target: Target) -> bytes:
-    """Weight, place and endpoint of one instance. Encoded JSON contains no tabs.
+    """Encode weight, locality and endpoint of one instance, separated by tabs, which encoded JSON never contains.
 
-    An instance of weight 0 has none: weights begin at 1. It could be marked as draining instead, like one that is out
-    of traffic. But where most endpoints of a service are marked, Envoy ignores the marks.
+    Instances of weight 0 are omitted, because Envoy's weights start at 1. Marking them as draining would not work:
+    Envoy ignores health marks when most endpoints of a service have one.
     """
     instance, weight = target.instance, target.weight
     if not weight:
@@ -52,7 +52,7 @@ VIEW = View("envoy", line, unfit=frozenset(("no-port", "host-name")))
 
 
 async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> ApiResponse:
-    """The endpoints of each service that the request names. Raises ``HTTPException``."""
+    """List the endpoints of each requested service. Raises ``HTTPException``."""
     content = await request.read_body(deps.settings.body_bytes_max)
     try:
         names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
@@ -75,7 +75,7 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
 
 
 async def _assignment(name: str, parts: list[bytes], slicer: Slicer) -> dict[str, object]:
-    """The endpoints of a service by place."""
+    """Group the endpoints of a service by locality."""
     places: defaultdict[bytes, list[orjson.Fragment]] = defaultdict(list)
     weights: defaultdict[bytes, int] = defaultdict(int)
     for lines in parts:

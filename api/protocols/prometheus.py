@@ -1,7 +1,7 @@
-"""Prometheus HTTP service discovery: ``http_sd_configs``.
+"""Prometheus HTTP service discovery (``http_sd_configs``).
 
-The answer is a list of groups, here one for each instance. Labels that begin with ``__meta_`` exist while Prometheus
-relabels, so there may be many. ``job`` and ``instance`` belong to the user.
+The response has one target group per instance. Labels that start with ``__meta_`` exist only during relabeling, so many
+of them cost nothing. ``job`` and ``instance`` are left to the user.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ _NO_LABEL = re.compile(r"[^a-zA-Z0-9_]")
 
 
 def line(target: Target) -> bytes:
-    """The group of one instance. Its metadata may name another port and path for metrics, as annotations do in
-    Kubernetes."""
+    """Encode the target group of one instance. Like Kubernetes annotations, its metadata may set the metrics port and
+    path."""
     instance, metadata = target.instance, target.metadata
     labels = _labels(
         service=instance.service_id,
@@ -44,7 +44,7 @@ def line(target: Target) -> bytes:
 
 
 def members(found: Iterable[Member]) -> bytes:
-    """The answer with the members of the cluster themselves."""
+    """Encode the members of the cluster as target groups."""
     groups: list[bytes] = []
     for member in found:
         url = urlsplit(member.url)

@@ -1,8 +1,7 @@
-"""Traefik's HTTP provider: services with their servers. Routers are the user's.
+"""Traefik's HTTP provider: services and their servers. Routers are left to the user.
 
-Traefik refuses a whole configuration for one unknown field or an empty ``services``, and goes on with the old one. It
-reads JSON as YAML, which has rules of its own for characters and long names. It reloads when a hash of the answer
-changes.
+Traefik rejects a whole configuration for one unknown field or an empty ``services``, and keeps the old one. It parses
+JSON as YAML, which restricts characters and the length of keys. It reloads when the hash of the response changes.
 """
 
 from __future__ import annotations
@@ -14,16 +13,16 @@ import orjson
 from artemis.api.protocols.common.targets import JSON_LINE, Target
 
 PROVIDER = "@"
-"""Stands between a service and its provider, so no service may have it in its name."""
+"""Separates a service name from its provider, so a name must not contain it."""
 
 NAME_BYTES_MAX = 1_000
-"""In YAML, a name ends within 1,024 characters."""
+"""YAML limits a key to 1,024 characters."""
 _NOT_IN_YAML = re.compile("[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
 """Control characters and line breaks that JSON allows."""
 
 
 def line(target: Target) -> bytes:
-    """One server."""
+    """Encode one server."""
     server: dict[str, object] = {"url": f"{target.scheme}://{target.address}"}
     if target.weight != 1:
         server["weight"] = target.weight
@@ -31,7 +30,10 @@ def line(target: Target) -> bytes:
 
 
 def frame(name: str) -> tuple[bytes, bytes] | None:
-    """What stands around the servers of a service. Without servers it is still known to Traefik, and answers 503."""
+    """The bytes around the servers of a service, or None if Traefik cannot accept its name.
+
+    A service without servers is still listed, so that Traefik responds with 503.
+    """
     quoted = _NOT_IN_YAML.sub(lambda found: f"\\u{ord(found[0]):04x}", orjson.dumps(name).decode()).encode()
     if PROVIDER in name or len(quoted) > NAME_BYTES_MAX:
         return None

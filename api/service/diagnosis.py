@@ -17,7 +17,7 @@ from artemis.registry import Registry
 
 FINDINGS_MAX = 100
 NAME_CHARACTERS_MAX = 100
-"""Longer names are not compared: the time grows with the square of their length."""
+"""Longer names are not compared for similarity, which takes quadratic time."""
 
 
 class Finding(NamedTuple):
@@ -102,7 +102,7 @@ class Diagnosis:
         return [finding for record in records for finding in self._of_record(record, moves)]
 
     def _of_record(self, record: Record, moves: Mapping[InstanceKey, str]) -> Iterator[Finding]:
-        """Why a registered instance may not be found. ``moves``: see ``_latest_moves``."""
+        """The findings for one registered instance. ``moves`` comes from ``_latest_moves``."""
         instance, key = record.instance, record.key
         found = [*self._elsewhere(instance), *self._pull_outs(instance, key)]
         if not is_available(instance):
@@ -182,7 +182,7 @@ class Diagnosis:
         return moves
 
     async def _moved_from(self, ip: str) -> list[Finding]:
-        """Instances that were at this address lately and are registered at another one now."""
+        """The instances that were recently at ``ip`` and are now registered at another address."""
         moved: dict[InstanceKey, None] = {}
         async for some in slices(self._registry.history()):
             moved.update(

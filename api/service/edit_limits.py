@@ -1,9 +1,10 @@
-"""The bound on the work that one change of the management plane makes.
+"""Bounds the work that one management command causes on every node.
 
-Each edit writes its whole row again, and a copy of who asked for it and why. So a small request could make every node
-write gigabytes in one turn: a thousand operations on one zone, with a long reason. The routes of each service in it
-are made again too, with a copy of a group for each rule that uses it. A later pull-out of a machine makes those of all
-services with a logical instance there. It must not be refused, so they count when any of them changes.
+Each edit rewrites its whole row and logs a copy of the author and the reason, so a small request could make every node
+write gigabytes without yielding: a thousand operations on one zone, with a long reason. The routes of each affected
+service are rebuilt too, with a copy of a group for each rule that uses it. A later pull-out of a machine rebuilds the
+routes of all services with a logical instance on it. That must never be rejected, so its cost is charged whenever one
+of those services changes.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ ITEMS_MAX = 1_000
 """Rows that one request may change. Every node applies them without yielding, which takes up to 40 ms."""
 WRITTEN_BYTES_MAX = 2 * 1024 * 1024
 ROUTED_BYTES = 400
-"""Counted for each rule, link and logical instance in routes, beside its size."""
+"""Fixed cost of each rule, link and logical instance in the routes, in addition to its size."""
 LOGICAL_MAX = 50_000
-"""Logical instances of all services. An operation on a machine looks at each."""
+"""Maximum number of logical instances over all services. A pull-out of a machine visits each of them."""
 
 
 def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
-    """All of ``edits``. Raises ``Rejected`` if they are too many."""
+    """Collect ``edits``. Raises ``Rejected`` as soon as they change too many rows."""
     found: list[Edit] = []
     things = 0
     for edit in edits:
@@ -59,7 +60,7 @@ def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
 
 
 def check_cost(command: Manage, management: Management) -> None:
-    """Raise ``Rejected`` if ``command`` would write too much in this state. Nothing is too large to shrink."""
+    """Raise ``Rejected`` if ``command`` would write too much in the current state. A single removal always passes."""
     logical = management.routing.logical
     put = [edit for edit in command.edits if isinstance(edit, PutLogical)]
     added = sum(_row_of(edit, management)[0] not in logical for edit in put)
@@ -74,7 +75,7 @@ def check_cost(command: Manage, management: Management) -> None:
 
 
 def _written(command: Manage, management: Management) -> Iterator[int]:
-    """Bytes, piece by piece."""
+    """Estimate the bytes that ``command`` writes, lazily, so that the caller can stop at the limit."""
     author, routing = len(encode(command.by)), management.routing
     sizes: dict[Hashable, int] = {}
     services = set[str]()
@@ -107,7 +108,7 @@ def _written(command: Manage, management: Management) -> Iterator[int]:
 
 
 def _row_of(edit: Edit, management: Management) -> tuple[Hashable, object]:
-    """What identifies the row that ``edit`` changes, and what it keeps of it."""
+    """The key of the row that ``edit`` changes, and the current row if the edit rewrites it."""
     match edit:
         case Begin() | End():
             target = edit.target.canonical

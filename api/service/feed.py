@@ -1,16 +1,16 @@
-"""The change feed: registry changes for watches and pushes.
+"""The change feed, from which watches and pushes read.
 
-The feed has no queues. A subscription is a position: the revision up to which its reader has seen everything. Later
-changes are read from the registry's ring when the reader asks. So a slow reader costs the same few hundred bytes as a
-fast one. A reader that is too slow gets ``Behind`` instead of a stream with a gap; so does every reader when a snapshot
-replaces the state and the changes in between are unknown.
+The feed has no queues. A subscription is a cursor: the revision up to which its subscriber has seen everything. Later
+changes are read from the registry's change log on demand, so a slow subscriber costs the same few hundred bytes as a
+fast one. One that falls behind the change log gets ``Behind`` instead of a stream with a gap, and so does every
+subscriber when a snapshot replaces the state.
 
-A node applies an entry of the log as a whole. The state between two turns of the event loop therefore ends with a whole
-entry, and so does everything read from it.
+A node applies a log entry without yielding, so the state between two event-loop iterations always ends with a whole
+entry, and so does every batch.
 
-An index from service to idle subscriptions tells whom to wake, so a change of one service costs nothing to readers of
-other services. The position of an idle subscription is moved forward only when it wakes. Readers wake in slices: five
-thousand at once would block the event loop for longer than a heartbeat interval.
+An index from service to idle subscriptions tells whom to wake, so a change costs nothing for subscribers of other
+services. The cursor of an idle subscription advances only when it wakes. Subscribers wake in batches: five thousand at
+once would block the event loop for longer than a heartbeat interval.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _by_revision = attrgetter("revision")
 
 
 class ServiceChanges:
-    """The changes in the registry's ring by canonical service id."""
+    """The changes in the registry's change log, by canonical service id."""
 
     def __init__(self, registry: Registry) -> None:
         self._of: dict[str, deque[Change]] = {}
@@ -43,7 +43,7 @@ class ServiceChanges:
         self.add(registry, changes)
 
     def add(self, registry: Registry, changes: Iterable[Change]) -> None:
-        """``changes`` follow those that are here."""
+        """Append the next ``changes``, and drop those that the registry no longer retains."""
         for change in changes:
             service = change.service_id
             kept = self._of.get(service)
@@ -60,7 +60,7 @@ class ServiceChanges:
                 del self._of[service]
 
     def since(self, revision: int, services: Iterable[str]) -> Sequence[Change]:
-        """Changes of ``services`` after ``revision``, in order. The cost grows with the result."""
+        """The changes of ``services`` after ``revision``, in order. The cost is proportional to the result."""
         found: list[Change] = []
         for service in services:
             for change in reversed(self._of.get(service, ())):
@@ -72,14 +72,14 @@ class ServiceChanges:
 
 
 CALLED_AT_ONCE = 128
-"""Readers woken in one turn of the event loop: some milliseconds of work."""
+"""Subscribers that are woken per event-loop iteration: a few milliseconds of work."""
 TIMER_SECONDS = 0.001
 """Precision of the event loop's timers."""
 SERVICE_BYTES = 400
-"""Cost of a service in a subscription, in addition to its id and another spelling of it."""
+"""Memory for one service in a subscription, in addition to two copies of its id."""
 BATCH_CHANGES_MAX = 250
-"""Soft limit of a batch. An entry is never chunks, so a batch ends with the last change of one. Each of thousands of
-sockets may have one such message in its buffer. Large instances count several times (``slicing.weight``)."""
+"""Soft limit of a batch, which never splits a log entry. Each of thousands of sockets may buffer one batch. Large
+instances count several times (``slicing.weight``)."""
 
 
 class Batch(NamedTuple):
@@ -93,9 +93,9 @@ class Batch(NamedTuple):
 
 
 class Behind(NamedTuple):
-    """Changes were missed: they are no longer kept. The reader has to read the state again.
+    """The subscriber missed changes that are no longer retained, and has to read the state again.
 
-    Every further ``next`` returns this, until ``seek`` sets the revision of that state.
+    ``Subscription.next`` keeps returning this until ``seek`` moves the cursor to the revision of that state.
     """
 
     oldest: int
@@ -103,26 +103,26 @@ class Behind(NamedTuple):
 
 
 class ChangeFeed:
-    """The change feed of one application. All calls are on the thread of the event loop."""
+    """The change feed of one node. Not thread-safe."""
 
     def __init__(self, node: ReplicatedRegistry, memory: ResourceLimit | None = None) -> None:
-        """``memory``: for the service ids of all subscriptions."""
+        """``memory``: the limit that the service ids of all subscriptions count towards."""
         self._node = node
         self._memory = memory or ResourceLimit("held_bytes_max", HELD_BYTES_MAX)
         self._revision = node.registry.revision
         self._index: ServiceChanges | None = None
-        """Created for the first reader of single services."""
+        """Built when the first subscriber of specific services needs it."""
         self._idle_of: dict[str | None, dict[Subscription, None]] = {}
-        """By service. None: those of all services."""
+        """Idle subscriptions by service. Those of all services are under None."""
         self._idle = 0
         self._called: deque[Subscription] = deque()
         self._scheduled: asyncio.Handle | None = None
         self._loop: asyncio.AbstractEventLoop
-        """The event loop of the readers. Entries may be applied outside of it."""
+        """The event loop of the subscribers. Entries may be applied while no loop is running."""
         self.readers: dict[Subscription, None] = {}
         """All open subscriptions, the oldest first. Read only."""
         self.draining = False
-        """The node is about to stop, so readers with a time limit get a bookmark now."""
+        """Set when the node shuts down. Subscribers that wait with a timeout then get a bookmark at once."""
         node.on_applied(self._on_applied)
 
     @property
@@ -143,11 +143,10 @@ class ChangeFeed:
         *,
         reloads: bool = True,
     ) -> Subscription:
-        """Subscribe to changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: the current
-        one).
+        """Subscribe to the changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: now).
 
-        ``since`` may be a revision that this node has not reached. ``reloads`` False: leave out changes of routes.
-        Raises ``LimitReached`` if there is no memory for the services.
+        ``since`` may be ahead of this node. ``reloads``: include changes of routes. Raises ``LimitReached`` if there is
+        no memory for the service ids.
         """
         position = self.revision if since is None else since
         chosen = None if services is None else frozenset(services)
@@ -156,7 +155,7 @@ class ChangeFeed:
         return subscription
 
     def drain(self) -> None:
-        """Send every reader with a time limit its bookmark now, because the node is about to stop."""
+        """Give every subscriber that waits with a timeout its bookmark now, because the node is shutting down."""
         self.draining = True
         for subscription in self.readers:
             subscription._call()
@@ -175,7 +174,7 @@ class ChangeFeed:
         self._scheduled = self._loop.call_soon(self._turn) if self._called else None
 
     def _advance(self) -> None:
-        """Process newly applied changes, and mark the idle readers that they are for."""
+        """Process newly applied changes, and schedule the idle subscribers that they concern."""
         registry = self._node.registry
         before, self._revision = self._revision, registry.revision
         if before == registry.revision:
@@ -240,12 +239,12 @@ class ChangeFeed:
 
 
 def _size_of(services: frozenset[str] | None) -> int:
-    """Bytes that a subscription to ``services`` takes."""
+    """The memory that a subscription to ``services`` takes."""
     return sum([SERVICE_BYTES + 2 * getsizeof(service) for service in services or ()])
 
 
 class Subscription:
-    """A position in the feed. One reader; a context manager that closes it. It is of no use afterwards."""
+    """A cursor in the feed, for one subscriber. Use it as a context manager to close it."""
 
     __slots__ = ("_feed", "_idle", "_position", "_reloads", "_timer", "_waiter", "client", "services")
 
@@ -260,21 +259,21 @@ class Subscription:
         self.services = services
         """Canonical service ids; None for all services. Change them with ``add`` and ``remove``."""
         self._idle = False
-        """In the index of idle readers: it has seen everything up to the feed's revision."""
+        """Whether it is in the feed's idle index. It has then seen everything up to the feed's revision."""
         self._waiter: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def revision(self) -> int:
-        """The reader has been given every change up to this one that is for it."""
+        """The revision up to which every matching change has been delivered."""
         if self._idle:
             return max(self._position, self._feed._revision)
         return self._position
 
     async def next(self, wait_s: float | None = None) -> Batch | Behind:
-        """Wait for changes. After ``wait_s`` seconds without any (None: never) return a bookmark.
+        """Wait for changes, or return a bookmark after ``wait_s`` seconds without any (None: wait forever).
 
-        May be cancelled: the next call then returns what this one would have.
+        Safe to cancel: the next call returns what this one would have.
         """
         loop = self._feed._loop = asyncio.get_running_loop()
         deadline = None if wait_s is None else loop.time() + wait_s
@@ -291,7 +290,7 @@ class Subscription:
         return found
 
     def seek(self, revision: int) -> None:
-        """Continue after ``revision``: that of the state read because of ``Behind``."""
+        """Continue after ``revision``. Call this after ``Behind``, with the revision of the state that was read."""
         self._stop_waiting()
         self._position = revision
 
@@ -320,7 +319,7 @@ class Subscription:
         self.services -= gone
 
     def close(self) -> None:
-        """Forget it. A pending ``next`` does not return any more: cancel it."""
+        """Release the subscription. A pending ``next`` never returns, so the caller has to cancel it."""
         if self in self._feed.readers:
             self._waiter = None
             self._wake()
@@ -357,9 +356,9 @@ class Subscription:
         return None
 
     def _cut(self, changes: Sequence[Change], revision: int) -> Batch:
-        """A batch from the beginning of ``changes``, which reach up to ``revision``.
+        """Take one batch from the start of ``changes``, which are complete up to ``revision``.
 
-        The ring does not mark entries, but changes with different clocks belong to different entries.
+        The change log does not mark entries, but changes with different clocks belong to different entries.
         """
         end = len(next(chunks(changes, BATCH_CHANGES_MAX))) if len(changes) > 1 else 1
         while end < len(changes) and changes[end].clock_ms == changes[end - 1].clock_ms:
@@ -370,7 +369,7 @@ class Subscription:
         return Batch(tuple(changes), revision)
 
     def _mark(self, complete_to: int) -> bool:
-        """It is idle no longer, and has seen everything up to ``complete_to``. False if it was not idle."""
+        """Leave the idle state with the cursor at ``complete_to``. Returns False if the subscription was not idle."""
         if not self._idle:
             return False
         self._idle = False
@@ -378,12 +377,12 @@ class Subscription:
         return True
 
     def _call(self) -> None:
-        """Let the reader look."""
+        """Wake a pending ``next``."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
     def _wake(self) -> None:
-        """End the timer, and let the reader look."""
+        """Cancel the timer, and wake a pending ``next``."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

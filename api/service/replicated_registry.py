@@ -1,4 +1,4 @@
-"""The interface between the HTTP side and consensus.
+"""The interface between the service layer and consensus.
 
 ``artemis.consensus.node.Node`` implements it. Tests run the same application on an in-memory log
 (``tests/support/loopback.py``).

@@ -1,1 +1,1 @@
-"""Operator routes: traffic, history, members, tokens and backups."""
+"""Operator routes: traffic, reports, members, tokens and backups."""

@@ -1,4 +1,4 @@
-"""``/api/snapshot``: the state as a backup."""
+"""``GET …/api/snapshot``: download a backup."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from artemis.errors import Unavailable
 
 
 class BackupRoute:
-    """Handler. It raises ``HTTPException``."""
+    """Streams one backup at a time."""
 
     def __init__(self, deps: Dependencies, cluster: str) -> None:
         self._deps = deps
         self._cluster = cluster
         self._sent: Callable[[], object] = lambda: None
-        """Returns the backup that is being sent, or None."""
+        """A weak reference to the backup that is being streamed."""
 
     async def get(self, request: ApiRequest) -> ApiResponse:
-        """The whole state, with the hashes of all tokens. It is made while it is sent."""
+        """Stream the whole state, including the token hashes. Raises ``HTTPException`` (503)."""
         node = self._deps.node
         try:
             read = await self._deps.layer.cluster.prepare_backup(
@@ -39,7 +39,7 @@ class BackupRoute:
             raise _unavailable("this node is sending a backup to another client; try again later, or ask another node")
         label = label_of(node, self._cluster, self._deps.layer.clock.now_ms())
         stream = backup.encode(label, node.registry.freeze())
-        self._sent = ref(stream)  # it dies with the answer, however that ends
+        self._sent = ref(stream)  # it dies with the response, however that ends
         return ApiResponse(
             b"",
             "success",

@@ -1,7 +1,4 @@
-"""``/api/tokens``: tokens are created, listed and deleted here.
-
-The secret of a token is in the answer that creates it, and nowhere else.
-"""
+"""``…/api/tokens``: create, list and delete tokens. A secret appears only in the response that creates it."""
 
 from __future__ import annotations
 
@@ -42,13 +39,13 @@ class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenRoutes:
-    """Handlers. They raise ``HTTPException``."""
+    """The token handlers. They raise ``HTTPException``."""
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
 
     async def tokens(self, request: DialectRequest) -> ApiResponse:
-        """All tokens, without secrets."""
+        """List all tokens, without their secrets."""
         found = [
             {
                 "id": token.id,

@@ -1,11 +1,7 @@
-"""Orders of operators: ``POST …/api/pull-out`` takes instances out of traffic, ``…/api/bring-back`` lets them return.
+"""``…/api/pull-out``, ``…/bring-back``, ``…/release`` and ``…/traffic``.
 
-Such an order names one target: an instance, a machine, a zone of a service or a group of it. The instances need not be
-registered yet, and keep their leases. Those that register later stay out as well. The earlier servers have the same
-operations under ``/api/management/``; ``bring-back`` also ends what was begun there.
-
-``GET …/api/traffic`` shows what is out of traffic now, and how route rules divide requests. ``POST …/api/release`` lets
-the new weights of a rule count. Tools of the earlier Java servers make the rules.
+The management routes of the Java server work on the same state: ``bring-back`` also ends operations that were begun
+there, and route rules are created there. The docstrings of the request structs appear in the OpenAPI document.
 """
 
 from __future__ import annotations
@@ -235,7 +231,7 @@ def _summary(services: list[Impact]) -> str:
 
 
 def target_fields(target: Target) -> Fields:
-    """What an operation is on, in the words of ``pull-out``."""
+    """The JSON fields of a target, named as in a pull-out request."""
     kind = "machine" if target.kind == "server" else target.kind
     own = {"instance": "instanceId", "machine": "ip", "group": "groupId"}.get(kind)
     return {

@@ -1,1 +1,1 @@
-"""The HTTP and WebSocket API of the Java and Rust servers, in its dialects."""
+"""The HTTP and WebSocket API of the Java and Rust servers, and watches."""

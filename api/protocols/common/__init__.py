@@ -1,1 +1,1 @@
-"""Code shared by the protocols of other systems."""
+"""Code that several protocols share."""

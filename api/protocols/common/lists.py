@@ -1,11 +1,11 @@
-"""Long lists, which many clients fetch: made once, and kept as long as nothing changes.
+"""Builds and caches the long lists that many clients fetch.
 
-A list of 100,000 instances has 100 MB and takes seconds to make. It is compressed while it grows, so only some
-megabytes are kept. Most clients take it like that; it is unpacked for the others.
+A list of 100,000 instances has 100 MB and takes seconds to build. It is compressed as it grows, so the cache holds only
+a few megabytes. Most clients accept gzip; for the others it is decompressed.
 
-While a large registry changes all the time, no list would stay valid. So reads that accept any age may get one that is
-older than the last change, by ``AGE`` times the time that it took. Then a node never spends more than a part of its
-time on one list, however many clients start at once.
+In a large registry that changes constantly, no list would stay current. So a read that accepts any age may get an
+outdated list, for ``MAX_AGE_FACTOR`` times as long as it took to build. That bounds the share of time that a node
+spends on one list, however many clients start at once.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 KEPT_BYTES_MAX = 32 * 1024 * 1024
 LARGE = 5_000
-"""Instances in a registry whose lists may be older than its last change. Smaller ones take some milliseconds."""
+"""Number of instances above which outdated lists are served. Smaller lists take a few milliseconds to build."""
 AGE = 10
 
 Piece = bytes | memoryview
 Batch = list[tuple[str, bytes]]
-"""Service ids, each with the lines of its instances. Those of a large service come in parts, one after the other."""
+"""Service ids with the encoded lines of their instances. A large service appears in several consecutive parts."""
 Frame = Callable[[str], tuple[bytes, bytes] | None]
-"""What stands before and after the instances of a service in a list; None: the list leaves it out."""
+"""Returns the bytes before and after the instances of a service, or None to omit the service."""
 
 
 def bare(_: str) -> tuple[bytes, bytes]:
-    """A ``Frame`` of nothing: the instances of all services follow each other."""
+    """The frame of a flat list, in which the instances of all services follow each other."""
     return b"", b""
 
 
@@ -49,8 +49,11 @@ async def joined(
     separator: bytes = SEPARATOR,
     nothing: bytes | None = None,
 ) -> AsyncIterator[Piece]:
-    """A list in pieces: the lines of each service in its frame. Lines end with ``separator``, the last one does not.
-    ``nothing``: the list without services, if that is not ``before + after``."""
+    """Produce a list in pieces, with the lines of each service inside its frame.
+
+    Each line ends with ``separator``, which is dropped after the last one. ``empty``: the list without any service, if
+    it differs from ``before + after``.
+    """
     between, last, has_lines = before, None, False
     async for batch in batches:
         for name, lines in batch:
@@ -72,30 +75,29 @@ async def joined(
 
 
 class Found(NamedTuple):
-    """A list for one client."""
+    """The body of a list response, compressed if the client accepts that."""
 
     body: bytes
     rest: Sequence[bytes]
     headers: Headers
     revision: int
-    """Of everything in it."""
 
 
 class _Kept(NamedTuple):
     packed: bytes
     revision: int
     until: float
-    """Time up to which it may be given to readers that accept any age."""
+    """Event-loop time until which reads that accept any age may get this list."""
 
 
 class _Making(NamedTuple):
     task: asyncio.Task[_Kept]
     revision: int
-    """Not newer than the state that it reads."""
+    """A lower bound for the revision of the list that is being built."""
 
 
 class Lists:
-    """The lists of one node by name."""
+    """The cached lists of one node. Concurrent requests for a list share one build."""
 
     def __init__(self, node: ReplicatedRegistry, filters: DiscoveryFilters | None = None) -> None:
         self._filters = filters
@@ -105,7 +107,6 @@ class Lists:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes kept."""
         return self._kept.size_bytes
 
     async def find(
@@ -117,10 +118,10 @@ class Lists:
         of_any_age: bool = False,
         seconds: float | None = None,
     ) -> Found:
-        """The list that ``make`` makes of the state at its first step.
+        """Return a cached list, or build it with ``make``, which must capture the state before its first await.
 
-        ``name``: None for one that few clients ask for, which is not kept. ``seconds``: time to keep it for readers
-        that accept any age, instead of as long as nothing changes.
+        ``name``: the cache key, or None for a rarely requested list that is not cached. ``seconds``: cache it for this
+        long for reads that accept any age, instead of until the next change.
         """
         if name is None:
             revision = self._node.registry.revision
@@ -131,8 +132,8 @@ class Lists:
         return Found(b"", [piece async for piece in decompress_in_slices(kept.packed)], [], kept.revision)
 
     async def rest(self, name: Hashable) -> None:
-        """Wait while readers that accept any age still get the present list. For those who wait for changes: in a large
-        registry, each change would cost as much as all services."""
+        """Wait until a cached list expires. Blocking queries call this: in a large registry, every change would
+        otherwise rebuild the list."""
         kept = self._kept.get(self._key(name))
         if kept is not None and self._node.registry.instance_count > LARGE:
             await asyncio.sleep(kept.until - asyncio.get_running_loop().time())

@@ -1,8 +1,8 @@
-"""What a request to a view asks for, and whether this node can tell.
+"""Parses the query of a view, and encodes the selected services.
 
-``services``, ``region``, ``zone`` (names separated by commas) and ``metadata`` (``key:value``, all must match) choose
-instances. ``all=true`` shows those that are not ``up`` too. An unknown parameter is HTTP 400: a misspelled filter would
-otherwise show everything.
+``services``, ``region``, ``zone`` (comma-separated) and ``metadata`` (``key:value``; all must match) select instances.
+``all=true`` includes unavailable ones. An unknown parameter is HTTP 400, because a misspelled filter would otherwise
+select everything.
 """
 
 from __future__ import annotations
@@ -54,15 +54,15 @@ class Selection(NamedTuple):
     """The instances that a request asks for."""
 
     services: Sequence[str] | None
-    """As the request spells them; None: all that have instances."""
+    """In the spelling of the request. None selects all services that have instances."""
     wanted: Wanted | None
-    """None: every instance of these services."""
+    """None selects every instance of those services."""
     healthy: bool | None
-    """True: those that take requests. False: the others. None: both."""
+    """True selects the available instances, False the others, and None both."""
 
 
 def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
-    """Raises ``HTTPException`` (400)."""
+    """Parse the query of a view. Raises ``HTTPException`` (400)."""
     given: defaultdict[str, list[str]] = defaultdict(list)
     for name, value in query:
         if name in _PARAMETERS:
@@ -100,9 +100,9 @@ def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
 async def encoded(
     kept: EncodedServices, form: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
 ) -> AsyncIterator[Batch]:
-    """The lines of all ``services``, those of one turn of the event loop at a time, and a large service in parts.
+    """Encode frozen ``services``, one batch per event-loop iteration and a large service in several.
 
-    The views must be frozen, as for ``EncodedServices.many``. ``wanted``: only these instances, and no service without.
+    With ``wanted``, services without a matching instance are omitted.
     """
     for is_large, group in groupby(services, lambda service: len(service) > LIGHT_BATCH_SIZE):
         if is_large:

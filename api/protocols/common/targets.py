@@ -1,7 +1,7 @@
-"""Instances as other programs see them: with a host, a port, a weight and tags.
+"""Instances as other systems see them: with a host, a port, a weight and tags.
 
-Programs refuse a whole answer for one wrong value in it, and silently go on with what they had. So everything is
-checked here, and an instance that a view cannot show is left out of that view.
+Those systems reject a whole response for one invalid value, and silently keep their old data. So every value is checked
+here, and a view skips the instances that it cannot represent.
 """
 
 from __future__ import annotations
@@ -24,27 +24,25 @@ logger = logging.getLogger(__name__)
 
 WEIGHT_MAX = 10_000
 REGION = "dc1"
-"""What DNS and Consul call the region of a node that has none."""
+"""The datacenter name in DNS and Consul if this node has no region."""
 CONSUL_FIELDS = "consul.agent"
-"""Metadata entry of the instances that clients of Consul registered."""
+"""Metadata key that marks instances registered through the Consul API."""
 HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
-"""No program is shown these as metadata."""
+"""Internal metadata keys, which no view shows."""
 
 UP, PULLED_OUT = "up", "pulled-out"
 """Status of an instance that takes requests, and of one that an operator took out of traffic."""
 
 Reason = Literal["no-host", "no-port", "host-name"]
-"""Why a view leaves an instance out: it has no usable host or port, or its host is a name where an IP address is
-needed."""
+"""Why a view skips an instance: it has no usable host or port, or a host name where an IP address is required."""
 NO_PORT: frozenset[Reason] = frozenset(("no-port",))
 
 
 class Target(msgspec.Struct, frozen=True, gc=False):
-    """An instance and the place where it can be reached."""
+    """An instance and the address at which it can be reached."""
 
     record: Record
     instance: Instance
-    """The instance of ``record``."""
     host: str
     """An IP address in its shortest spelling, IPv6 without brackets, or a host name."""
     is_name: bool
@@ -52,16 +50,14 @@ class Target(msgspec.Struct, frozen=True, gc=False):
     """0 if the instance has none."""
     scheme: Scheme
     is_out: bool = False
-    """An operator took it out of traffic."""
 
     @property
     def status(self) -> str:
-        """In lower case: ``PULLED_OUT``, else as registered, or ``up`` if it was left open."""
+        """``PULLED_OUT``, or the registered status in lower case, or ``up`` if there is none."""
         return PULLED_OUT if self.is_out else canonical(self.instance.status) or UP
 
     @property
     def is_healthy(self) -> bool:
-        """Whether it takes requests. Its lease is alive, or it would not be in the registry."""
         return is_available(self.instance, pulled_out=self.is_out)
 
     @property
@@ -71,7 +67,6 @@ class Target(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def metadata(self) -> dict[str, str]:
-        """The metadata as registered, without empty entries and ``HIDDEN`` ones."""
         return metadata_of(self.instance)
 
     @property
@@ -82,23 +77,22 @@ class Target(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def tags(self) -> list[str]:
-        """``tags`` in the metadata, split at commas, then every other entry as ``key=value``."""
         return tags_of(self.instance)
 
 
 SEPARATOR = b",\n"
 JSON_LINE = b"%b" + SEPARATOR
-"""One element of a JSON list. A fragment of an answer has such a line for each instance."""
+"""Formats one element of a JSON list. A view encodes each instance as one such line."""
 
 
 def metadata_of(instance: Instance) -> dict[str, str]:
-    """As ``Target.metadata``."""
+    """The metadata of an instance, without null values and ``HIDDEN`` keys."""
     entries = (instance.metadata or {}).items()
     return {key: value for key, value in entries if value is not None and key not in HIDDEN}
 
 
 def tags_of(instance: Instance) -> list[str]:
-    """As ``Target.tags``."""
+    """The comma-separated ``tags`` in the metadata, followed by every other entry as ``key=value``."""
     metadata = metadata_of(instance)
     tags = [tag.strip() for tag in metadata.pop("tags", "").split(",") if not is_blank(tag)]
     return tags + [f"{key}={value}" for key, value in metadata.items()]
@@ -112,10 +106,10 @@ def target_of(record: Record, *, is_out: bool = False) -> Target | None:
 
 
 class LeftOut:
-    """Instances that a view cannot show. Each is counted once for a reason, and the log names them."""
+    """Counts and logs the instances that a view cannot represent, once per view and reason."""
 
     KEPT_BYTES_MAX = 4 * 1024 * 1024
-    """For what was counted already: some 10,000 instances. Beyond them, the oldest are counted again."""
+    """Remembers about 10,000 reported instances. Beyond that, the oldest are reported again."""
     NAMED_MAX = 5
 
     def __init__(self) -> None:
@@ -128,8 +122,10 @@ class LeftOut:
     def targets(
         self, view: str, records: Iterable[Record], out: Set[int] = frozenset(), *, unfit: Set[Reason] = NO_PORT
     ) -> list[Target]:
-        """The targets that have a host. Others, and those that are ``unfit``, are noted as left out of ``view``.
-        ``out``: leases of those that are out of traffic."""
+        """Convert records to targets, skipping those without a host or with a reason in ``skip_if``.
+
+        ``out``: the lease ids of pulled-out instances.
+        """
         found: list[Target] = []
         lacking: dict[Reason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
         for record in records:
@@ -147,7 +143,7 @@ class LeftOut:
         return found
 
     def add(self, view: str, reason: Reason, instances: Iterable[Instance]) -> None:
-        """Note that ``view`` leaves out ``instances``. One line in the log names the first of those that are new."""
+        """Record that ``view`` skips ``instances``, and log the first few that are new."""
         new: list[Instance] = []
         for instance in instances:
             key = (view, reason, key_of(instance))

@@ -1,4 +1,4 @@
-"""Views: the registry with one line for each instance. ``LISTS`` has those that are one GET for all services."""
+"""Views: the registry encoded as one line per instance. ``LISTS`` has those that are served by a plain GET."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from artemis.api.protocols.common.targets import NO_PORT, LeftOut, Reason, Targe
 from artemis.model import Record, canonical
 
 LINES_BYTES_MAX = 16 * 1024 * 1024
-"""For the lines of services that did not change. They have a cache of their own: those of 100,000 instances would
-displace all that look-ups need."""
+"""Size of the line cache. It is separate because the lines of 100,000 instances would evict everything that lookups
+need."""
 
 
 class View(NamedTuple):
-    """How one program reads instances."""
+    """The format in which one system reads instances."""
 
     name: str
-    """In the path, the metrics and the log."""
+    """Used in the path, the metrics and the log."""
     line: Callable[[Target], bytes]
-    """One instance, with the line break."""
+    """Encodes one instance, including the line break."""
     unfit: Set[Reason] = NO_PORT
-    """What an instance may not lack."""
+    """Reasons for which an instance is skipped."""
     before: bytes = b"["
     frame: Frame = bare
     after: bytes = b"]"
     nothing: bytes | None = None
-    """These four make a list of the lines, as in ``joined``."""
+    """``before``, ``frame``, ``after`` and ``empty`` are the arguments of ``join_list``."""
 
 
 LISTS = (
@@ -47,7 +47,7 @@ LISTS = (
 
 
 class Views:
-    """The registry as other programs read it, with the instances that operators took out of traffic."""
+    """Encodes and caches the views of one node. They include pulled-out instances."""
 
     def __init__(self, deps: Dependencies, left_out: LeftOut) -> None:
         self.left_out = left_out
@@ -58,12 +58,13 @@ class Views:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes kept."""
         return self.kept.size_bytes + self.lists.size_bytes
 
     async def lines(self, view: View, selection: Selection) -> AsyncIterator[Batch]:
-        """The lines of each service by its name, as they are at the first step, those of one turn of the event loop at
-        a time. Services without lines are left out if nobody asked for them by name, and come last otherwise."""
+        """Encode the selected services at one revision, one batch per event-loop iteration.
+
+        A service without lines is omitted, unless it was requested by name; it then comes last.
+        """
         form = self._form(view, selection.healthy)
         if selection.services is None:
             async for batch in encoded(
@@ -82,7 +83,7 @@ class Views:
         yield [(name, b"") for name in empty.values()]
 
     async def find(self, request: ApiRequest, view: View, selection: Selection, *, of_any_age: bool = False) -> Found:
-        """The lines as one list. That of all instances is kept: many clients ask for it."""
+        """Encode a selection as one list. Only unfiltered lists are cached, because many clients request those."""
 
         def make() -> AsyncIterator[Piece]:
             return joined(view.before, self.lines(view, selection), view.frame, view.after, nothing=view.nothing)
@@ -91,7 +92,7 @@ class Views:
         return await self.lists.find(request, name, make, of_any_age=of_any_age)
 
     def _form(self, view: View, healthy: bool | None) -> ServiceEncoder:
-        """The same one each time, for the cache."""
+        """The encoder of a view. It is created once, because its identity is part of the cache key."""
         key = view, healthy
         if key not in self._forms:
 
@@ -104,7 +105,7 @@ class Views:
 
 
 async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiRequest) -> ApiResponse:
-    """One of ``LISTS``. Raises ``HTTPException``."""
+    """Serve one of ``LISTS``. Raises ``HTTPException``."""
     selection = read_selection(request.query)
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
@@ -113,7 +114,7 @@ async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiR
 
 
 async def serve_members(deps: Dependencies, request: ApiRequest) -> ApiResponse:
-    """The members of the cluster, for Prometheus. Raises ``HTTPException``."""
+    """List the members of the cluster as Prometheus targets. Raises ``HTTPException``."""
     read = await wait_for_read(deps, view_options(deps, request))
     registry = deps.node.registry
     if not registry.members:

@@ -1,7 +1,6 @@
-"""What clients of Consul tell their agent: registrations, and checks that they report themselves.
+"""Consul's agent API: registrations and TTL checks.
 
-A check with a TTL is the lease of its instance. Other checks ask the agent to probe the instance, which is not done
-here.
+A TTL check is the lease of its instance. Other checks require probing the instance, and are rejected.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ from artemis.api.service.text import is_blank, shown
 from artemis.model import Instance, Record, canonical
 
 MAINTENANCE = "consul-maintenance"
-"""Name of the operation in the log of operations."""
+"""Name of the pull-out in the operation log."""
 CHECK = "service:"
-"""Before the id of an instance, it is the id of its check."""
+"""Prefix that turns an instance id into the id of its check."""
 
 Status = Literal["passing", "warning", "critical"]
 S = TypeVar("S", bound=Struct)
@@ -39,7 +38,7 @@ STATUS_OF: dict[str, Status] = {"pass": "passing", "warn": "warning", "fail": "c
 
 
 class Check(Struct, frozen=True):
-    """A check as it is sent. Names are without underscores and in lower case."""
+    """A check in a registration. Field names are matched in lower case and without underscores."""
 
     ttl: str | None = None
     status: str = "critical"
@@ -47,7 +46,7 @@ class Check(Struct, frozen=True):
 
 
 class Sent(Struct, frozen=True):
-    """An instance as it is sent. Unknown fields are ignored."""
+    """The body of a registration. Unknown fields are ignored."""
 
     name: str
     id: str | None = None
@@ -61,13 +60,13 @@ class Sent(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """The state of a check as it is sent."""
+    """The body of a check update."""
 
     status: Status
 
 
 def _converted(value: object, wanted: type[S], name: str) -> S:
-    """``value`` with the names of its fields in one spelling: clients write ``ServiceID``, ``service_id`` or ``id``."""
+    """Convert a JSON object, normalizing its field names: clients write ``CheckID`` as well as ``check_id``."""
     if not isinstance(value, dict):
         raise bad_request(f"{name}: must be a JSON object")
     try:
@@ -77,7 +76,7 @@ def _converted(value: object, wanted: type[S], name: str) -> S:
 
 
 def _check(sent: Sent, name: str) -> Check:
-    """The only check. Raises ``HTTPException`` (400) for those that would need a probe."""
+    """The single TTL check of a registration. Raises ``HTTPException`` (400) for anything else."""
     given = [*([sent.check] if sent.check else []), *(sent.checks or [])]
     checks = [_converted(each, Check, "Check") for each in given]
     if len(checks) != 1 or not checks[0].ttl:
@@ -88,12 +87,12 @@ def _check(sent: Sent, name: str) -> Check:
 
 
 def _status(status: str) -> str:
-    """As the registry has it. Only ``up`` takes requests."""
+    """Translate a check status to an instance status."""
     return UP if status == "passing" else status
 
 
 def _metadata(sent: Sent) -> dict[str, str | None]:
-    """Metadata that is shown with the same tags and weight. A tag such as ``version=2`` is an entry by itself."""
+    """Store tags and weight as metadata, so that they read back unchanged. A tag ``version=2`` becomes an entry."""
     entries = [tag.partition("=") for tag in sent.tags or () if "=" in tag]
     tags = [tag for tag in sent.tags or () if "=" not in tag]
     if any("," in tag for tag in tags):
@@ -147,7 +146,7 @@ class AgentRoutes:
         return written(self._deps, await self._registration.unregister_one(call, record.key, LENIENT_POLICY))
 
     async def report(self, request: ApiRequest) -> ApiResponse:
-        """Renew the lease of an instance. Its status is the last part but one of the path, or in the body."""
+        """Update a TTL check, which renews the lease. The status is in the path or, for ``update``, in the body."""
         state, _ = request.path_values
         status = STATUS_OF.get(state)
         if status is None:
@@ -163,7 +162,7 @@ class AgentRoutes:
         return written(self._deps, await self._registration.update(call, record, instance))
 
     async def maintain(self, request: ApiRequest) -> ApiResponse:
-        """Take one instance out of traffic, or bring it back."""
+        """Enable or disable maintenance mode, which is a pull-out of the instance."""
         query = dict(request.query)
         enable = query.get("enable", "")
         if enable not in ("true", "false"):
@@ -172,7 +171,7 @@ class AgentRoutes:
         return await set_pulled_out(self._deps, request, key, MAINTENANCE, pulled_out=enable == "true", reason=reason)
 
     async def _body(self, request: ApiRequest) -> object:
-        """The JSON of a request. Some clients do not name its type."""
+        """Parse the body as JSON whatever its Content-Type, which some clients omit."""
         return parse(bounded(await request.read_body(self._deps.settings.body_bytes_max)))
 
     async def _require(self, request: ApiRequest) -> Record:

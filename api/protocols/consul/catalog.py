@@ -1,6 +1,7 @@
-"""What clients of Consul read: catalog and health, with blocking queries.
+"""Consul's catalog and health API, with blocking queries.
 
-``?index=N`` waits until what is asked has changed since. Errors are not empty answers: clients keep what they had.
+``?index=N`` waits until the result has changed since that index. An error is never an empty result, so that clients
+keep what they had.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ WAIT = "5m"
 
 DURATION_CHARACTERS_MAX = 64
 _DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s)?(?:(\d+)ms)?")
-"""As Go writes it: ``1m30s``."""
+"""A Go duration such as ``1m30s``."""
 
 
 def _node(target: Target, region: str) -> dict[str, object]:
@@ -52,7 +53,7 @@ def _node(target: Target, region: str) -> dict[str, object]:
 
 
 def _checks(target: Target) -> list[dict[str, object]]:
-    """That of the lease, and another one if an operator took the instance out of traffic."""
+    """The lease as a TTL check, and a maintenance check if the instance is pulled out."""
     instance = target.instance
     lease = {
         "Node": instance.machine_name or target.host,
@@ -124,14 +125,14 @@ STATES = ("any", "passing", "warning", "critical")
 
 
 class Asked(NamedTuple):
-    """The state that answers a request."""
+    """The state that a blocking query has waited for."""
 
     read: ReadResult
     at: int
-    """The index of what was asked."""
+    """The value of ``X-Consul-Index``."""
 
     def answer(self, body: bytes | Found, status_code: int = HTTPStatus.OK) -> ApiResponse:
-        """``body`` with Consul's headers."""
+        """A response with ``body`` and Consul's headers."""
         found = body if isinstance(body, Found) else Found(body, (), [], self.read.revision)
         level = {"linearizable": b"consistent", "stale": b"stale"}[self.read.level]
         headers = [
@@ -154,7 +155,7 @@ class Asked(NamedTuple):
 
 
 class ConsulRoutes:
-    """Handlers of ``/v1/…``. They raise ``HTTPException``."""
+    """The read handlers of ``/v1/…``. They raise ``HTTPException``."""
 
     def __init__(self, deps: Dependencies, views: Views) -> None:
         self._deps = deps
@@ -174,7 +175,7 @@ class ConsulRoutes:
         return await self._of_service(request, self._health, True if only_passing else None)
 
     async def catalog_service(self, request: ApiRequest) -> ApiResponse:
-        """The instances of a service, flat."""
+        """The instances of a service, without checks."""
         return await self._of_service(request, self._catalog)
 
     async def health_checks(self, request: ApiRequest) -> ApiResponse:
@@ -244,7 +245,7 @@ class ConsulRoutes:
         return (await self._ask(request)).answer(orjson.dumps([self._region]))
 
     async def agent(self, request: ApiRequest) -> ApiResponse:
-        """This node. Clients begin with this question."""
+        """Describe this node. Many clients call this first."""
         asked = await self._ask(request)
         config = {
             "Datacenter": self._region,
@@ -266,15 +267,16 @@ class ConsulRoutes:
         return asked.answer(orjson.dumps([Url(member.url).address for member in members]))
 
     async def key(self, request: ApiRequest) -> ApiResponse:
-        """There are no keys. Programs that watch one are content with that."""
+        """There is no key-value store. A 404 with an index satisfies programs that watch a key."""
         return (await self._ask(request, changes=False)).answer(b"", HTTPStatus.NOT_FOUND)
 
     async def _ask(
         self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: Hashable = None
     ) -> Asked:
-        """Wait for a change if the request names the present index, and until the state may be read.
+        """Wait until the state may be read and, if the request names the current index, for a change.
 
-        ``service``: only its changes count. ``changes`` False: none does. ``listed``: name of the list that it is for.
+        ``service``: wait only for changes of this service. ``changes``: False if the result never changes. ``listed``:
+        the cache key of the list that the caller will serve.
         """
         query = dict(request.query)
         if "filter" in query:
@@ -307,7 +309,7 @@ class ConsulRoutes:
             await next_changes(subscription, request, wait_ms)
 
     def _index(self, service: str | None) -> int:
-        """The revision of a service, else that of the cluster. Never 0."""
+        """The revision of a service or of the cluster. Never 0, which clients treat as no index."""
         found = None if service is None else self._node.registry.service(service)
         return max(self._node.registry.revision if found is None else found.revision, 1)
 
@@ -317,7 +319,7 @@ def _named(service: str) -> tuple[bytes, bytes]:
 
 
 def seconds_of(name: str, text: str) -> float:
-    """A duration as Go writes it, such as ``1m30s``. Raises ``HTTPException`` (400) that calls it ``name``."""
+    """Parse a Go duration such as ``1m30s``. Raises ``HTTPException`` (400) for the field ``name``."""
     found = _DURATION.fullmatch(text) if len(text) <= DURATION_CHARACTERS_MAX else None
     if found is None or not text:
         raise bad_request(f"{name}: must be a duration such as 90s or 1m30s, not {shown(text)}")

@@ -1,5 +1,7 @@
-"""Instances that clients of Consul registered, by id. An agent there knows its instances by id alone, so later calls
-name nothing else, and any node may get them."""
+"""Finds instances that were registered through the Consul API by their id alone.
+
+A Consul agent needs no service name to find its own instances, so requests carry none. Here, any node may get them.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +15,17 @@ from artemis.model import Instance, InstanceKey, Record, canonical, key_of
 
 
 class Ids:
-    """Follows the changes of the registry, as far as it is asked."""
+    """An index by instance id that catches up with the change log on each use."""
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
         self._keys: dict[str, InstanceKey] = {}
         self._revision = -1
-        """Of what was read; -1: nothing."""
+        """The revision that the index reflects; -1 before its first use."""
         self._reading = asyncio.Lock()
 
     async def find(self, instance_id: str) -> Record | None:
-        """The instance with this id in the state that this node has applied."""
+        """The instance with this id in the applied state of this node."""
         async with self._reading:
             await self._follow()
         key = self._keys.get(canonical(instance_id))

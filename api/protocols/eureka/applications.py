@@ -1,8 +1,8 @@
-"""Lists of applications: all of them, and what has changed in the last minutes.
+"""Eureka's lists of applications: the full list, and the delta of the last minutes.
 
-Clients keep a copy of all applications and ask for changes every 30 s. The answer has a hash of the full list, which
-counts instances by status (``DOWN_1_UP_12_``). A client whose copy has another hash fetches everything. The hash only
-counts, so a list of changes must never be incomplete without notice.
+Clients cache all applications and fetch the delta every 30 s. It carries a hash of the full list, which counts
+instances by status (``DOWN_1_UP_12_``), and a client whose cache has another hash fetches everything. Since the hash
+only counts, an incomplete delta could go unnoticed, so it is never sent.
 """
 
 from __future__ import annotations
@@ -29,30 +29,30 @@ from artemis.model import ChangeType, InstanceKey, Record
 VIEW = "eureka"
 DELTA_MS = 180_000
 DELTA_KEPT_S = 1.0
-"""Thousands of clients ask for changes, and each list is made from all of them."""
+"""How long a delta is cached. Thousands of clients poll it, and building it scans all recent changes."""
 RESYNC = "RESYNC_1_"
-"""The hash of no list: clients fetch everything."""
+"""A hash that matches no list, so that clients fetch everything."""
 
 _ACTIONS: dict[ChangeType, Action] = {"new": "ADDED", "change": "MODIFIED", "delete": "DELETED"}
 
 
 class Format(NamedTuple):
-    """JSON or XML."""
+    """How lists and instances are encoded in JSON or XML."""
 
     media_type: bytes
     instance: Callable[[Json], bytes]
-    """One line."""
+    """Encodes an instance as one line."""
     separator: bytes
-    """The end of a line, if the last one of a list must not have it."""
+    """The line ending, if the last line of a list must not have it."""
     application: Frame
     head: Callable[[int, str], bytes]
-    """The beginning of a list, from revision and hash."""
+    """Encodes the start of a list from its revision and hash."""
     tail: bytes
     alone: Callable[[str], tuple[bytes, bytes]]
-    """What stands around a document that is one element, by its name."""
+    """Returns the bytes around a document that consists of one element with the given name."""
 
     def one(self, name: str, line: bytes) -> bytes:
-        """A document that is one element."""
+        """Encode a document that consists of one element."""
         before, after = self.alone(name)
         return before + line.removesuffix(self.separator) + after
 
@@ -83,7 +83,7 @@ XML = Format(
 
 
 class Applications:
-    """The lists of one node in one format."""
+    """Builds the lists of one node in one format."""
 
     def __init__(self, deps: Dependencies, views: Views, form: Format) -> None:
         self._deps = deps
@@ -91,9 +91,9 @@ class Applications:
         self.form = form
         self._offset_ms: int | None = None
         self.lines = ServiceEncoder(self._lines, lists_hidden=True)
-        """The instances of a service, one line each."""
+        """Encodes the instances of a service, one per line."""
         self._codes = ServiceEncoder(self._status_codes, lists_hidden=True)
-        """A byte for each instance: the index of its status."""
+        """Encodes each instance as one byte, the index of its status, for the hash."""
 
     def _lines(self, records: Iterable[Record], out: Set[int]) -> bytes:
         return b"".join([self._line(target, "ADDED") for target in self._views.left_out.targets(VIEW, records, out)])
@@ -105,11 +105,10 @@ class Applications:
         return self.form.instance(describe(target, target.record.granted_ms + self._offset_ms, action))
 
     def joined(self, before: bytes, batches: AsyncIterator[Batch], after: bytes) -> AsyncIterator[Piece]:
-        """Applications between ``before`` and ``after``."""
         return joined(before, batches, self.form.application, after, separator=self.form.separator)
 
     async def all(self) -> AsyncIterator[Piece]:
-        """All applications as they are at the first step."""
+        """Produce the full list, at the revision at which iteration starts."""
         revision, services = (
             self._deps.node.registry.revision,
             await self._deps.layer.discovery.services_with_pulled_out(),
@@ -119,7 +118,7 @@ class Applications:
             yield piece
 
     async def changed(self) -> AsyncIterator[Piece]:
-        """Each instance that changed in the last minutes, as it is now."""
+        """Produce the delta: the current state of each instance that changed in the last minutes."""
         registry = self._deps.node.registry
         revision, changes, since_ms = registry.revision, registry.history(), registry.clock_ms - DELTA_MS
         is_complete = registry.changes_oldest == 0 or (bool(changes) and changes[0].clock_ms < since_ms)
@@ -145,7 +144,7 @@ class Applications:
         yield [(name, b"".join(parts)) for name, parts in lines.items() if any(parts)]
 
     def _change(self, change: Change) -> bytes:
-        """An ``EncodeChange``. Empty for an instance that no list shows."""
+        """Encode one change for the delta. Empty for an instance that the lists skip."""
         assert isinstance(change, InstanceChange)
         key = change.key
         is_out = change.hidden or change.because == "pulled-out"
@@ -158,7 +157,7 @@ class Applications:
         return b"".join([self._line(each, action) for each in self._views.left_out.targets(VIEW, [record], out)])
 
     async def _hash(self, services: Sequence[ServiceView]) -> str:
-        """The hash of the list of ``services``."""
+        """Compute ``apps__hashcode`` for ``services``."""
         counts = [0] * len(STATUSES)
         async for batch in encoded(self._views.kept, self._codes, services):
             codes = b"".join([each for _, each in batch])

@@ -1,7 +1,7 @@
-"""One instance as Eureka's clients write and read it.
+"""Converts between Eureka's ``InstanceInfo`` and an instance.
 
-The registry has no field for some of what they send. That is kept in the metadata, as a JSON text under
-``eureka.instance``, and shown to Eureka's clients only, in fields of its own.
+Fields that the registry does not have are stored as JSON in the metadata entry ``eureka.instance``. Only Eureka clients
+see them, as ordinary fields again.
 """
 
 from __future__ import annotations
@@ -26,21 +26,19 @@ Json = dict[str, object]
 
 
 class Port(Struct, frozen=True):
-    """A port, and whether it is in use."""
-
     number: int = field(name="$")
     enabled: bool = field(name="@enabled", default=False)
 
 
 class Lease(Struct, frozen=True, rename="camel"):
-    """How often the client renews, and how long its lease lasts without."""
+    """The renewal interval and the TTL of a client."""
 
     renewal_interval_in_secs: int = 30
     duration_in_secs: int = 90
 
 
 class DataCenter(Struct, frozen=True, omit_defaults=True):
-    """Where the client runs. Clients in Java cannot read it without its class."""
+    """Where a client runs. Java clients cannot decode it without ``@class``."""
 
     kind: str = field(name="@class")
     name: str
@@ -51,10 +49,10 @@ MY_OWN = DataCenter("com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "M
 
 
 class Kept(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
-    """Fields that only Eureka's clients know. None: the usual value."""
+    """The fields that only Eureka clients know. None stands for the default value."""
 
     last_dirty_timestamp: int = 0
-    """Milliseconds. It grows with each change that the client makes to its instance."""
+    """Milliseconds. The client increases it whenever it changes its instance."""
     vip_address: str | None = None
     """Names by which clients look the instance up, separated by commas."""
     secure_vip_address: str | None = None
@@ -67,7 +65,7 @@ class Kept(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"
 
 
 class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
-    """An instance as it is sent. Unknown fields are ignored."""
+    """The body of a registration. Unknown fields are ignored."""
 
     app: str
     instance_id: str | None = None
@@ -80,7 +78,7 @@ class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
 
 
 def read_instance(fields: object, app: str) -> tuple[Instance, int]:
-    """The instance that is registered at the path of ``app``, and its TTL in ms. Raises ``HTTPException`` (400)."""
+    """Parse a registration at the path of ``app`` into an instance and a TTL in ms. Raises ``HTTPException``."""
     try:
         sent = msgspec.convert(fields, Sent, strict=False)
     except msgspec.ValidationError as exc:
@@ -116,7 +114,7 @@ def read_instance(fields: object, app: str) -> tuple[Instance, int]:
 
 
 def _kept(sent: Sent, ports: tuple[Port, Port]) -> str:
-    """The part of ``sent`` that the registry has no field for, without usual values."""
+    """Encode the Eureka-only fields of a registration, omitting default values."""
     usual = {
         "vip_address": canonical(sent.app),
         "secure_vip_address": canonical(sent.app),
@@ -131,12 +129,12 @@ def _kept(sent: Sent, ports: tuple[Port, Port]) -> str:
 
 
 def usual_ports(port: int, scheme: str) -> tuple[Port, Port]:
-    """The plain and the secure port of an instance that uses one of them."""
+    """The default ``port`` and ``securePort`` of an instance that uses only one of them."""
     return (Port(80), Port(port, True)) if scheme == "https" else (Port(port, True), Port(443))
 
 
 def _text(key: str, value: object) -> str | None:
-    """A value of the metadata. JSON numbers other than integers are bytes here (``dialects.reading.parse``)."""
+    """Convert a metadata value to a string. ``lenient_json.parse`` returns non-integer numbers as bytes."""
     if value is None or isinstance(value, str):
         return value
     if isinstance(value, bytes):
@@ -147,13 +145,13 @@ def _text(key: str, value: object) -> str | None:
 
 
 def status_of(status: str | None) -> str:
-    """As Eureka names it. A missing one is ``UP``, any other unknown one ``UNKNOWN``."""
+    """Translate a status to Eureka's. A missing one is ``UP``, and an unrecognised one ``UNKNOWN``."""
     status = (status or UP).upper()
     return status if status in STATUSES else OUT_OF_SERVICE if canonical(status) == PULLED_OUT else "UNKNOWN"
 
 
 def kept_of(instance: Instance) -> Kept | None:
-    """What a Eureka client sent beyond the fields of the registry; None for an instance registered otherwise."""
+    """The stored Eureka-only fields, or None if the instance was registered through another protocol."""
     text = (instance.metadata or {}).get(EUREKA_FIELDS)
     if text is None:
         return None
@@ -164,9 +162,9 @@ def kept_of(instance: Instance) -> Kept | None:
 
 
 def describe(target: Target, registered_ms: int, action: Action) -> Json:
-    """The instance as Eureka's clients read it. ``registered_ms``: wall clock of its registration.
+    """The ``InstanceInfo`` of an instance. ``registered_ms``: the wall clock time of its registration.
 
-    Times of renewals are left out, for they would change every answer.
+    Renewal times are not reported, because every heartbeat would then invalidate the cached lists.
     """
     instance = target.instance
     kept = kept_of(instance)

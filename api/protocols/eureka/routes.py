@@ -1,7 +1,7 @@
-"""Handlers of ``/eureka/…``: registration, renewal and look-ups by Eureka's clients.
+"""Handlers of ``/eureka/…``: registration, renewal and lookups.
 
-The answer is JSON if ``Accept`` names it, else XML. A renewal that finds no lease is HTTP 404, and the client registers
-again at once. After any other error it asks the next node of its list.
+The response is JSON if ``Accept`` names it, else XML. A renewal without a lease gets HTTP 404, upon which the client
+registers again. After any other error it tries the next node.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from artemis.api.service.text import shown, whole_number
 from artemis.model import Instance, Record, canonical
 
 OUT_OF_SERVICE = "out-of-service"
-"""Name of the operation in the log of operations."""
+"""Name of the pull-out in the operation log."""
 SENT = "instance"
-"""The only field of a registration."""
+"""The only field in the body of a registration."""
 
 
 class EurekaRoutes:
-    """Handlers of Eureka's REST API. They raise ``HTTPException``."""
+    """The Eureka handlers. They raise ``HTTPException`` and ``ArtemisError``."""
 
     def __init__(self, deps: Dependencies, views: Views) -> None:
         self._deps = deps
@@ -74,7 +74,6 @@ class EurekaRoutes:
         return written(self._deps, await self._registration.renew_one(call, key, LENIENT_POLICY))
 
     async def unregister(self, request: ApiRequest) -> ApiResponse:
-        """Remove one instance."""
         record, call = await self._require(request), single_write(self._deps, request)
         return written(self._deps, await self._registration.unregister_one(call, record.key, LENIENT_POLICY))
 
@@ -86,7 +85,7 @@ class EurekaRoutes:
         return await self._override(request, pulled_out=value.upper() != "UP")
 
     async def remove_override(self, request: ApiRequest) -> ApiResponse:
-        """Let the reported status count again."""
+        """Remove the override, so that the status that the instance reports applies again."""
         return await self._override(request, pulled_out=False)
 
     async def _override(self, request: ApiRequest, *, pulled_out: bool) -> ApiResponse:
@@ -94,7 +93,7 @@ class EurekaRoutes:
         return await set_pulled_out(self._deps, request, record.key, OUT_OF_SERVICE, pulled_out=pulled_out)
 
     async def put_metadata(self, request: ApiRequest) -> ApiResponse:
-        """Add the parameters of the request to the metadata of one instance."""
+        """Add the query parameters to the metadata of one instance."""
         record = await self._require(request)
         added = {name: value for name, value in request.query if option_named(name) is None}
         instance = record.instance.replace(metadata={**(record.instance.metadata or {}), **added})
@@ -102,7 +101,6 @@ class EurekaRoutes:
         return written(self._deps, await self._registration.update(call, record, instance))
 
     async def applications(self, request: ApiRequest) -> ApiResponse:
-        """All applications."""
         return await self._list(request, "apps", self._lists(request).all)
 
     async def changed(self, request: ApiRequest) -> ApiResponse:
@@ -163,7 +161,7 @@ class EurekaRoutes:
     async def _matching(
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
     ) -> AsyncIterator[Batch]:
-        """The instances that are ``wanted``, of one application or of all."""
+        """Encode the ``wanted`` instances of one application, or of all."""
         service = None if app is None else self._discovery.service_with_pulled_out(app)
         services = await self._discovery.services_with_pulled_out() if app is None else [service] if service else []
         async for batch in encoded(self._views.kept, self._lists(request).lines, services, wanted):
@@ -176,7 +174,7 @@ class EurekaRoutes:
         make: Callable[[], AsyncIterator[Piece]],
         seconds: float | None = None,
     ) -> ApiResponse:
-        """The answer that ``make`` makes. ``name`` and ``seconds`` as in ``Lists.find``."""
+        """Respond with the list that ``make`` builds. ``name`` and ``seconds`` are as in ``ListCache.find``."""
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
         of_any_age = options.accepts_any_age(read.level)

@@ -1,8 +1,8 @@
-"""The XML of Eureka, from and to the same values as its JSON.
+"""Converts between Eureka's XML and the values of its JSON.
 
-``{"$": 8080, "@enabled": "true"}`` is ``<port enabled="true">8080</port>``. Keys of metadata become names of elements.
-Characters that no name may have are written as XStream does it: ``_`` as ``__``, ``$`` as ``_-``, others as ``_.`` and
-four hex digits.
+``{"$": 8080, "@enabled": "true"}`` is ``<port enabled="true">8080</port>``. Metadata keys become element names.
+Characters that a name cannot contain are escaped as XStream does: ``_`` as ``__``, ``$`` as ``_-``, and others as
+``_.`` with four hex digits.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from xml.sax.saxutils import escape
 from artemis.api.http.errors import bad_request, too_large
 
 MARKS_MAX = 8_000
-"""An instance has about a hundred, and three for each entry of its metadata."""
+"""Maximum number of markup characters. An instance has about a hundred, plus three per metadata entry."""
 _ALL_BUT_MARKS = bytes(set(range(256)) - set(b"<=&]_\t\n\r"))
-"""Leaves the characters that take the parser, or ``_key``, a hundred times as long as others."""
+"""Deleting these leaves the characters that cost the parser, or ``_key``, a hundred times more than others."""
 
 _NO_TEXT = re.compile("[^\\t\\n\\r\\x20-\\ud7ff\\ue000-\\ufffd\\U00010000-\\U0010ffff]")
 """Characters that XML cannot express at all."""
 _PLAIN = re.compile("[ !#-%'-;=?-~]*")
-"""Most texts have nothing to escape."""
+"""Matches text that needs no escaping, which is the usual case."""
 _NO_NAME = re.compile(r"[^A-Za-z0-9.-]")
 _ESCAPED = re.compile(r"__|_-|_\.([0-9a-fA-F]{4})")
 _BREAKS = {"\n": "&#10;", "\r": "&#13;"}
@@ -31,7 +31,7 @@ _QUOTES = {**_BREAKS, '"': "&quot;"}
 
 
 def element(name: str, value: object) -> str:
-    """``value`` as an element. There are no line breaks in it."""
+    """Encode ``value`` as an element without line breaks."""
     if not isinstance(value, Mapping):
         return f"<{name}>{_text(value, _BREAKS)}</{name}>"
     if name == "metadata":
@@ -67,7 +67,7 @@ def _escaped(character: str) -> str:
 
 
 def read(content: bytes) -> dict[str, object]:
-    """The root element of a document, by its name. Raises ``HTTPException`` (400, 413)."""
+    """Parse a document into ``{root tag: value}``. Raises ``HTTPException`` (400, 413)."""
     if len(content.translate(None, _ALL_BUT_MARKS)) > MARKS_MAX:
         raise too_large(f"body: must have at most {MARKS_MAX} of the characters < = & ] _, tabs and line breaks")
     try:

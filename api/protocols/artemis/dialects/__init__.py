@@ -1,8 +1,8 @@
-"""The JSON of the three client families.
+"""The JSON dialects of the three client families.
 
 ``java`` is camelCase with nulls and sorted keys. ``snake`` is snake_case without nulls, with the closed set of error
-codes of the earlier Rust server. ``rust`` is the same in camelCase, for later clients of that server. All are read by
-the same code (``bodies``). Codes are named as in ``java-http.md`` 4.1; each dialect maps them to its own.
+codes of the Rust server. ``rust`` is ``snake`` in camelCase, for later clients of that server. One parser (``bodies``)
+reads all three. Codes are named as in ``java-http.md`` 4.1, and each dialect maps them to its own.
 """
 
 from __future__ import annotations
@@ -55,88 +55,88 @@ FAILURE_CODES: Mapping[FailureReason, Code] = {
 
 
 class Data(dict[str, object]):
-    """A JSON object whose keys are data, such as service ids. Dialects do not respell them."""
+    """A JSON object whose keys are data, such as service ids, so that dialects must not respell them."""
 
 
 class Dialect(Protocol):
-    """The answers for one client family, as JSON bytes. Fragments are parts of an answer."""
+    """Encodes the responses for one client family. A fragment is an encoded part of a response."""
 
     name: str
-    """java, snake or rust."""
     strict: bool
-    """True for snake and rust. Their clients need a closed set of codes, 16-bit ports and no missing strings.
-    ``api/DESIGN.md`` lists what else differs."""
+    """True for snake and rust, whose clients need a closed set of codes, 16-bit ports and no missing strings.
+    ``api/DESIGN.md`` lists the other differences."""
     http_statuses: Mapping[Code, HTTPStatus] = MappingProxyType({})
-    """Codes that are not HTTP 200. Java clients take any other status for a broken node (``java-http.md`` 4.3)."""
+    """Codes that are not sent as HTTP 200. Java clients treat any other status as a broken node (``java-http.md``
+    4.3)."""
 
     success: bytes
-    """The status that every answer has, here of a success."""
+    """The encoded status field of a successful response."""
     service: ServiceEncoder
-    """A service as look-ups show it. Instances with a held lease are marked."""
+    """Encodes a service for lookups. Instances whose lease is held by protection are marked."""
     listed_service: ServiceEncoder
-    """A service as the list of all services shows it."""
+    """Encodes a service for the list of all services."""
     revised_service: ServiceEncoder
-    """``service`` with the revision and the lease epoch of each instance."""
+    """Like ``service``, with the revision and the lease epoch of each instance."""
     revised_listed_service: ServiceEncoder
-    """``listed_service`` with the same."""
+    """Like ``listed_service``, with the revision and the lease epoch of each instance."""
 
     def failed(self, kind: Kind, code: Code, message: str) -> bytes:
-        """The whole request failed."""
+        """The response to a request that failed as a whole."""
         ...
 
     def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
-        """The answer to a write that succeeded except for ``failures``.
+        """The response to a write that succeeded except for ``failures``.
 
-        ``by_key``: the request named keys. Its client knows only the closed set of codes.
+        ``by_key``: the request named keys, so its client knows only the closed set of codes.
         """
         ...
 
     def unknown_service(self, service_id: str) -> bytes:
-        """Fragment: a service without instances."""
+        """The fragment of a service without instances."""
         ...
 
     def found(self, service: bytes) -> bytes:
-        """The answer with one service."""
+        """The response that contains one encoded service."""
         return b'{%b,"service":%b}' % (self.success, service)
 
     def listed(self, services: Sequence[bytes], version: int | None = None) -> list[bytes]:
-        """The answer with several services, or with all at the revision ``version``, in pieces.
+        """The pieces of a response with several services, or with all services at the revision ``version``.
 
-        Each of ``services`` may be several, separated by commas.
+        An element of ``services`` may hold several fragments, separated by commas.
         """
         end = b"]}" if version is None else b'],"version":%d}' % version
         return in_pieces(b'{%b,"services":[' % self.success, services, end)
 
     def changed(self, delta: Data, version: int) -> bytes:
-        """The answer with the changes of each service, made by ``changed_instance``."""
+        """The response to a delta request. ``delta`` maps service ids to fragments from ``encode_delta_entry``."""
         ...
 
     def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
-        """Fragment: one change in ``changed``. ``epoch_offset_ms`` turns lease clock times into wall clock times."""
+        """The fragment of one change in a delta. ``epoch_offset_ms`` converts lease clock to wall clock times."""
         ...
 
     def change(self, change: Change, epoch_offset_ms: int) -> bytes:
-        """Fragment: one change with its revision, as a watch shows it."""
+        """The fragment of one change in a watch, which includes its revision."""
         ...
 
     def fragment(self, fields: Mapping[str, object]) -> bytes:
-        """Fragment: ``fields`` with their names respelled from camelCase."""
+        """Encode ``fields``, whose keys are in camelCase, in the spelling of this dialect."""
         ...
 
     def reported(self, fields: Mapping[str, object]) -> bytes:
-        """A success with ``fields``, whose names are respelled from camelCase."""
+        """A successful response with ``fields``, whose keys are in camelCase."""
         ...
 
 
 class Spoken(NamedTuple):
-    """The dialects of one path. Requests in snake_case are answered in snake_case on every path."""
+    """Selects the dialect on one path. A snake_case request gets a snake_case response on every path."""
 
     unhinted: Dialect
-    """For a request without a hint."""
+    """For requests whose spelling could be either."""
     camel: Dialect
 
 
 def in_pieces(head: bytes, fragments: Sequence[bytes], tail: bytes) -> list[bytes]:
-    """``head``, the fragments separated by commas, and ``tail``. Not joined, because that takes 40 ms for 30 MB."""
+    """``head``, the comma-separated fragments and ``tail``, as a list. Joining 30 MB would block for 40 ms."""
     pieces = [piece for fragment in fragments for piece in (b",", fragment)]
     return [head, *pieces[1:], tail]

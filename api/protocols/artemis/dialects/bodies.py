@@ -1,4 +1,7 @@
-"""Request bodies, read from any dialect."""
+"""Parses request bodies in any dialect. The functions raise ``HTTPException`` (400, 413), naming the field.
+
+A body is first decoded against the exact ``schemas``. If that fails, it is parsed again with ``lenient_json``.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class LookupBody(msgspec.Struct, frozen=True):
 
 
 class ServiceBody(msgspec.Struct, frozen=True):
-    """``{discovery_config, region_id, zone_id, version, strategy}``: one service, or a place. Each request has some."""
+    """``{discovery_config, region_id, zone_id, version, strategy}``. Each kind of request uses some of the fields."""
 
     service_id: str | None
     region_id: str | None
@@ -54,7 +57,7 @@ class ServiceBody(msgspec.Struct, frozen=True):
 
 
 class LeasesBody(msgspec.Struct, frozen=True):
-    """``{service_ids: […]}``; empty where absent: all services."""
+    """``{service_ids: […]}``. An empty or absent list means all services."""
 
     service_ids: Sequence[str]
     naming: Naming | None
@@ -73,7 +76,7 @@ _service = _decoders(shapes.Service, shapes.CamelService)
 
 
 def _exact(decoders: Decoders[Shape], body: BoundedJson) -> tuple[Shape | None, Naming]:
-    """The body, if it has exactly this shape, and its spelling."""
+    """Decode a body against its exact schema. Returns None for it if it does not match, and the guessed spelling."""
     # A wrong guess costs time but never changes the result.
     naming: Naming = "camel" if b'"serviceId"' in body.content else "snake"
     try:
@@ -84,13 +87,12 @@ def _exact(decoders: Decoders[Shape], body: BoundedJson) -> tuple[Shape | None, 
 
 
 def _check_number(field: str, items: Sequence[object] | None, body: BoundedJson) -> None:
-    """Raise ``HTTPException`` (413) if the request may not have so many ``items``."""
     if items is not None and len(items) > body.items_max:
         raise too_many(field, body.items_max, len(items))
 
 
 async def read_write(body: BoundedJson) -> WriteBody:
-    """Raises ``HTTPException`` (400, 413) naming the field. Unusual spellings are read in several turns."""
+    """Parse a register, heartbeat or unregister request."""
     found, naming = _exact(_write, body)
     if found is not None and (found.instances or found.instance_keys):
         _check_number("instances", found.instances, body)
@@ -119,7 +121,7 @@ async def _read_write_leniently(body: BoundedJson) -> WriteBody:
 
 
 async def _read_each(top: Fields, name: str, read: Callable[[Any, str], Item]) -> list[Item] | None:
-    """The elements of a list, each read with its path. Other work gets its turn between them."""
+    """Apply ``read`` to each element of a list and its path, yielding to the event loop in between."""
     items = top.items(name)
     if items is None:
         return None
@@ -175,7 +177,7 @@ def _key(fields: Fields) -> InstanceRef:
 
 
 async def read_lookup(body: BoundedJson) -> LookupBody:
-    """Raises ``HTTPException`` (400) naming the field. Unusual spellings are read in several turns."""
+    """Parse a lookup of several services."""
     found, naming = _exact(_lookup, body)
     if found is not None and found.discovery_configs:
         _check_number("discoveryConfigs", found.discovery_configs, body)
@@ -192,7 +194,7 @@ async def read_lookup(body: BoundedJson) -> LookupBody:
 
 
 def read_pick(body: BoundedJson) -> ServiceBody | None:
-    """Read a look-up of one instance; None for any other body. Raises ``HTTPException`` (400) naming the field."""
+    """Parse a lookup of one instance. Returns None if the body is not one."""
     document = Document()
     top = document.fields(parse(body), "")
     config = top.child("discovery_config")
@@ -203,7 +205,7 @@ def read_pick(body: BoundedJson) -> ServiceBody | None:
 
 
 def read_service(body: BoundedJson) -> ServiceBody:
-    """Raises ``HTTPException`` (400) naming the field."""
+    """Parse a lookup of one service."""
     found, naming = _exact(_service, body)
     if found is not None:
         return ServiceBody(found.discovery_config.service_id, found.region_id, found.zone_id, naming)
@@ -223,7 +225,7 @@ def _config(fields: Fields) -> str | None:
 
 
 def read_place(body: BoundedJson) -> ServiceBody:
-    """Raises ``HTTPException`` (400) naming the field."""
+    """Parse a request that has only the client's region and zone, and possibly a version."""
     document = Document()
     top = document.fields(parse(body), "")
     version = top.integer("version", INT64_MIN, INT64_MAX) or 0
@@ -231,14 +233,14 @@ def read_place(body: BoundedJson) -> ServiceBody:
 
 
 def read_query(query: list[tuple[str, str]]) -> ServiceBody:
-    """Read the query form of a service or place request: ``?serviceId=…&regionId=…&zoneId=…`` in either spelling."""
+    """Parse ``?serviceId=…&regionId=…&zoneId=…`` in either spelling."""
     document = Document()
     fields = document.fields(dict(query), "")
     return ServiceBody(fields.text("service_id"), fields.text("region_id"), fields.text("zone_id"), document.naming)
 
 
 def read_leases(body: BoundedJson) -> LeasesBody:
-    """Raises ``HTTPException`` (400) naming the field."""
+    """Parse a request for a list of leases."""
     document = Document()
     top = document.fields(parse(body), "")
     _check_number("serviceIds", top.items("service_ids"), body)
@@ -246,7 +248,7 @@ def read_leases(body: BoundedJson) -> LeasesBody:
 
 
 def read_leases_query(query: list[tuple[str, str]]) -> LeasesBody:
-    """``?appIds=a,b``, also repeated; ``serviceIds`` means the same. An empty element is ignored."""
+    """Parse ``?appIds=a,b``, which may be repeated or spelled ``serviceIds``. Empty elements are ignored."""
     document = Document()
     service_ids: list[str] = []
     for name, value in query:

@@ -61,8 +61,6 @@ _EMPTY_PAYLOAD: dict[Kind, dict[str, object]] = {
 
 
 class Java(Dialect):
-    """The dialect of Java clients."""
-
     name = "java"
     strict = False
     success = _SUCCESS
@@ -170,7 +168,7 @@ _encode_row = msgspec.json.Encoder(order="deterministic").encode
 
 
 def _row(encoded: bytes) -> bytes:
-    """The JSON of ``instance_fields``. Look-ups and deltas need it most, and this way takes a third of the time."""
+    """Encode ``instance_fields`` straight from the stored bytes, which takes a third of the time."""
     return _encode_row(_Row(*_in_order(_decode_values(encoded))))
 
 
@@ -185,7 +183,7 @@ def _revised_rows(records: Iterable[Record], held: Set[int]) -> bytes:
 
 
 def instance_fields(instance: Instance | InstanceSpec) -> dict[str, object]:
-    """The JSON fields of an instance in alphabetical order, as the earlier servers wrote them."""
+    """The JSON fields of an instance in alphabetical order, as the Java server wrote them."""
     return {
         "groupId": instance.group_id,
         "healthCheckUrl": instance.health_check_url,
@@ -235,7 +233,7 @@ def _failed_key(failure: Failure) -> dict[str, object]:
 
 
 def response_status(code: Code, message: str) -> dict[str, object]:
-    """``responseStatus``, which every answer has."""
+    """The ``responseStatus`` object that every response has."""
     return {"errorCode": code, "message": message, "status": _STATUS.get(code, "fail")}
 
 

@@ -1,4 +1,4 @@
-"""Lenient reading of JSON, as the earlier servers did it (``java-http.md`` 2).
+"""Lenient reading of JSON, as the Java and Rust servers did it (``java-http.md`` 2).
 
 Names match in any case, with or without underscores. If a name occurs in two spellings, the last one wins. Unknown
 names are ignored. Numbers may come as strings, strings as numbers or booleans. A value that cannot be converted (an
@@ -33,21 +33,21 @@ _NAMES = (
 )
 _KNOWN = {name.replace("_", ""): name for name in _NAMES}
 _ALIKE = frozenset(("type", "strategy"))
-"""Known names that show no spelling."""
+"""Known names that are the same in both spellings."""
 NAME_CHARACTERS_MAX = 64
-"""A longer name is unknown, with whatever underscores."""
+"""A longer name is unknown, even if it is a known one padded with underscores."""
 _FLAGS = {"true": True, "false": False}
 FIELDS_MAX = 1_000
-"""Fields of an object that is not a map of texts."""
+"""Maximum number of fields in an object, other than a string map such as the metadata."""
 
 
 class Known(NamedTuple):
-    """A name that the readers know."""
+    """A recognised field name."""
 
     name: str
     """In snake_case."""
     naming: Naming | None
-    """The spelling that the name shows. None if both are the same (``port``)."""
+    """The spelling that the client used. None if both are the same, as for ``port``."""
 
 
 def _recognise(sent: str) -> Known | None:
@@ -62,20 +62,20 @@ def _recognise(sent: str) -> Known | None:
 
 
 _USUAL = {name: _recognise(name) for shape in shapes.ALL for name in shape.__struct_encode_fields__}
-"""Spellings that need no work. Fixed: what clients send must not stay in memory."""
+"""Precomputed results for the common spellings. Not a cache: names that clients invent must not stay in memory."""
 
 
 def recognise(sent: str) -> Known | None:
-    """The known name that ``sent`` spells, in any case and with any underscores."""
+    """The known field that ``sent`` names, ignoring case and underscores."""
     usual = _USUAL.get(sent)
     return usual if usual is not None or len(sent) > NAME_CHARACTERS_MAX else _recognise(sent)
 
 
 class Document:
-    """A body or query being read. ``naming`` is the spelling of the first known name that shows one."""
+    """A body or query being parsed. ``naming`` is the spelling of the first field name that reveals one."""
 
     def __init__(self, recognise: Callable[[str], Known | None] = recognise) -> None:
-        """``recognise``: the names that are read."""
+        """``recognise`` maps a name as sent to a known field."""
         self.recognise = recognise
         self.naming: Naming | None = None
 
@@ -86,7 +86,7 @@ class Document:
         return Fields(self, value, where)
 
     def saw(self, sent: str) -> str | None:
-        """The known name that ``sent`` spells. The first one that shows a spelling decides ``naming``."""
+        """Recognise a field name, and record its spelling if it is the first to reveal one."""
         known = self.recognise(sent)
         if known is None:
             return None
@@ -96,7 +96,7 @@ class Document:
 
 
 class Fields:
-    """The fields of one JSON object, by their names in snake_case. Unknown ones are left out."""
+    """The known fields of one JSON object, by their canonical names. The accessors raise ``ValidationError``."""
 
     __slots__ = ("_document", "_source", "_where", "values")
 
@@ -112,7 +112,7 @@ class Fields:
         }
 
     def path(self, name: str) -> str:
-        """The path of the field, spelled as it was sent."""
+        """The path of a field for error messages, spelled as the client sent it."""
         names = {sent: self._document.recognise(sent) for sent in self._source}
         spellings = [sent for sent, known in names.items() if known is not None and known.name == name]
         return f"{self._where}." * bool(self._where) + (spellings[-1] if spellings else name)
@@ -122,19 +122,19 @@ class Fields:
         return self.values.get(name)
 
     def text(self, name: str) -> str | None:
-        """A string; numbers and booleans are converted. Raises ``ValidationError``."""
+        """A string. Numbers and booleans are converted."""
         value = self.values.get(name)
         return value if value is None or isinstance(value, str) else _text(value, self, name)
 
     def required_text(self, name: str) -> str:
-        """As ``text``, but not None."""
+        """A string that must be present."""
         value = self.text(name)
         if value is None:
             raise ValidationError(f"{self.path(name)}: is required")
         return value
 
     def integer(self, name: str, least: int, most: int) -> int | None:
-        """An integer from ``least`` to ``most``. Raises ``ValidationError``."""
+        """An integer from ``least`` to ``most``."""
         value = self.get(name)
         if value is None:
             return None
@@ -144,7 +144,7 @@ class Fields:
         return number
 
     def integers(self, name: str, least: int, most: int) -> list[int]:
-        """The integers of a list; null elements are left out. Raises ``ValidationError``."""
+        """A list of integers, without its null elements."""
         found: list[int] = []
         for position, item in enumerate(self.items(name) or ()):
             number = _integer(item)
@@ -154,7 +154,7 @@ class Fields:
         return found
 
     def flag(self, name: str) -> bool | None:
-        """A boolean, also as text. Raises ``ValidationError``."""
+        """A boolean, which may be sent as a string."""
         value = self.get(name)
         if value is None or isinstance(value, bool):
             return value
@@ -164,7 +164,7 @@ class Fields:
         return found
 
     def count(self, name: str, most: int) -> int | None:
-        """As ``integer``, but strict: the earlier servers did not have the field. ``""`` is not 0, and 1.9 not 1."""
+        """A non-negative integer without lenient conversions, for fields that the Java server did not have."""
         value = self.get(name)
         if (isinstance(value, str) and not value.strip()) or (
             isinstance(value, bytes) and not float(value).is_integer()
@@ -173,7 +173,7 @@ class Fields:
         return self.integer(name, 0, most)
 
     def texts(self, name: str) -> dict[str, str | None] | None:
-        """A map of texts. Its keys are data: they keep their spelling."""
+        """A map of strings. Its keys are data and keep their spelling."""
         value = self.get(name)
         if value is None:
             return None
@@ -182,19 +182,18 @@ class Fields:
         return {key: _text(item, self, name, key) for key, item in value.items()}
 
     def items(self, name: str) -> list[object] | None:
-        """The elements of an array. Raises ``ValidationError``."""
         value = self.get(name)
         if value is not None and not isinstance(value, list):
             raise mismatch(self.path(name), "an array", value)
         return value
 
     def plain_texts(self, name: str) -> list[str]:
-        """The texts of a list; null elements are left out."""
+        """A list of strings, without its null elements."""
         texts = [_text(item, self, name, str(position)) for position, item in enumerate(self.items(name) or ())]
         return [text for text in texts if text is not None]
 
     def child(self, name: str) -> Fields | None:
-        """The fields of a nested object. Raises ``ValidationError``."""
+        """A nested object."""
         value = self.get(name)
         return None if value is None else self._document.fields(value, self.path(name))
 
@@ -228,7 +227,7 @@ def parse(body: BoundedJson) -> object:
 
 
 def _fault(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
-    """The error in ``body``, with line and column if orjson finds one too."""
+    """The syntax error in ``body``, with line and column if orjson finds one too."""
     try:
         orjson.loads(body)
     except orjson.JSONDecodeError as located:
@@ -237,7 +236,7 @@ def _fault(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
 
 
 def mismatch(where: str, allowed: str, value: object) -> HTTPException:
-    """The error for a value of a wrong type or size."""
+    """The error for a value with the wrong type or outside its range."""
     return ValidationError(f"{where}: must be {allowed}, not {_described(value)}")
 
 

@@ -1,8 +1,8 @@
-"""The exact request shapes of well-formed clients.
+"""The exact request schemas of well-formed clients.
 
-Decoding a closed shape is several times faster than lenient reading, and success proves the spelling. So every shape
+Decoding a closed schema is several times faster than lenient parsing, and success proves the spelling. So every schema
 needs a field whose name differs between the two spellings. Other requests (different case, unknown fields, numbers as
-strings) are read again by ``reading``.
+strings) are parsed again by ``lenient_json``.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 def _in_camel(shape: type[S], **types: Any) -> type[S]:
-    """``shape`` with the names of its fields in camelCase. ``types`` replace those of some fields."""
+    """Derive the camelCase variant of a schema. ``types`` overrides the types of some fields."""
     fields = [
         (field.name, types.get(field.name, field.type), msgspec.field(default=field.default))
         for field in msgspec.structs.fields(shape)
@@ -62,4 +62,4 @@ ALL = (
     *(InstanceSpec, InstanceRef, Config, Write, Lookup, Service),
     *(CamelInstance, CamelKey, CamelConfig, CamelWrite, CamelLookup, CamelService),
 )
-"""Their names are the usual spellings."""
+"""Every schema. ``lenient_json`` takes the common spellings of field names from them."""

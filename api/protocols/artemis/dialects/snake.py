@@ -1,10 +1,10 @@
 """JSON without nulls and with a closed set of codes (``rust-http.md`` 1).
 
-Names are in snake_case, or in camelCase for later clients of that server (``java-client-and-push.md`` 10.1).
+Names are in snake_case, or in camelCase for later clients of the Rust server (``java-client-and-push.md`` 10.1).
 
-Clients decode strictly. They reject a whole answer for a missing string, a port beyond 16 bits or an unknown status. So
-instances from other dialects are fitted: missing strings are empty, a missing status is ``up``, a foreign one
-``unknown``.
+Clients decode strictly: they reject a whole response for a missing string, a port beyond 16 bits or an unknown status.
+So instances from other dialects are normalized: a missing string becomes empty, a missing status ``up``, and an
+unrecognised one ``unknown``.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ CAMEL_NAMES = Names(*map(camel, Names._fields))
 
 
 class Snake(Dialect):
-    """The dialect of the earlier Rust server."""
+    """The dialect of the Rust server."""
 
     strict = True
     http_statuses = MappingProxyType({"rate-limited": HTTPStatus.TOO_MANY_REQUESTS})
@@ -113,7 +113,7 @@ class Snake(Dialect):
         names = self._names
         answer: dict[str, Any] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
         for failure in failures:
-            # The fields of the instance and the reason side by side, as the earlier server wrote them.
+            # The fields of the instance and the reason side by side, as the Rust server wrote them.
             sent, reason = failure.item, self._reason(failure)
             if isinstance(sent, InstanceSpec):
                 answer.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
@@ -136,7 +136,7 @@ class Snake(Dialect):
     def _rows(
         self, records: Iterable[Record], held: Set[int], *, only_up: bool = False, revised: bool = False
     ) -> bytes:
-        """``only_up``: leave out all others (``rust-http.md`` 1.2)."""
+        """``only_up``: omit instances that are not available (``rust-http.md`` 1.2)."""
         rows = []
         for record in records:
             instance = record.instance
@@ -151,7 +151,7 @@ class Snake(Dialect):
         return orjson.dumps(rows)[1:-1]
 
     def _service(self, service_id: str, rows: bytes, routes: Routes | None) -> bytes:
-        """Routes are new here. Clients of the earlier server ignore them."""
+        """The Rust server had no routes, and its clients ignore these fields."""
         fields: dict[str, object] = {
             self._names.service_id: service_id,
             "instances": orjson.Fragment(b"[%b]" % rows),
@@ -211,7 +211,7 @@ class Snake(Dialect):
         return b"{%b,%b" % (self.success, body[1:]) if len(body) > 2 else self._written
 
     def _fitted(self, value: object) -> object:
-        """``value`` without nulls, and with names respelled from camelCase."""
+        """Drop the nulls in ``value``, and respell its camelCase keys."""
         if isinstance(value, Data):
             return {key: item if isinstance(item, str) else self._fitted(item) for key, item in value.items()}
         if isinstance(value, Mapping):
@@ -229,7 +229,7 @@ RUST = Snake(CAMEL_NAMES)
 
 
 def instance_fields(instance: Instance | InstanceSpec, names: Names = SNAKE_NAMES) -> dict[str, object]:
-    """The JSON fields of an instance, fitted to strict decoders."""
+    """The JSON fields of an instance, normalized for strict decoders."""
     fields: dict[str, object] = {
         names.region_id: instance.region_id or "",
         names.zone_id: instance.zone_id or "",
@@ -261,7 +261,7 @@ def _instance_status(status: str | None) -> str:
 
 
 def _key_fields(key: InstanceRef, names: Names) -> dict[str, object]:
-    """As it was sent, in the order in which the earlier server wrote it."""
+    """The JSON fields of a key as the client sent it, in the order of the Rust server."""
     fields: dict[str, object] = {names.region_id: key.region_id}
     if key.zone_id is not None:
         fields[names.zone_id] = key.zone_id

@@ -1,1 +1,1 @@
-"""Look-ups and deltas."""
+"""Lookups and deltas."""

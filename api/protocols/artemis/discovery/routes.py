@@ -1,7 +1,6 @@
-"""Look-ups: lookup, service, services and services-delta (``java-http.md`` 6, ``rust-http.md`` 1.2).
+"""Handlers of lookup, service, services and services-delta (``java-http.md`` 6, ``rust-http.md`` 1.2).
 
-They are answered from the applied state of this node, once that is as current as the client asked (``consistency``).
-The JSON of each service is written in ``dialects/java.py`` or ``dialects/snake.py``, and kept in ``cache``.
+The dialects encode each service, and ``api/http/cache.py`` caches the result.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ NO_CONFIG = "Request is null or request.discoveryConfig is null."
 NO_DELTA = "Delta is not found."
 REPEATED = "request.discoveryConfigs: must not repeat large services"
 REPEATED_BYTES_MAX = 4 * 1024 * 1024
-"""Limit for repeated services in one answer. A service is answered as often as the request names it, as the earlier
-servers did. But 5,000 times the same large service would be gigabytes."""
+"""Limit for repeated services in one response. As on the Java server, a service appears as often as the request names
+it, but 5,000 copies of a large service would be gigabytes."""
 
 
 class DiscoveryRoutes:
-    """Handlers of look-ups. They raise ``HTTPException`` for requests that cannot be read."""
+    """The lookup handlers. They raise ``HTTPException`` for malformed requests."""
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
@@ -47,7 +46,7 @@ class DiscoveryRoutes:
         self._single = SingleLookup(deps)
 
     async def lookup(self, request: DialectRequest) -> ApiResponse:
-        """Several services in one answer: of one revision, and in the order of the request."""
+        """Look up several services at one revision, in the order of the request."""
         options = self._deps.options.read(request)
         content = await request.read_json(self._bytes_max, self._services_max, VALUES_PER_SERVICE)
         body = await read_lookup(content)
@@ -77,7 +76,7 @@ class DiscoveryRoutes:
         return read_response(read, b"".join(dialect.listed(fragments)))
 
     async def service(self, request: DialectRequest) -> ApiResponse:
-        """One service, named in the body or, with GET, by ``?serviceId=…``."""
+        """Look up the service that is named in the body or, with GET, by ``?serviceId=…``."""
         options = self._deps.options.read(request)
         if request.method == "GET":
             body = read_query(request.query)
@@ -106,7 +105,7 @@ class DiscoveryRoutes:
         return read_response(read, dialect.found(fragment))
 
     async def services(self, request: DialectRequest) -> ApiResponse:
-        """Every service, of one revision. The contract ignores region and zone of the request's body."""
+        """List every service at one revision. The contract ignores the region and zone in the body."""
         options = self._deps.options.read(request)
         await parse_scope(request, self._deps.settings)
         dialect = request.dialect
@@ -116,7 +115,7 @@ class DiscoveryRoutes:
         return read_response(read, *dialect.listed(fragments, read.revision))
 
     async def delta(self, request: DialectRequest) -> ApiResponse:
-        """All changes after ``version``, in order. The ``version`` of the answer is the next one to ask for."""
+        """List all changes after ``version``, in order. The ``version`` of the response is the next one to ask for."""
         options = self._deps.options.read(request, names_revision=True)
         body = await parse_scope(request, self._deps.settings)
         read, changes = await self._discovery.changes_since(options, body.version)
@@ -127,8 +126,7 @@ class DiscoveryRoutes:
         return read_response(read, request.dialect.changed(delta, read.revision))
 
     async def _by_service(self, dialect: Dialect, changes: Sequence[Change]) -> Data:
-        """Encoded changes by service, in order. The first spelling of a service id is the key, because identity ignores
-        case."""
+        """Group encoded changes by service. Ids are case-insensitive, so the first spelling becomes the key."""
         offset_ms = self._deps.layer.clock.offset_ms()
         of_service: dict[str, list[orjson.Fragment]] = {}
         delta = Data()

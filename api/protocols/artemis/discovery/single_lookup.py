@@ -1,7 +1,7 @@
-"""Look-up of one instance, chosen by the node (``rust-http.md`` 2.3).
+"""Lookup of one instance, chosen by the node (``rust-http.md`` 2.3).
 
-The earlier Rust server answered ``lookup`` so if the body had one ``discoveryConfig`` instead of a list. The answer has
-no status but ``success``. If there is no instance it is HTTP 404.
+The Rust server treated a ``lookup`` this way if its body had one ``discoveryConfig`` instead of a list. The response
+has a ``success`` flag instead of a status object, and is HTTP 404 if there is no instance.
 """
 
 from __future__ import annotations
@@ -31,8 +31,6 @@ UP_BYTES_MAX = 1024 * 1024
 
 
 class _Picked(Snake):
-    """The answers to such look-ups."""
-
     http_statuses = MappingProxyType(
         {
             "no-permission": HTTPStatus.FORBIDDEN,
@@ -60,10 +58,10 @@ class SingleLookup:
         self._up: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
             UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
-        """The instances of a service that are up, because it takes 1 µs to decode each."""
+        """Caches the available instances of each service, because decoding takes 1 µs per instance."""
 
     async def answer(self, request: DialectRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
-        """One instance that is up."""
+        """Respond with one available instance."""
         form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""
         read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)

@@ -1,1 +1,1 @@
-"""The management plane as tools of the earlier Java servers use it (``management.md``)."""
+"""The management plane as tools of the Java server use it (``management.md``)."""

@@ -1,7 +1,7 @@
-"""Request bodies of the management plane (``management.md`` 2).
+"""Parses management requests (``management.md`` 2).
 
-Names match in any case, unknown ones are ignored, and texts are trimmed. ``Fields`` has the fields under the names of
-the contract.
+Field names match in any case, unknown fields are ignored, and strings are trimmed. A broken rule raises ``Rejected``,
+and a wrong type raises ``HTTPException`` (400).
 """
 
 from __future__ import annotations
@@ -31,12 +31,10 @@ _NAMES = {
 
 
 def read(body: BoundedJson) -> Fields:
-    """The fields of a request. Raises ``HTTPException`` (400)."""
     return Document(_recognise).fields(parse(body), "")
 
 
 def read_query(query: Iterable[tuple[str, str]]) -> Fields:
-    """The same for a request with GET."""
     return Document(_recognise).fields(dict(query), "")
 
 
@@ -46,12 +44,12 @@ def _recognise(sent: str) -> Known | None:
 
 
 def text(fields: Fields, name: str) -> str:
-    """A trimmed text, empty if it is missing."""
+    """A trimmed string, empty if it is missing."""
     return (fields.text(name) or "").strip()
 
 
 def required(fields: Fields, name: str) -> str:
-    """A trimmed text. Raises ``Rejected`` if it is blank."""
+    """A trimmed string that must not be blank."""
     found = text(fields, name)
     if not found:
         raise Rejected(f"{fields.path(name)} is null or empty")
@@ -59,7 +57,7 @@ def required(fields: Fields, name: str) -> str:
 
 
 def part_of(key: Fields | None, name: str) -> str:
-    """A part of an identity. Raises ``Rejected`` with the texts of the earlier servers, which name the part only."""
+    """A required part of a key. As on the Java server, the error names only the part, not its path."""
     found = "" if key is None else text(key, name)
     if not found:
         raise Rejected(f"{name} is null or empty")
@@ -67,12 +65,12 @@ def part_of(key: Fields | None, name: str) -> str:
 
 
 def integer(fields: Fields, name: str) -> int | None:
-    """A number of 64 bits."""
+    """A 64-bit integer."""
     return fields.integer(name, -INT64_MAX, INT64_MAX)
 
 
 def required_id(fields: Fields, name: str) -> int:
-    """The id of a row. Raises ``Rejected`` if it is missing."""
+    """A row id that must be present."""
     found = integer(fields, name)
     if found is None:
         raise Rejected(f"{fields.path(name)} is null")
@@ -80,7 +78,7 @@ def required_id(fields: Fields, name: str) -> int:
 
 
 def children(fields: Fields, name: str) -> list[Fields]:
-    """The objects of a list. Raises ``Rejected`` if there is none."""
+    """A list of objects that must not be empty."""
     found = [child for child in fields.children(name) or () if child is not None]
     if not found:
         raise Rejected(f"{fields.path(name)} is null or empty")
@@ -88,7 +86,7 @@ def children(fields: Fields, name: str) -> list[Fields]:
 
 
 def ids(fields: Fields, name: str) -> frozenset[int]:
-    """A list of row ids. Raises ``Rejected`` if it is empty."""
+    """A list of row ids that must not be empty."""
     found = fields.integers(name, -INT64_MAX, INT64_MAX)
     if not found:
         raise Rejected(f"{fields.path(name)} is null or empty")
@@ -96,12 +94,12 @@ def ids(fields: Fields, name: str) -> frozenset[int]:
 
 
 def texts(fields: Fields, name: str) -> list[str]:
-    """A list of trimmed texts, without blank ones."""
+    """A list of trimmed strings, without the blank ones."""
     return [each.strip() for each in fields.plain_texts(name) if not is_blank(each)]
 
 
 def instance(fields: Fields) -> Instance:
-    """An instance as it was sent, with trimmed texts. What is missing is None, and empty for ids."""
+    """An instance with trimmed strings. Missing ids are empty, and other missing fields are None."""
     return Instance(
         service_id=text(fields, "serviceId"),
         instance_id=text(fields, "instanceId"),
@@ -119,10 +117,7 @@ def instance(fields: Fields) -> Instance:
 
 
 def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) -> Author:
-    """Who asks for the change: what the client says of itself, and what this node knows.
-
-    ``audited``: it must say who it is, and what it does. Raises ``Rejected``.
-    """
+    """The author of a change, for the operation log. ``audited``: operator, token and operation are required."""
     by = Author(
         text(fields, "operatorId"),
         text(fields, "token"),
@@ -145,7 +140,7 @@ def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) ->
 
 
 def tags(fields: Fields) -> Mapping[str, str]:
-    """Tags of a group, without blank names and values. Raises ``Rejected`` if none is left."""
+    """The tags of a group, without blank names and values. At least one is required."""
     found = {
         name.strip(): value.strip()
         for name, value in (fields.texts("tags") or {}).items()

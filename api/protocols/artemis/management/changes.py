@@ -1,7 +1,6 @@
-"""The changes of the management plane: which edits each request asks for (``management.md`` 3.1, 4.2, 5 and 6).
+"""Translates each management request into edits (``management.md`` 3.1, 4.2, 5 and 6).
 
-Clients name rows by id, edits by what identifies them. Ids are never used again, so an id that was found once stays
-right.
+Clients name rows by numeric id, and edits name them by key. Ids are never reused, so a resolved id stays correct.
 """
 
 from __future__ import annotations
@@ -54,26 +53,26 @@ R = TypeVar("R", Group, RouteRule, LogicalInstance)
 
 
 class Place(NamedTuple):
-    """What the ids of a request are looked up in, and the region of this node."""
+    """The state in which the ids of a request are resolved, and the region of this node."""
 
     routing: Routing
     region_id: str
 
 
 class Change(NamedTuple):
-    """One path of the contract."""
+    """A management path that writes."""
 
     path: str
     edits: Callable[[Fields, Place], Iterable[Edit]]
     """Raises ``Rejected``, and ``HTTPException`` for wrong types."""
     by_id: bool = False
-    """Needs the current state to look up ids."""
+    """Whether it resolves ids, which requires a linearizable read."""
     audited: bool = True
-    """The client must say who it is, and what it does."""
+    """Whether the client must name the operator, token and operation."""
 
     @property
     def failure(self) -> str:
-        """How messages about a broken rule begin."""
+        """The prefix of error messages, as on the Java server."""
         plane, _, name = self.path.rpartition("/")
         if plane == "canary":
             return "update canary ips: "
@@ -125,7 +124,7 @@ def _checked(body: Fields, target: Target) -> Iterator[Edit]:
 
 
 def _operate(body: Fields, target: Target, operations: Iterable[str]) -> Iterator[Edit]:
-    """``operationComplete`` means that the operation is over."""
+    """Begin the operations, or end them if ``operationComplete`` is set."""
     edit = End if body.flag("operationComplete") else Begin
     return (edit(target, operation) for operation in operations)
 
@@ -222,7 +221,7 @@ def delete_links(body: Fields, place: Place) -> Iterator[Edit]:
 
 
 def create_rule(body: Fields, _: Place) -> Iterator[Edit]:
-    """A rule, its groups, and the links between them. Those that exist keep their fields."""
+    """Create a rule, its groups and the links between them. Existing ones keep their fields."""
     sent = body.child("routeRule")
     if sent is None:
         raise Rejected("routeRule is null")
@@ -255,7 +254,7 @@ def delete_logical(body: Fields, place: Place) -> Iterator[Edit]:
 
 
 def update_canary_ips(body: Fields, place: Place) -> Iterator[Edit]:
-    """A group with exactly these instances, in a rule of its own."""
+    """Set the members of a canary group, creating the group and its rule if necessary."""
     service_id, app_id = required(body, "serviceId"), required(body, "appId")
     if body.get("canaryIps") is None:
         raise Rejected("canaryIps is null")
@@ -267,7 +266,7 @@ def update_canary_ips(body: Fields, place: Place) -> Iterator[Edit]:
 
 
 def _items_of_groups(body: Fields, place: Place, name: str) -> Iterator[tuple[Group, Iterable[Fields]]]:
-    """The items of a list, those that follow each other and name the same group together: an edit copies its group."""
+    """Group consecutive list items by their group id, because each edit copies its whole group."""
     items = children(body, name)
     groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
     for group_id, of_group in groupby(items, lambda item: _named(groups, item, "groupId").id):
@@ -279,7 +278,7 @@ def _by_id(rows: Iterable[R], wanted: Collection[int]) -> dict[int, R]:
 
 
 def _named(found: Mapping[int, R], item: Fields, name: str) -> R:
-    """The row that ``item`` names. Raises ``Rejected`` if it never existed."""
+    """The row whose id ``item`` has in the field ``name``. Raises ``Rejected`` if that id never existed."""
     number = required_id(item, name)
     if number not in found:
         raise Rejected(f"{item.path(name)}: nothing has the id {number}")

@@ -1,5 +1,4 @@
-"""The queries of the management plane: where their rows come from, and what they can be filtered by (``management.md``
-3.2, 4.3, 5 and 7)."""
+"""The management queries: the source of their rows and their filters (``management.md`` 3.2, 4.3, 5 and 7)."""
 
 from __future__ import annotations
 
@@ -30,31 +29,31 @@ from artemis.management.part import Management
 from artemis.model import canonical
 
 Rows = Callable[[Fields, Management], Iterable[Row | None]]
-"""All rows of a list in order of their ids; None for those that are not shown. The state may change before the rows are
-taken, so it must be copied at once."""
+"""Returns the rows of a list in id order, with None for hidden ones. They are consumed across event-loop iterations, so
+the function must copy the state that it iterates over."""
 
 
 class Query(NamedTuple):
-    """A path that answers one value. Raises ``Rejected``."""
+    """A management path that returns one value."""
 
     path: str
     field: str
-    """Name of the value in the answer."""
+    """Name of the value in the response."""
     value: Callable[[Fields, Management], object]
     otherwise: object = None
-    """The value in answers that report an error."""
+    """The value in error responses."""
 
 
 class ListQuery(NamedTuple):
-    """A path that answers a list."""
+    """A management path that returns a list."""
 
     path: str
     field: str
     rows: Rows
     filters: tuple[str, ...] = ()
-    """Fields of a row that must have the value of the request, in any case. A missing value admits all."""
+    """Fields that must equal those of the request, ignoring case. A missing value matches every row."""
     get: bool = False
-    """Works with GET too."""
+    """Whether GET is allowed besides POST."""
     limited_as: str | None = None
     """Name of its rate limit."""
 
@@ -79,7 +78,7 @@ def _operations_of(kind: TargetKind, body: Fields, management: Management) -> Ro
 def _operations(
     kind: TargetKind, compared: Callable[[str], str], body: Fields, management: Management
 ) -> Iterable[Row | None]:
-    """The operations on all targets of a kind. The request may name a part of their keys."""
+    """The operations on all targets of one kind, filtered by the key parts that the request names."""
     wanted = [(attribute, compared(text(body, part))) for part, attribute in KEYS[kind][1].items() if text(body, part)]
     return (
         operations_row(held)

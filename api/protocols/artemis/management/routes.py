@@ -1,7 +1,6 @@
-"""Handlers of the management plane for tools of the earlier Java servers (``management.md``).
+"""Handlers of the management API of the Java server (``management.md``).
 
-A change becomes one command, so all of it takes effect or nothing. It is answered when it is applied here. Queries are
-as current as look-ups. A request that breaks a rule is HTTP 200 with ``bad-request``.
+Queries have the same consistency as lookups. A request that breaks a rule gets HTTP 200 with ``bad-request``.
 """
 
 from __future__ import annotations
@@ -38,18 +37,18 @@ from artemis.model import canonical
 from artemis.registry import Registry
 
 NO_SERVICE_ID = "Request is null or request.servcieId is null."
-"""Misspelled as by the earlier servers."""
+"""The message of the Java server, including its typo."""
 LOG_COMPLETE_SINCE = b"x-artemis-log-complete-since"
-"""Time of the newest row that the operation log has dropped, in milliseconds since 1970. 0: it has all rows."""
+"""Header with the time of the newest row that the operation log has dropped (milliseconds since 1970), or 0."""
 _IDS = frozenset(("groupId", "routeRuleId", "routeRuleGroupId"))
 
 
 Find = Callable[[Fields, Registry], Awaitable[Row]]
-"""Finds the fields of an answer. Raises ``Rejected``."""
+"""Computes the fields of a response. Raises ``Rejected``."""
 
 
 class Pieces(msgspec.Struct, frozen=True):
-    """A long list in an answer, in pieces that are JSON already. They are not joined: 100,000 rows are 20 MB."""
+    """A long list as pieces of JSON. They are never joined, because 100,000 rows are 20 MB."""
 
     json: list[bytes]
 
@@ -61,16 +60,16 @@ class Served(NamedTuple):
     kind: Kind
     handler: Handler
     get: bool
-    """Works with GET too."""
+    """Whether GET is allowed besides POST."""
     limited_as: str | None
     dialect: Java
 
 
 class _Fixed(Java):
-    """The dialect of one path, in which all answers have the same fields."""
+    """The dialect of one path, whose error responses have the same fields as its successful ones."""
 
     def __init__(self, nothing: Row) -> None:
-        """``nothing``: those of an answer that reports an error."""
+        """``empty``: the fields of an error response."""
         self._nothing = nothing
 
     def failed(self, kind: Kind, code: Code, message: str) -> bytes:
@@ -78,14 +77,13 @@ class _Fixed(Java):
 
 
 class ManagementRoutes:
-    """The handlers. They raise ``Refusal``, ``ArtemisError``, and ``HTTPException`` for invalid requests."""
+    """The management handlers. They raise ``ArtemisError``, and ``HTTPException`` for malformed requests."""
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
         self._node = deps.node
 
     def served(self) -> Iterator[Served]:
-        """All paths of the contract."""
         for change in CHANGES:
             yield Served(change.path, "operate", partial(self._change, change), False, "manage", _Fixed({}))
         for value in QUERIES:
@@ -98,7 +96,7 @@ class ManagementRoutes:
     def _finding(
         self, path: str, nothing: Row, find: Find, limited_as: str | None = None, *, get: bool = False
     ) -> Served:
-        """A query. ``nothing``: the fields of an answer that reports an error."""
+        """The route of a query. ``empty``: the fields of its error responses."""
         return Served(path, "management", partial(self._query, find), get, limited_as, _Fixed(nothing))
 
     async def _change(self, change: Change, request: ApiRequest) -> ApiResponse:
@@ -161,7 +159,7 @@ async def _rows(query: ListQuery, body: Fields, registry: Registry) -> Row:
 
 
 async def _encoded_rows(query: ListQuery, body: Fields, registry: Registry) -> AsyncIterator[list[bytes]]:
-    """The rows that the request asks for, those of one turn of the event loop at a time."""
+    """Encode the requested rows, one batch per event-loop iteration."""
     wanted = {name: value for name in query.filters if (value := _filter(body, name)) not in (None, "")}
     first, last = _range(body)
     found: list[bytes] = []
@@ -190,7 +188,7 @@ def _compared(value: object) -> object:
 
 
 def _range(body: Fields) -> tuple[int, int]:
-    """The positions of the first row of the answer, and of the one after the last (``offset``, ``limit``)."""
+    """The start and end positions that ``offset`` and ``limit`` select."""
     first, limit = body.count("offset", INT64_MAX) or 0, body.count("limit", INT64_MAX)
     return first, sys.maxsize if limit is None else first + limit
 
@@ -200,7 +198,7 @@ def _encoded(fields: Row, code: Code = "success", message: str = "") -> bytes:
 
 
 def _pieces(fields: Row) -> list[bytes]:
-    """The answer of a query, which has at most one long list."""
+    """Encode the response to a query, which contains at most one long list."""
     long = next((value for value in fields.values() if isinstance(value, Pieces)), None)
     encoded = _encoded({name: [] if isinstance(value, Pieces) else value for name, value in fields.items()})
     if long is None:

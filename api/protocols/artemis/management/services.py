@@ -1,5 +1,4 @@
-"""Services as operators see them: with the instances that are out of traffic, and with leases (``management.md``
-3.6)."""
+"""Encodes services for the management API, with pulled-out instances and lease times (``management.md`` 3.6)."""
 
 from __future__ import annotations
 
@@ -18,8 +17,7 @@ from artemis.registry import Registry
 async def encoded_services(
     registry: Registry, views: Iterable[ServiceView], epoch_offset_ms: int
 ) -> AsyncIterator[list[bytes]]:
-    """The JSON of each service, those of one turn of the event loop at a time. ``views`` must be frozen, because the
-    registry goes on between the turns."""
+    """Encode frozen ``views``, one batch per event-loop iteration."""
     found: list[bytes] = []
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for view in views:
@@ -31,7 +29,7 @@ async def encoded_services(
 
 
 async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms: int) -> bytes:
-    """The JSON of a service. ``epoch_offset_ms`` turns lease clock times into wall clock times."""
+    """Encode one service. ``epoch_offset_ms`` converts lease clock to wall clock times."""
     routes = await with_members(view.routes, view.records)
     if not (all_records := view.all_records):
         return JAVA.unknown_service(view.service_id, routes)
@@ -44,7 +42,7 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
 
 
 def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offset_ms: int) -> Record:
-    """The record with ``down`` or ``up`` as its status, and the times of its lease in the metadata."""
+    """A copy of ``record`` whose status says only whether it is pulled out, with its lease times in the metadata."""
     lease = registry.lease(record.lease_id)
     renewed_ms = record.granted_ms if lease is None else lease.renewed_ms
     times = {

@@ -1,4 +1,5 @@
-"""Rows of the management plane as the contract shows them (``management.md`` 3.2, 4.1, 5 and 7). None: not shown."""
+"""The JSON rows of the management API (``management.md`` 3.2, 4.1, 5 and 7). A function returns None for a hidden
+row."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ KEYS: Mapping[TargetKind, tuple[str, Mapping[str, str]]] = {
     "server": ("serverKey", {"regionId": "region_id", "serverId": "name"}),
     "zone": ("zoneKey", {"regionId": "region_id", "serviceId": "service_id", "zoneId": "zone_id"}),
 }
-"""How a target is named: the field with its key, and the attribute for each part of the key."""
+"""For each kind of target, the JSON field of its key and the ``Target`` attribute for each part of the key."""
 
 
 def operations_row(held: Operations) -> Row:
@@ -71,7 +72,7 @@ def _place(key: GroupKey) -> Row:
 
 
 def routed_group(group: Group) -> Row | None:
-    """The same as look-ups show a group, but without a weight."""
+    """A group as lookups show it, but without a weight."""
     if group.deleted:
         return None
     return {
@@ -108,7 +109,7 @@ def rule_row(rule: RouteRule) -> Row | None:
 
 
 def link_rows(rule: RouteRule, group_ids: Mapping[GroupKey, int]) -> Iterator[Row]:
-    """The groups of a rule. ``group_ids``: the ids of all groups."""
+    """The links from a rule to its groups. ``group_ids`` has the ids of all groups."""
     return (
         {
             "groupId": group_ids[link.group],
@@ -122,17 +123,16 @@ def link_rows(rule: RouteRule, group_ids: Mapping[GroupKey, int]) -> Iterator[Ro
 
 
 def logical_row(row: LogicalInstance) -> Row:
-    """A logical instance."""
     return {**_instance(row.instance), "description": row.description, "id": row.id}
 
 
 def _instance(instance: Instance) -> Row:
-    """Without a status: only registered instances have one."""
+    """The fields of a logical instance, which has no status."""
     return {name: value for name, value in instance_fields(instance).items() if name != "status"}
 
 
 def log_row(row: LogRow, kind: LogKind) -> Row | None:
-    """A line of the operation log, if it is in the log ``kind``."""
+    """A row of the operation log, unless it belongs to another ``kind`` of log."""
     if row.kind != kind:
         return None
     shown: Row = {

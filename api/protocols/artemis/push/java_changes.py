@@ -1,9 +1,9 @@
-"""Change pushes to Java clients (``java-client-and-push.md`` 7.3, 8 and 9).
+"""Pushes changes to Java clients (``java-client-and-push.md`` 7.3, 8 and 9).
 
-Every node pushes the changes in its own log to its own sessions, each committed change once and in order.
+Every node pushes each committed change to its own sessions, once and in order.
 
-A client that subscribes is asked to look the service up again. Its last look-up was earlier, maybe at another node. The
-new look-up contains all changes up to now, and later changes are pushed.
+A client that subscribes gets a reload, because its last lookup was earlier and maybe at another node. The new lookup
+contains all changes so far, and later ones are pushed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from artemis.changes import Change, InstanceChange
 
 
 class ChangeMessages:
-    """Changes as messages, each made once for all sessions."""
+    """Encodes each change once for all sessions."""
 
     def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
         self._deps = deps
@@ -35,11 +35,11 @@ class ChangeMessages:
         self._form = self._encode
 
     def of(self, change: Change) -> bytes:
-        """Empty if it is too long for the client, who is to look up."""
+        """The message for a change. Empty if it does not fit into the client's buffer, so that a reload is needed."""
         return self._deps.change_cache.one(self._form, change)
 
     def reload(self, service_id: str, cause: Cause) -> bytes:
-        """``service_id`` is canonical."""
+        """The reload message for a canonical service id."""
         self._reloads[cause] += 1
         return reload_message(service_id, self._deps.layer.clock.now_ms(), self._deps.node.registry.revision)
 
@@ -64,7 +64,7 @@ class ChangeMessages:
 
 
 class ServiceChanges:
-    """The socket instance-change. Each message subscribes to one more service; there is no acknowledgement."""
+    """The WebSocket ``instance-change``. Each message subscribes to one more service, without an acknowledgement."""
 
     def __init__(self, deps: Dependencies, sessions: Sessions, messages: ChangeMessages) -> None:
         self._deps = deps
@@ -73,7 +73,6 @@ class ServiceChanges:
         self._messages = messages
 
     async def __call__(self, socket: ApiSocket) -> None:
-        """Serve one socket until its session ends."""
         reloads = Reloads(lambda: self._deps.node.registry, self._messages.reload)
         with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "discovery") as session:
@@ -116,9 +115,9 @@ class ServiceChanges:
 
 
 class AllChanges:
-    """The socket all-instance-change: every change of every service. Messages of the client are ignored.
+    """The WebSocket ``all-instance-change``, which pushes every change and ignores the client's messages.
 
-    A session that fell behind is closed: services whose last instance is gone could not be named in a reload.
+    A session that falls behind is closed, because reloads could not name the services that have disappeared meanwhile.
     """
 
     def __init__(self, deps: Dependencies, sessions: Sessions, messages: ChangeMessages) -> None:
@@ -127,7 +126,6 @@ class AllChanges:
         self._messages = messages
 
     async def __call__(self, socket: ApiSocket) -> None:
-        """Serve one socket until its session ends."""
         with self._deps.layer.feed.subscribe() as subscription:
             async with self._sessions.accept(socket, "discoveries") as session:
                 await session.run(session.read(self._ignore), self._push(session, subscription))

@@ -1,8 +1,8 @@
 """Heartbeats of Java clients over WebSocket (``java-client-and-push.md`` 7.2 and 8).
 
-A Java client renews its leases only here. It registers only when a heartbeat answers ``data-not-found``, and sends the
-instance as the answer shows it. So that code means that the log has no such instance, never that no leader could be
-asked. Bad input does not close the session.
+A Java client renews its leases only here. It registers an instance only when a heartbeat returns ``data-not-found`` for
+it, and sends it as the response echoed it. So that code must mean that the log has no such instance, never that there
+is no leader. Bad input does not close the session.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from artemis.api.service.limits import Client, LimitReached
 from artemis.errors import ArtemisError
 
 WAITING_MAX = 4
-"""Waiting heartbeats of one session. A client sends one every 5 s."""
+"""Maximum number of queued heartbeats per session. A client sends one every 5 s."""
 
 
 class HeartbeatSocket:
-    """Answers heartbeats. A long answer is split into several messages."""
+    """The heartbeat WebSocket. A long response is split into several messages."""
 
     def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
         self._deps = deps
@@ -49,7 +49,6 @@ class HeartbeatSocket:
         self._resources = deps.resources
 
     async def __call__(self, socket: ApiSocket) -> None:
-        """Serve one socket until its session ends."""
         waiting: asyncio.Queue[Message] = asyncio.Queue(WAITING_MAX)
         try:
             async with self._sessions.accept(socket, "registry") as session:
@@ -59,7 +58,7 @@ class HeartbeatSocket:
                 self._resources.memory.release(socket.client_key, len(waiting.get_nowait()["text"]))
 
     async def _take(self, session: Session, waiting: asyncio.Queue[Message], message: Message) -> None:
-        """Messages are taken while answers wait for the log, so that pings are answered in time."""
+        """Queue a heartbeat. Reading must go on while earlier ones wait for the log, or pings would time out."""
         refusal = LIMITED if waiting.full() else self._refusal(session.socket.client_key, len(message["text"]))
         if refusal is None:
             waiting.put_nowait(message)
@@ -67,9 +66,9 @@ class HeartbeatSocket:
             await session.send(*self._failed("rate-limited", refusal))
 
     def _refusal(self, client: Client, characters: int) -> str | None:
-        """Take memory for a heartbeat, and apply the rate limit shared with those over HTTP (``java-http.md`` 4.3).
+        """Reserve memory for a heartbeat, and apply the rate limit that it shares with HTTP (``java-http.md`` 4.3).
 
-        None if it is admitted, else the reason.
+        Returns the reason for rejecting it, or None.
         """
         try:
             self._resources.memory.acquire(client, characters)

@@ -1,7 +1,7 @@
-"""Messages of the WebSockets of Java clients (``java-client-and-push.md`` 3, 8 and 9).
+"""WebSocket messages of Java clients (``java-client-and-push.md`` 3, 8 and 9).
 
-The client's buffer holds 8 KiB. A longer message closes the connection, and comes again after the client reconnects. So
-long answers are split, and a change that is too long is sent as a ``reload``.
+The client's buffer holds 8 KiB. A longer message closes the connection, and would do so again after every reconnect. So
+long responses are split, and a change that is too long is replaced by a ``reload``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from artemis.model import canonical
 
 
 def read_subscription(text: str) -> str | None:
-    """The canonical service id in a DiscoveryConfig; None if there is none, or one that is too long to remember."""
+    """The canonical service id in a DiscoveryConfig, or None if it is missing or too long."""
     try:
         value = parse(bounded(text.encode()))
         service_id = None if value is None else Document().fields(value, "").text("service_id")
@@ -37,7 +37,7 @@ def read_subscription(text: str) -> str | None:
 def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> bytes | None:
     """One change as a message; None if it is longer than ``bytes_max``.
 
-    The service id is in lower case, as the client stores it. A repeated registration is ``new``: the earlier servers
+    The service id is in lower case, as the client stores it. A repeated registration is ``new``: the Java and Rust servers
     never sent ``change``.
     """
     service_id = change.service_id
@@ -49,22 +49,22 @@ def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> byte
 
 
 def reload_message(service_id: str, change_time_ms: int, revision: int) -> bytes:
-    """A request to look the service up again. Clients read only the service id and the type."""
+    """A message that makes the client look the service up again. It reads only the service id and the type."""
     return _message(instance_fields(reload_of(service_id)), "reload", change_time_ms, revision)
 
 
 def _message(instance: dict[str, object], change_type: str, change_time_ms: int, revision: int) -> bytes:
-    """The JSON of a change. ``version`` is new; these clients ignore unknown names."""
+    """The Java server did not send ``version``, but its clients ignore unknown fields."""
     return orjson.dumps(
         {"changeTime": change_time_ms, "changeType": change_type, "instance": instance, "version": revision}
     )
 
 
 def heartbeat_answers(failures: Sequence[Failure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
-    """The answer to a heartbeat as complete messages of at most ``bytes_max``.
+    """Encode the response to a heartbeat as self-contained messages of at most ``bytes_max``.
 
-    An instance that is longer by itself gets a longer message, which comes last. Its client must have a larger buffer,
-    and could not register without the message.
+    An instance that exceeds the limit by itself is still sent, alone and last. Its client must have a larger buffer,
+    and could never register it otherwise.
     """
     encode = partial(JAVA.written, "heartbeat", by_key=by_key)
     if not failures:
@@ -74,7 +74,7 @@ def heartbeat_answers(failures: Sequence[Failure], *, by_key: bool, bytes_max: i
 
 
 def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes], bytes_max: int) -> Iterator[bytes]:
-    """``items`` encoded in as few parts as possible. Items that are too long come last, each alone."""
+    """Encode ``items`` in as few messages as possible. Oversized items come last, one per message."""
     if not items:
         return
     whole = encode(items)
@@ -82,7 +82,7 @@ def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes
         yield whole
         return
     alone = [len(encode((item,))) for item in items]
-    # Two answers of one element have two envelopes. One answer with both has one, and a comma.
+    # Two responses of one element have two envelopes. One response with both has one, and a comma.
     envelope = len(encode((items[0],))) + len(encode((items[-1],))) - len(encode((items[0], items[-1]))) + 1
     part: list[Failure] = []
     size = envelope

@@ -1,12 +1,11 @@
-"""Reloads: requests to a Java client to look a service up again.
+"""Reloads: messages that make a Java client look a service up again.
 
-A Java client looks up at once, in the thread that receives, and reads no pong before it is done. Client 2.0.1
-subscribed to a thousand services after a reconnect and got a thousand reloads. It missed its pong, reconnected, and got
-them all again. So a few reloads are sent, then a ping. Clients answer pings in order, so the pong says that the
-look-ups are done.
+The client does the lookup in its receiving thread, and reads no pong until it is done. Given a thousand reloads after a
+reconnect, client 2.0.1 misses its pong, reconnects, and gets them all again. So reloads are sent in small batches, each
+followed by a ping. Clients answer pings in order, so the pong means that the lookups are done.
 
-The service that changed last comes first: the client has most likely missed that change. A service has at most one
-reload waiting, because the look-up that follows sees everything.
+The most recently changed service comes first, because the client is most likely to have missed that change. At most one
+reload per service is queued, because one lookup sees everything.
 """
 
 from __future__ import annotations
@@ -22,22 +21,22 @@ from artemis.registry import Registry
 Cause = Literal["subscribed", "behind", "too-large", "canary"]
 
 TOLD_AT_ONCE = 16
-"""Even with look-ups of 60 ms, the client reads the next pong within a second."""
+"""Even if each lookup takes 60 ms, the client reads its next pong within a second."""
 
 
 class Reloads:
-    """Waiting reloads of one session. ``message`` encodes the reload of a canonical service id."""
+    """The queued reloads of one session. ``message`` encodes the reload of a canonical service id."""
 
     def __init__(self, registry: Callable[[], Registry], message: Callable[[str, Cause], bytes]) -> None:
         self._registry = registry
         self._message = message
         self._causes: dict[str, Cause] = {}
         self._order: list[tuple[int, str]] = []
-        """A heap of the services in ``_causes``. The last one changed is on top."""
+        """A heap of the services in ``_causes``, with the most recently changed one on top."""
         self._due = asyncio.Event()
 
     def add(self, service_id: str, cause: Cause) -> None:
-        """Tell the client to look ``service_id`` (canonical) up again, unless that is due already."""
+        """Queue a reload of a canonical service id, unless one is queued already."""
         if service_id in self._causes:
             return
         registry = self._registry()
@@ -49,7 +48,7 @@ class Reloads:
         self._due.set()
 
     async def tell(self, session: Session) -> NoReturn:
-        """The part of a session that sends them."""
+        """The session task that sends the queued reloads."""
         while True:
             await self._due.wait()
             for _ in range(min(TOLD_AT_ONCE, len(self._order))):

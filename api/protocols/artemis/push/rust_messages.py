@@ -1,7 +1,7 @@
 """Messages of the Rust server's WebSocket ``/ws`` (``java-client-and-push.md`` 10.2, ``rust-http.md`` 4).
 
-That server declared ``service_change`` but never sent it. Its field names were snake_case first and are camelCase now.
-Decoders ignore unknown names and need all of their own, so a change has both spellings.
+That server declared ``service_change`` but never sent it. Its field names changed from snake_case to camelCase.
+Decoders ignore unknown fields and require all of their own, so a change is sent with both spellings.
 """
 
 from __future__ import annotations
@@ -26,15 +26,13 @@ PONG = b'{"type":"pong"}'
 
 
 class Request(NamedTuple):
-    """A message of the client."""
-
     type: RequestType
     service_id: str
     """Spelled as sent; empty for a ping."""
 
 
 def read_request(text: str) -> Request | str:
-    """The request, or what is wrong with it and what is allowed."""
+    """Parse a message. Returns an error text if it is invalid."""
     try:
         fields = Document().fields(parse(bounded(text.encode())), "")
         kind = fields.text("type")
@@ -47,12 +45,11 @@ def read_request(text: str) -> Request | str:
 
 
 def acknowledgement(kind: Literal["subscribed", "unsubscribed"], service_id: str, revision: int) -> bytes:
-    """``version``: every change of the service with a greater one follows."""
+    """Confirm a request. Every change of the service after ``version`` follows."""
     return orjson.dumps({"type": kind, "service_id": service_id, "version": revision})
 
 
 def error(message: str) -> bytes:
-    """The answer to a message that cannot be read."""
     return orjson.dumps({"type": "error", "message": message})
 
 

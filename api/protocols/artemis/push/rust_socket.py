@@ -1,7 +1,7 @@
 """The WebSocket ``/ws`` of the Rust server (``java-client-and-push.md`` 10.2).
 
-The answer to a subscription names the revision from which changes follow, so a client that then looks the service up
-misses nothing. Service ids are compared without case, and spelled as in the subscription.
+The acknowledgement of a subscription names the revision from which changes follow, so a client that then looks the
+service up misses nothing. Service ids are case-insensitive, and are echoed as the client spelled them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CHANGES_PER_MESSAGE = 100
 
 
 class RustSocket:
-    """The endpoint ``/ws``."""
+    """Pushes the changes of the services that a client subscribes to."""
 
     def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
         self._deps = deps
@@ -41,7 +41,6 @@ class RustSocket:
         self._form = self._encode
 
     async def __call__(self, socket: ApiSocket) -> None:
-        """Serve one socket until its session ends."""
         spelled: dict[str, str] = {}
         """Services of this session: canonical id -> as subscribed."""
         with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:

@@ -12,7 +12,7 @@ Reading never waits for work. The server answers pings only while messages are t
 after a second without a pong.
 
 Sending waits for a slow client and holds one batch meanwhile. All sessions together send a limited number of messages
-in one turn of the event loop (``Pace``). A send that finds room in the socket's buffer does not end the turn. If a
+in one event-loop iteration (``Pace``). A send that finds room in the socket's buffer does not end the turn. If a
 thousand instances of a service with a thousand subscribers end in one entry, a million messages would follow each
 other. No pong and no heartbeat would get through, and the cluster would elect a new leader.
 
@@ -40,14 +40,14 @@ from artemis.api.service.consistency import is_current
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 Kind = Literal["registry", "discovery", "discoveries", "rust"]
-"""Heartbeats of Java clients, their changes of some services, of all services, and ``/ws``."""
+"""Java heartbeats, Java changes of some services, Java changes of all services, and ``/ws``. Also metric labels."""
 KINDS: tuple[Kind, ...] = ("registry", "discovery", "discoveries", "rust")
 JAVA_KINDS = frozenset(("registry", "discovery", "discoveries"))
 PUSHED_KINDS = frozenset(("discovery", "discoveries", "rust"))
 
 Reason = Literal["gone", "lifetime", "slow", "not-current", "behind", "binary", "subscriptions", "fault"]
 Part = Coroutine[Any, Any, "End"]
-"""One of the tasks of a session. The first one that returns ends it."""
+"""A task of a session. The first one that returns ends the session."""
 
 MESSAGES_PER_TURN = 128
 """About 4 ms of sending."""
@@ -55,7 +55,7 @@ SWEEP_S = 0.5
 
 
 class Pace:
-    """Limits the messages that all sessions together send in one turn of the event loop."""
+    """Limits the number of messages that all sessions together send per event-loop iteration."""
 
     def __init__(self, messages_per_turn: int = MESSAGES_PER_TURN) -> None:
         self._per_turn = messages_per_turn
@@ -64,7 +64,7 @@ class Pace:
         self._scheduled = False
 
     async def turn(self) -> None:
-        """Return when one more message may be sent, in the order of the calls."""
+        """Wait until one more message may be sent. Callers are served in order."""
         if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._next_turn)
@@ -88,7 +88,7 @@ class Pace:
 
 
 class End(NamedTuple):
-    """The end of a session and its close frame."""
+    """Why a session ends, and its close frame."""
 
     reason: Reason
     code: int | None
@@ -107,10 +107,10 @@ FAULT = End("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of t
 
 
 class Session:
-    """An accepted connection. Its methods raise as those of ``ApiSocket``."""
+    """An accepted WebSocket of a Java or Rust client. Its methods raise the errors of ``ApiSocket``."""
 
     def __init__(self, socket: ApiSocket, kind: Kind, pace: Pace, sent: Counter[Kind]) -> None:
-        """``sent``: where messages are counted."""
+        """``sent`` counts the messages of all sessions."""
         self.socket = socket
         self.kind = kind
         self._pace = pace
@@ -118,7 +118,7 @@ class Session:
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
 
     async def read(self, take: Callable[[Message], Awaitable[End | None]]) -> End:
-        """The part that gives each text message to ``take``, until that returns an end."""
+        """The task that passes each text message to ``take``, until that ends the session."""
         end = None
         while end is None:
             message = await self.socket.receive_message()
@@ -130,14 +130,14 @@ class Session:
         return end
 
     async def send(self, text: bytes) -> None:
-        """Send a text message, when it is this session's turn and the client has room."""
+        """Send a text message, subject to the throttle and to backpressure from the client."""
         await self._pace.turn()
         await self.socket.wait_writable()
         self.socket.connection.write_frame(text_frame(text))
         self._sent[self.kind] += 1
 
     async def caught_up(self) -> None:
-        """Return when the client has received all messages: it answers pings in order."""
+        """Wait until the client has processed all messages so far. It answers pings in order."""
         await self.socket.connection.round_trip()
 
     def end(self, end: End) -> None:
@@ -146,7 +146,7 @@ class Session:
             self._ended.set_result(end)
 
     async def run(self, *parts: Part) -> None:
-        """Run ``parts`` until one of them or ``end`` ends the session, then close it."""
+        """Run the tasks until one of them returns or ``end`` is called, then close the connection."""
         tasks = [self.socket.connection.begin(part) for part in parts]
         for task in tasks:
             task.add_done_callback(self._on_part_done)
@@ -173,12 +173,12 @@ class Session:
 
     @property
     def reason(self) -> Reason:
-        """The reason for the end. A cancelled session ended with the server."""
+        """Why the session ended. It counts as ``gone`` if it was cancelled at shutdown."""
         return self._ended.result().reason if self._ended.done() else "gone"
 
 
 class Sessions:
-    """The open sessions of a node, and what is counted of all of them."""
+    """The open sessions of a node, and their metrics."""
 
     def __init__(self, node: ReplicatedRegistry, settings: PushSettings) -> None:
         self._node = node
@@ -190,7 +190,7 @@ class Sessions:
             "rust": frozenset(),
         }
         self._open: dict[Session, float] = {}
-        """When each was accepted, on the clock of the event loop."""
+        """The event-loop time at which each session was accepted."""
         self._sweeping = False
         self._pace = Pace()
         self.sent: Counter[Kind] = Counter()
@@ -201,12 +201,12 @@ class Sessions:
         self.heartbeats: Counter[str] = Counter()
 
     def count(self, kind: Kind) -> int:
-        """Open sessions."""
+        """The number of open sessions of one kind."""
         return sum(session.kind == kind for session in self._open)
 
     @asynccontextmanager
     async def accept(self, socket: ApiSocket, kind: Kind) -> AsyncIterator[Session]:
-        """Begin a session. Raises ``HTTPException`` to refuse the handshake."""
+        """Accept a handshake, or raise ``HTTPException`` to reject it."""
         self._check_admission(socket, kind)
         await socket.accept()
         loop = asyncio.get_running_loop()

@@ -1,1 +1,1 @@
-"""Writes: register, heartbeat and unregister, and the replication paths of earlier servers."""
+"""Register, heartbeat and unregister, and the replication routes of the Java and Rust servers."""

@@ -1,9 +1,9 @@
-"""The replication paths of the earlier servers (``java-http.md`` 1.2 and 8.4, ``rust-http.md`` 3.1).
+"""The replication routes of the Java and Rust servers (``java-http.md`` 1.2 and 8.4, ``rust-http.md`` 3.1).
 
-Nodes of those servers sent each other changes here. Now a write that comes in is ordered in the log like any other. A
-heartbeat does not restore a missing instance. Clusters of old and new nodes are not supported.
+Their nodes sent each other changes here. These are now ordinary writes to the log, and a heartbeat does not restore a
+missing instance. Mixed clusters are not supported.
 
-Regions are checked, zones are not: a node forwarded the instances of all zones.
+Regions are checked but zones are not, because a node forwarded the instances of all zones.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ MARK = b"x-artemis-replication"
 
 
 class ReplicationRoutes:
-    """Handlers of the replication plane. They raise ``HTTPException`` for requests that cannot be read.
+    """The replication handlers. They raise ``HTTPException`` for malformed requests.
 
-    ``marked``: writes need the header ``X-Artemis-Replication`` with any value, and the list of services needs no
-    region, as on the earlier Rust server. The header prevents mistakes; it does not protect.
+    ``marked``: as on the Rust server, writes require the header ``X-Artemis-Replication`` with any value, and the list
+    of services requires no region. The header prevents mistakes; it is no access control.
     """
 
     def __init__(self, deps: Dependencies, *, marked: bool) -> None:
@@ -45,7 +45,7 @@ class ReplicationRoutes:
         return marked if self._marked else handler
 
     async def services(self, request: DialectRequest) -> ApiResponse:
-        """Every service of one revision, with all its instances."""
+        """List every service at one revision."""
         deps = self._deps
         body = await parse_scope(request, deps.settings)
         if request.method == "GET" and body.region_id is None and not self._marked:
@@ -63,6 +63,6 @@ class ReplicationRoutes:
     async def _require_mark(self, request: DialectRequest) -> None:
         if any(name == MARK for name, _ in request.scope["headers"]):
             return
-        # Errors of the body come first, as on the earlier server.
+        # Errors of the body come first, as on the Rust server.
         await parse_write(request, self._deps.settings)
         raise HTTPException(HTTPStatus.BAD_REQUEST, "")

@@ -18,31 +18,31 @@ HIDDEN = "(hidden)"
 _SECRET = re.compile(r"secret|password|token|key")
 
 SOURCES: Mapping[str, int] = {"flags": 1, "environment": 2, "file": 3, "defaults": 4}
-"""Sources of settings, numbered as by the earlier servers: the lower number wins."""
+"""The sources of settings by priority, numbered as on the Java server: the lower number wins."""
 
 
 @dataclass(slots=True)
 class Deployment:
-    """The place and the settings of a node."""
+    """The location and the settings of a node."""
 
     place: Mapping[str, str | int | None]
-    """Where it runs, as the earlier servers name it: ``appId``, ``ip``, …."""
+    """Where the node runs, with the field names of the Java server: ``appId``, ``ip``, …."""
     properties: Mapping[str, str]
     """Every setting by name, as a string. Secrets are hidden."""
     weaknesses: Sequence[str] = ()
-    """What other machines can do because of the settings."""
+    """Warnings about insecure settings."""
     children: list[ChildProcess] = field(default_factory=list)
 
     reload: Callable[[], Awaitable[ReloadResult]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""
 
     def become(self, other: Deployment) -> None:
-        """The settings have changed."""
+        """Take the values of ``other`` after the settings were reloaded."""
         self.place, self.properties, self.weaknesses = other.place, other.properties, other.weaknesses
 
 
 def of_config(config: Config) -> Deployment:
-    """For a node that runs with ``config``."""
+    """Describe a node that runs with ``config``."""
     url = urlsplit(config.advertise)
     properties = {key: HIDDEN if _SECRET.search(key) else format_value(value) for key, value in flatten(config).items()}
     place = {
@@ -56,7 +56,7 @@ def of_config(config: Config) -> Deployment:
 
 
 def of_http_settings(node_id: str, given: HttpSettings) -> Deployment:
-    """For an application that runs without a configured process around it."""
+    """Describe an application that runs without a configured process, as in tests."""
     place = {"appId": None, "ip": None, "path": None, "port": 0, "protocol": "http"}
     return _deployment(place, {"node_id": node_id}, given, ())
 
@@ -66,5 +66,5 @@ def _deployment(
 ) -> Deployment:
     region_id, zone_id = given.region_id, given.zone_id
     own = {"machineName": socket.gethostname(), "regionId": region_id or None, "zoneId": zone_id or None}
-    # Scripts for the earlier servers expect these names.
+    # Scripts for the Java and Rust servers expect these names.
     return Deployment({**place, **own}, {**properties, "region_id": region_id, "zone_id": zone_id}, weak)

@@ -1,8 +1,7 @@
-"""The list of leases for ``status/leases.json`` (``java-http.md`` 4.5).
+"""Encodes the leases for ``status/leases.json`` (``java-http.md`` 4.5).
 
-The state has times of the lease clock only, which stands still while leases cannot be renewed. They are shown as that
-clock plus its present difference to the wall clock. So recent times are right, and older ones are late by any
-standstill since.
+The state has only lease clock times, and that clock pauses while leases cannot be renewed. Times are converted with the
+current offset to the wall clock, so older ones are shifted by however long the lease clock has been paused since.
 """
 
 from __future__ import annotations
@@ -22,11 +21,9 @@ from artemis.registry import Registry
 
 
 class Leases(NamedTuple):
-    """Encoded leases and their number."""
-
     total: int
     pieces: list[bytes]
-    """The members of a JSON object, service id -> list of its leases, in pieces of any length."""
+    """The members of a JSON object from service id to leases, split at arbitrary points."""
 
 
 async def report(
@@ -49,7 +46,7 @@ async def report(
             if term is not None and is_legacy(record.instance.metadata) == legacy:
                 row = {
                     "creationTime": local_time(term.granted_ms + epoch_offset_ms),
-                    # The lease has not ended. The name is misspelled as by the earlier servers.
+                    # The lease has not ended. The name is misspelled as by the Java and Rust servers.
                     "evitionTime": local_time(0),
                     "instance": instance_text(record.instance),
                     "renewalTime": local_time(term.renewed_ms + epoch_offset_ms),

@@ -1,7 +1,6 @@
-"""Tells the log of a node when protection against mass eviction begins and ends.
+"""Logs when protection against mass eviction begins and ends.
 
-The registry decides both in the log of the cluster, and a node applies old entries again after each start. So a node
-reports the present state, once it is ready, and not each decision.
+A node replays old log entries after each start, so it reports only the current state, and only once it is ready.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from artemis.state import RegistryState
 logger = logging.getLogger(__name__)
 
 NAMED = 3
-"""Protected services that a message names."""
+"""Maximum number of protected services that a message names."""
 
 
 class ProtectionLog:
-    """Looks at the registry of one node after each applied entry."""
+    """Checks the protection state of one node after each applied entry."""
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
         self._scope: ProtectedScope | None = None
         self._began_ms = 0
-        """Lease time."""
+        """On the lease clock."""
         self._held = 0
         self._ended = 0
-        """Both: of the ``lease_stats`` at the beginning."""
+        """``_held`` and ``_ended`` are the values of ``lease_stats`` when protection began."""
         node.on_applied(self._look)
 
     def _look(self, _index: int) -> None:
@@ -58,7 +57,7 @@ class ProtectionLog:
 
 
 def _described(view: ProtectionView, registry: RegistryState) -> str:
-    """What is protected, with the number of held leases and the number that may end."""
+    """Name what is protected, with the number of held leases and the number that may expire."""
     protected = [(repr(service_id), registry.leases(service_id), held) for service_id, _, held in view.services]
     if view.since_ms is not None:
         protected = [("the registry", registry.lease_count, view.held)]

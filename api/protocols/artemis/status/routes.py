@@ -1,7 +1,7 @@
-"""The status plane (``java-http.md`` 4.5 and 8, ``rust-http.md`` 2.3).
+"""The status routes (``java-http.md`` 4.5 and 8, ``rust-http.md`` 2.3).
 
-Every answer is the view of this node alone, without waiting, because it is needed most when the cluster has trouble.
-The earlier Rust server had this plane in camelCase only. So that is the default spelling under ``/api/`` too.
+Every response is the view of this node alone and never waits, because it is needed most when the cluster is unhealthy.
+The Rust server had these routes in camelCase only, so that is the default spelling under ``/api/`` too.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ from artemis.model import Member
 from artemis.registry import Registry
 
 TASKS_MAX = 2_000
-"""Tasks looked at: some milliseconds."""
+"""Maximum number of tasks that the debug report inspects, which takes a few milliseconds."""
 DEPTH_MAX = 20
 
 
 class StatusRoutes:
-    """Handlers of the status plane. They raise ``HTTPException`` for requests that cannot be read."""
+    """The status handlers. They raise ``HTTPException`` for malformed requests."""
 
     def __init__(self, deps: Dependencies, deployment: Deployment, sockets: OpenSockets) -> None:
         self._deps = deps
@@ -58,12 +58,12 @@ class StatusRoutes:
         self._listing = asyncio.Lock()
 
     async def node(self, request: DialectRequest) -> ApiResponse:
-        """This node."""
+        """Report the health of this node."""
         own, *_ = await self._nodes(request)
         return respond(self._deps.node, request, {"nodeStatus": own}, "stale")
 
     async def cluster(self, request: DialectRequest) -> ApiResponse:
-        """Every member, also those that cannot be reached; this node first."""
+        """Report the health of every member, including unreachable ones, starting with this node."""
         nodes = await self._nodes(request)
         return respond(self._deps.node, request, {"nodeCount": len(nodes), "nodesStatus": nodes}, "stale")
 
@@ -74,7 +74,7 @@ class StatusRoutes:
         return [_node_status(request.dialect, members[name], health[name], status, any_zone) for name in members]
 
     async def report(self, request: DialectRequest) -> ApiResponse:
-        """What this node knows of itself, for ``artemis status``: ``/readyz?verbose`` for programs."""
+        """The machine-readable form of ``/readyz?verbose``, for ``artemis status``."""
         registry, status = self._deps.node.registry, self._deps.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
         answer: dict[str, object] = {
@@ -101,17 +101,17 @@ class StatusRoutes:
         return respond(self._deps.node, request, answer, "stale")
 
     async def debug(self, request: DialectRequest) -> ApiResponse:
-        """The end of this node's log, and where its tasks are."""
+        """Report the latest log lines of this node and the stacks of its tasks."""
         return respond(self._deps.node, request, {"log": list(recent), "tasks": tasks()}, "stale")
 
     async def config(self, request: DialectRequest) -> ApiResponse:
-        """Every setting, secrets hidden."""
+        """List every setting, with secrets hidden."""
         await parse_scope(request, self._deps.settings)
         answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
         return respond(self._deps.node, request, answer, "stale")
 
     async def deployment(self, request: DialectRequest) -> ApiResponse:
-        """The place of this node."""
+        """Report where this node runs."""
         await parse_scope(request, self._deps.settings)
         place = self._deployment.place
         names = {
@@ -126,7 +126,7 @@ class StatusRoutes:
         return respond(self._deps.node, request, dict(sorted(answer.items())), "stale")
 
     async def reload(self, request: DialectRequest) -> ApiResponse:
-        """Take over changed settings."""
+        """Reread the settings and apply those that need no restart."""
         if self._deployment.reload is None:
             raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to read again")
         try:
@@ -137,14 +137,15 @@ class StatusRoutes:
         return respond(self._deps.node, request, reloaded._asdict(), "stale")
 
     async def connections(self, _request: DialectRequest) -> ApiResponse:
-        """Open WebSockets of Java clients, as strings and without a response status."""
+        """Count the open WebSockets of Java clients. As on the Java server, the counts are strings and have no
+        status."""
         count = self._sockets.open
         counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
         status = self._deps.node.status()
         return ApiResponse(orjson.dumps(counts), "success", status, self._deps.node.registry.revision)
 
     async def leases(self, request: DialectRequest, *, legacy: bool = False) -> ApiResponse:
-        """Leases of all instances without the ``java_registry`` mark. ``legacy``: of those with it."""
+        """List the leases of instances without the ``java_registry`` mark or, if ``legacy``, of those with it."""
         body = await self._which_leases(request)
         dialect = select_dialect(request, body.naming)
         async with self._listing:
@@ -175,10 +176,9 @@ class StatusRoutes:
 
 
 def safety(registry: Registry) -> dict[str, object]:
-    """Protection against mass eviction, in the fields of the earlier servers' safe check.
+    """Report protection in the fields of the Java server's safe check.
 
-    ``isSafe`` is false while anything is protected. Their check compared numbers of renewals. Ours does not, so those
-    are 0.
+    ``isSafe`` is false while anything is protected. That check compared renewal counts; ours does not, so they are 0.
     """
     return {
         "isSafe": not registry.protecting,
@@ -192,10 +192,7 @@ def safety(registry: Registry) -> dict[str, object]:
 def _node_status(
     dialect: Dialect, member: Member, health: MemberHealth, status: NodeStatus, any_zone: bool
 ) -> dict[str, object]:
-    """One member as JSON fields. Java's form has exactly the fields of the earlier Java server.
-
-    The other form adds the leader and that server's names for the place of a node.
-    """
+    """The JSON fields of one member. Strict dialects add the leader and the Rust server's location fields."""
     node = node_fields(member)
     allows = None if health.status == "unknown" else any_zone  # the others are assumed to have this setting too
     more: dict[str, object] = {}
@@ -220,7 +217,7 @@ def tasks() -> list[dict[str, object]]:
 
 
 def _stack(awaited: Any) -> Iterator[str]:
-    """``routes.py:120 debug`` for each coroutine, the outermost first. ``awaited``: a coroutine, or what it awaits."""
+    """List ``routes.py:120 debug`` for each coroutine in a chain of awaits, the outermost first."""
     for _ in range(DEPTH_MAX):
         frame: FrameType | None = getattr(awaited, "cr_frame", None)
         if frame is None:

@@ -1,8 +1,4 @@
-"""up-registry-nodes and up-discovery-nodes: the nodes that a client may use (``java-http.md`` 8.2).
-
-The answer is the view of this node alone, without waiting: clients ask most when the cluster has trouble. It lists this
-node while it is ready, and every connected member that does not report otherwise (``service.cluster``).
-"""
+"""up-registry-nodes and up-discovery-nodes: the nodes that a client may use (``java-http.md`` 8.2)."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ NO_NODES = "No available service nodes."
 
 
 async def up_nodes(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """The members that serve now. Those that refuse other zones are listed only for their own, compared exactly."""
+    """List the members that serve the client's region and zone."""
     place, settings = await parse_scope(request, deps.settings), deps.settings
     members = deps.layer.cluster.serving_members(place.region_id, place.zone_id)
     if not members:
@@ -31,13 +27,13 @@ async def up_nodes(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 def node_fields(member: Member) -> dict[str, object]:
-    """A node as clients of the earlier Java server read it."""
+    """The JSON fields of a node, as Java clients read them."""
     zone = {"metadata": None, "regionId": member.region_id, "zoneId": member.zone_id}
     return {"url": member.url, "zone": zone}
 
 
 def _plain(url: str, port: int) -> str:
-    """The URL for a client that does not use TLS."""
+    """Rewrite a member's URL for a client that does not use TLS."""
     parts = urlsplit(url)
     if parts.scheme == "http":
         return url

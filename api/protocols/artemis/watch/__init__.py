@@ -1,1 +1,1 @@
-"""The watch of our own clients: long poll and WebSocket."""
+"""Watches by long poll and WebSocket."""

@@ -1,4 +1,4 @@
-"""``GET …/api/status/listeners``: who listens to the changes of which services, and how far behind."""
+"""``GET …/api/status/listeners``: who watches which services, and how far behind they are."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SERVICES_SHOWN = 20
 
 
 async def listeners(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """The first listeners to ``service``, or of all. Raises ``HTTPException`` for unknown parameters."""
+    """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
     wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
     revision, count, rows = deps.node.registry.revision, 0, []
     for reader in deps.layer.feed.readers:
@@ -39,7 +39,7 @@ async def listeners(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 def _address(client: Client) -> str | None:
-    """An IPv4 address, or the network of an IPv6 address. None: behind a balancer or proxy."""
+    """An IPv4 address or an IPv6 network. None for clients behind an exempt balancer or proxy."""
     if client is None:
         return None
     if len(client) == 4:

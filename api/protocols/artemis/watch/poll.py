@@ -1,14 +1,14 @@
 """``GET …/api/watch``: a long poll.
 
 ``since`` (required): a revision, or ``now``. ``services``: ids separated by commas; all services if absent. ``wait``:
-milliseconds until an answer without changes. ``naming``: ``snake`` or ``camel``. Other parameters are HTTP 400: a
+milliseconds until a response without changes. ``naming``: ``snake`` or ``camel``. Other parameters are HTTP 400: a
 misspelled filter would otherwise watch everything.
 
 Changes of the type ``reload`` (the routes of a service changed) are only for requests with ``x-artemis-reloads: true``.
 
-The answer has ``changes`` and the ``revision`` to continue from, also without changes. If changes after ``since`` are
-no longer kept, ``compacted`` is true and ``oldest`` is the oldest revision that works. The client then reads the
-services and continues from the revision of that answer.
+The response has ``changes`` and the ``revision`` to continue from, also without changes. If changes after ``since`` are
+no longer retained, ``compacted`` is true and ``oldest`` is the oldest revision that works. The client then reads the
+services and continues from the revision of that response.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _PARAMETERS = ("since", "services", "wait", "naming", "timeout-ms")
 
 
 class WatchPoll:
-    """Handler of the long poll."""
+    """The long poll handler."""
 
     def __init__(self, deps: Dependencies, encoders: Mapping[Dialect, BatchEncoder]) -> None:
         self._deps = deps
@@ -44,7 +44,7 @@ class WatchPoll:
         self._encoders = encoders
 
     async def get(self, request: DialectRequest) -> ApiResponse:
-        """Answer when something has changed, or after ``wait`` milliseconds."""
+        """Respond when something has changed, or after ``wait`` milliseconds."""
         given = read_parameters(request.query, _PARAMETERS)
         asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
         request.dialect = read_naming(given.get("naming"), request.dialects)
@@ -76,9 +76,9 @@ class WatchPoll:
 
 
 async def next_changes(subscription: Subscription, request: ApiRequest, wait_ms: int) -> Batch | Behind:
-    """Wait up to ``wait_ms`` for changes, and no longer than the client keeps its sending side open.
+    """Wait up to ``wait_ms`` for changes, or until the client closes its sending side.
 
-    A client that closed it may be gone. If not, it gets an answer now.
+    Such a client is probably gone. If it has only half-closed the connection, it gets a response at once.
     """
     got = await subscription.next(wait_s=0)
     if isinstance(got, Behind) or got.changes or wait_ms == 0:

@@ -25,17 +25,17 @@ SERVICES_MAX = 1_000
 """Maximum number of services in one watch. A client with more has to watch all services."""
 
 MESSAGES_BYTES_MAX = 1024 * 1024
-"""Encoded messages kept: enough for batches that reach fast and slow readers at different times."""
+"""Size of the message cache: enough for batches that reach fast and slow watchers at different times."""
 MESSAGE_CHANGES_MAX = 16
-"""A message with more changes is not kept but joined from encoded changes for each reader."""
+"""A message with more changes is not cached, but joined from cached changes for each watcher."""
 
 
 RELOADS = (b"x-artemis-reloads", b"true")
-"""A header of clients that know the change type ``reload``: the routes of a service changed. Others refuse it."""
+"""Sent by clients that understand the change type ``reload``. Older clients would reject it."""
 
 
 class Asked(NamedTuple):
-    """A watch as the client asked for it."""
+    """What a client wants to watch."""
 
     since: Since
     services: frozenset[str] | None
@@ -43,7 +43,7 @@ class Asked(NamedTuple):
 
 
 def read_asked(since: object, services: Iterable[object] | None) -> Asked:
-    """The watch that a client asks for. ``services``: ids as sent; None for all. Raises ``HTTPException``."""
+    """Validate the parameters of a watch. ``services`` is None for all. Raises ``HTTPException``."""
     return Asked(_since(since), None if services is None else _services(services))
 
 
@@ -59,7 +59,7 @@ def _since(value: object) -> Since:
 
 
 def _services(names: Iterable[object]) -> frozenset[str]:
-    """Spaces around a name are part of it, as in the registry. Without them the watch would be of another service."""
+    """Names are not trimmed: in the registry, surrounding spaces are part of a service id."""
     services: set[str] = set()
     for name in names:
         if not isinstance(name, str) or not name or name.isspace():
@@ -92,7 +92,7 @@ def subscribe(
 
 
 class BatchEncoder:
-    """Encodes changes in one dialect, once for all readers."""
+    """Encodes batches in one dialect, once for all watchers."""
 
     def __init__(self, deps: Dependencies, dialect: Dialect) -> None:
         self._deps = deps
@@ -101,12 +101,12 @@ class BatchEncoder:
         self._encode = self._change
 
     def pieces(self, head: bytes, batch: Batch) -> list[bytes]:
-        """A JSON object that begins with ``head`` and goes on with the batch."""
+        """The pieces of a JSON object that starts with ``head`` and continues with the batch."""
         changes = [self._deps.change_cache.one(self._encode, change) for change in batch.changes]
         return in_pieces(head + b',"changes":[', changes, b'],"revision":%d}' % batch.revision)
 
     def message(self, batch: Batch) -> bytes:
-        """The batch as the frame of a socket."""
+        """The batch as a WebSocket frame."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX:
             return self._message(batch)
         key = (batch.revision, *(change.revision for change in batch.changes))

@@ -53,7 +53,7 @@ _FIELDS = ("type", "since", "services")
 
 
 class WatchSocket:
-    """Serves each socket with a task that reads and another that writes."""
+    """Serves each WebSocket with one task that reads subscriptions and one that writes changes."""
 
     def __init__(self, deps: Dependencies, encoders: Mapping[Dialect, BatchEncoder]) -> None:
         self._deps = deps
@@ -81,7 +81,7 @@ class WatchSocket:
             await socket.close(CloseCode.POLICY_VIOLATION)
 
     async def _write(self, socket: ApiSocket, dialect: Dialect, asked: Asked) -> None:
-        """Stream until nothing more can be said of this subscription. The reader then waits for the client."""
+        """Stream one subscription until it is compacted or fails. The reading task then waits for the client."""
         try:
             since = await self._watches.wait_for_revision(asked.since, self._deps.settings.request_timeout_ms)
             with subscribe(self._deps, socket.scope, since, asked.services) as subscription:
@@ -121,7 +121,7 @@ class WatchSocket:
 
 
 async def _stop(writer: asyncio.Task[None]) -> None:
-    """Raises what the writer raised."""
+    """Cancel the writing task, and raise its exception if it has failed."""
     writer.cancel()
     await asyncio.wait((writer,))
     if not writer.cancelled():
@@ -129,7 +129,7 @@ async def _stop(writer: asyncio.Task[None]) -> None:
 
 
 def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
-    """Raises ``HTTPException``: the handshake is refused."""
+    """Parse the URL. Raises ``HTTPException`` to reject the handshake."""
     given = read_parameters(query_of(scope), _PARAMETERS)
     dialect = read_naming(given.get("naming"), spoken)
     if "since" not in given:
@@ -140,7 +140,7 @@ def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
 
 
 def _read_message(message: Message) -> Asked:
-    """Raises ``HTTPException``."""
+    """Parse a ``subscribe`` message. Raises ``HTTPException``."""
     text = message.get("text")
     try:
         document = orjson.loads(bounded(message["bytes"] if text is None else text.encode(), SERVICES_MAX).content)
