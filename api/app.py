@@ -22,10 +22,10 @@ from artemis.api.metrics import CallbackCollector, HttpMetrics, node_metrics
 from artemis.api.protocols import views_urls as views
 from artemis.api.protocols.admin import urls as admin
 from artemis.api.protocols.artemis import urls as artemis
-from artemis.api.protocols.artemis.push.sessions import Sessions
+from artemis.api.protocols.artemis.push.sessions import PushSessions
 from artemis.api.protocols.artemis.status.deployment import Deployment, of_http_settings
 from artemis.api.protocols.artemis.status.probes import operation_routes
-from artemis.api.protocols.common.targets import LeftOut
+from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul import urls as consul
@@ -52,7 +52,7 @@ def create_app(
     now_ms: Callable[[], int],
     metrics: CollectorRegistry | None = None,
     deployment: Deployment | None = None,
-    left_out: LeftOut | None = None,
+    skipped: SkippedInstances | None = None,
     filters: Mapping[str, Filter] | None = None,
     authorizer: Authorizer | None = None,
     requests: HttpMetrics | None = None,
@@ -62,7 +62,7 @@ def create_app(
     ``now_ms``: the wall clock in milliseconds, used only for timestamps that people read.
     ``metrics``: the collector registry behind ``/metrics``; the process may add its own collectors.
     ``deployment``: the settings and location of the node, for the status routes.
-    ``left_out``: counts the instances that a view cannot represent.
+    ``skipped``: counts the instances that a view cannot represent.
     ``filters``: discovery filters by name.
     ``authorizer``: checks permissions. The default has no node token and no audit log.
     ``requests``: counts and times requests.
@@ -75,8 +75,8 @@ def create_app(
         deps,
         deployment,
         sockets,
-        Sessions(node, settings.push),
-        Views(deps, left_out or LeftOut()),
+        PushSessions(node, settings.push),
+        Views(deps, skipped or SkippedInstances()),
     )
     _register_collectors(metrics, components, requests)
     routes = [route for protocol in PROTOCOLS for route in protocol(components)]

@@ -28,7 +28,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
 from artemis.api.jobs.supervisor import ChildProcess
-from artemis.api.protocols.artemis.push.sessions import KINDS, Sessions
+from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.server.stalls import THRESHOLD_S
@@ -263,7 +263,7 @@ def certificate_metrics(found: Certificates | None) -> Iterator[Metric]:
     )
 
 
-def node_metrics(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
+def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
     """State of the registry, Raft and the HTTP layer."""
     build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
     yield _labelled(build, [((VERSION, python_version()), 1)])
@@ -294,8 +294,8 @@ def node_metrics(deps: Dependencies, sessions: Sessions, sockets: OpenSockets, v
     yield from _gauges(("artemis_watch_subscriptions", readers, deps.layer.feed.subscriptions))
     yield from _watches(deps.layer.watches)
     text = "Instances that a view cannot show, by view and reason. The log names them."
-    left_out = CounterMetricFamily("artemis_view_left_out_instances", text, labels=("view", "reason"))
-    yield _labelled(left_out, views.left_out.counts.items())
+    skipped = CounterMetricFamily("artemis_view_left_out_instances", text, labels=("view", "reason"))
+    yield _labelled(skipped, views.skipped.counts.items())
 
 
 def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
@@ -393,7 +393,7 @@ def _raft(status: NodeStatus) -> Iterator[Metric]:
     yield _labelled(peers, [(peer.node_id, peer.connected) for peer in status.peers])
 
 
-def _sessions(sessions: Sessions) -> Iterator[Metric]:
+def _sessions(sessions: PushSessions) -> Iterator[Metric]:
     """Counters of the push WebSockets of Java and Rust clients."""
     is_open = GaugeMetricFamily("artemis_push_sessions", "Open sessions.", labels=("kind",))
     yield _labelled(is_open, [(kind, sessions.count(kind)) for kind in KINDS])

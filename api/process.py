@@ -40,7 +40,7 @@ from artemis.api.metrics import (
 )
 from artemis.api.protocols.artemis.status.probes import summary
 from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
-from artemis.api.protocols.common.targets import LeftOut
+from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.readers.lending import LendingProtocol, Readers
 from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
@@ -179,9 +179,9 @@ def _authorizer(config: Config, node: Node, audit: AuditLog | None) -> Authorize
 
 
 def _dns(
-    config: Config, node: Node, sockets: DnsSockets, left_out: LeftOut, filters: Mapping[str, Filter]
+    config: Config, node: Node, sockets: DnsSockets, skipped: SkippedInstances, filters: Mapping[str, Filter]
 ) -> DnsProcess:
-    return DnsProcess(node, left_out, sockets, config.dns, config.http, DiscoveryFilters(filters))
+    return DnsProcess(node, skipped, sockets, config.dns, config.http, DiscoveryFilters(filters))
 
 
 def _start_background_jobs(
@@ -229,10 +229,10 @@ def _parts(
         logger.info("node %s has its data and serves %s", config.node_id, config.advertise)
         tasks.extend(_start_background_jobs(config, node, reloader, certificates, metrics))
         ProtectionLog(node)
-        left_out, filters = LeftOut(), installed()
+        skipped, filters = SkippedInstances(), installed()
         reloader.deployment.children.extend(readers.children)
         if dns_sockets is not None:
-            dns = _dns(config, node, dns_sockets, left_out, filters)
+            dns = _dns(config, node, dns_sockets, skipped, filters)
             reloader.deployment.children.append(dns.child)
             metrics.register(CallbackCollector(dns_metrics, dns))
             tasks.append(asyncio.ensure_future(dns.run()))
@@ -242,7 +242,7 @@ def _parts(
             now_ms=_now_ms,
             metrics=metrics,
             deployment=reloader.deployment,
-            left_out=left_out,
+            skipped=skipped,
             filters=filters,
             authorizer=_authorizer(config, node, audit),
             requests=requests,

@@ -16,7 +16,8 @@ import msgspec
 
 from artemis.commands import LOG_FORMAT
 from artemis.errors import DataDamaged
-from artemis.registry import FrozenState, Registry, StateLimits
+from artemis.part import StateLimits
+from artemis.registry import FrozenState, Registry
 
 MAGIC = b"artemis"
 """Followed by one byte with the format."""

@@ -17,7 +17,7 @@ from urllib.parse import quote_plus
 import msgspec
 
 from artemis.api.http.requests import OPTION_HEADERS
-from artemis.api.protocols.artemis.dialects import shapes
+from artemis.api.protocols.artemis.dialects import schemas
 from artemis.api.service.validation import InstanceSpec
 
 BYTES_MAX = 2_200_000
@@ -115,9 +115,16 @@ def _names(*structs: type[msgspec.Struct]) -> list[str]:
     return sorted({field.encode_name for struct in structs for field in msgspec.structs.fields(struct)})
 
 
-NAMES = _names(InstanceSpec, shapes.CamelInstance, shapes.Config, shapes.CamelConfig)
+NAMES = _names(InstanceSpec, schemas.CamelInstance, schemas.DiscoveryConfig, schemas.CamelConfig)
 OUTER_NAMES = [
-    *_names(shapes.Write, shapes.CamelWrite, shapes.Lookup, shapes.CamelLookup, shapes.Service, shapes.CamelService),
+    *_names(
+        schemas.WriteRequest,
+        schemas.CamelWriteRequest,
+        schemas.LookupRequest,
+        schemas.CamelLookupRequest,
+        schemas.ServiceRequest,
+        schemas.CamelServiceRequest,
+    ),
     *("type", "since", "services", "version", "serviceId", "service_id", "serviceIds", "service_ids", "strategy"),
 ]
 """Names that a whole request or message has."""

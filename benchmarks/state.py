@@ -151,7 +151,7 @@ def _round(log: Log, instances: int, turn: int) -> Iterator[tuple[str, float]]:
             changes = registry.changes_since(registry.changes_oldest)
             assert not isinstance(changes, Compacted)
             for change in changes:
-                dialect.changed_instance(change, 0)
+                dialect.encode_delta_entry(change, 0)
 
     yield "100,000 changes", timed(delta)[0]
     yield "freeze", timed(lambda: registry.freeze())[0]

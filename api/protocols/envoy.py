@@ -15,9 +15,9 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.reading import Selection, view_options, wait_for_read
 from artemis.api.protocols.common.responses import read_response
-from artemis.api.protocols.common.targets import Target
+from artemis.api.protocols.common.selection import Selection, view_options, wait_for_read
+from artemis.api.protocols.common.targets import DiscoveryTarget
 from artemis.api.protocols.common.views import View, Views
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.model import canonical
@@ -27,13 +27,13 @@ NAMES_MAX = 1_000
 """Envoy requests each cluster separately, so this is generous."""
 
 
-class Asked(msgspec.Struct, frozen=True):
+class DiscoveryRequest(msgspec.Struct, frozen=True):
     """The only field that is used. Envoy also sends a 77 kB description of itself with every request."""
 
     resource_names: list[str]
 
 
-def line(target: Target) -> bytes:
+def line(target: DiscoveryTarget) -> bytes:
     """Encode weight, locality and endpoint of one instance, separated by tabs, which encoded JSON never contains.
 
     Instances of weight 0 are omitted, because Envoy's weights start at 1. Marking them as draining would not work:
@@ -48,14 +48,14 @@ def line(target: Target) -> bytes:
     return b"%d\t%b\t%b\n" % (weight, orjson.dumps(locality), orjson.dumps(endpoint))
 
 
-VIEW = View("envoy", line, unfit=frozenset(("no-port", "host-name")))
+VIEW = View("envoy", line, skip_if=frozenset(("no-port", "host-name")))
 
 
 async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> ApiResponse:
     """List the endpoints of each requested service. Raises ``HTTPException``."""
     content = await request.read_body(deps.settings.body_bytes_max)
     try:
-        names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=Asked).resource_names
+        names = msgspec.json.decode(bounded(content, NAMES_MAX).content, type=DiscoveryRequest).resource_names
     except (msgspec.DecodeError, RecursionError) as exc:
         raise bad_request(f"body: must be a discovery request: {exc}") from exc
     if len(names) > NAMES_MAX:
@@ -66,8 +66,8 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
     batches = views.lines(VIEW, Selection(names, None, healthy=True))
     lines: defaultdict[str, list[bytes]] = defaultdict(list)
     async for batch in batches:
-        for name, some in batch:
-            lines[canonical(name)].append(some)
+        for name, part in batch:
+            lines[canonical(name)].append(part)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     resources = [await _assignment(name, lines[canonical(name)], slicer) for name in names]
     body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
@@ -76,16 +76,16 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
 
 async def _assignment(name: str, parts: list[bytes], slicer: Slicer) -> dict[str, object]:
     """Group the endpoints of a service by locality."""
-    places: defaultdict[bytes, list[orjson.Fragment]] = defaultdict(list)
+    localities: defaultdict[bytes, list[orjson.Fragment]] = defaultdict(list)
     weights: defaultdict[bytes, int] = defaultdict(int)
     for lines in parts:
         for each in lines.splitlines():
-            weight, place, endpoint = each.split(b"\t")
-            places[place].append(orjson.Fragment(endpoint))
-            weights[place] += int(weight)
+            weight, locality, endpoint = each.split(b"\t")
+            localities[locality].append(orjson.Fragment(endpoint))
+            weights[locality] += int(weight)
         await slicer.spend(lines.count(b"\n"))
     endpoints = [
-        {"locality": orjson.Fragment(place), "load_balancing_weight": weights[place], "lb_endpoints": found}
-        for place, found in places.items()
+        {"locality": orjson.Fragment(locality), "load_balancing_weight": weights[locality], "lb_endpoints": found}
+        for locality, found in localities.items()
     ]
     return {"@type": TYPE, "cluster_name": name, "endpoints": endpoints}

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target
+from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, DiscoveryTarget
 from artemis.api.service.endpoints import PORT_MAX, address_of
 from artemis.api.service.text import whole_number
 from artemis.model import Member
@@ -21,7 +21,7 @@ _META = "__meta_artemis_"
 _NO_LABEL = re.compile(r"[^a-zA-Z0-9_]")
 
 
-def line(target: Target) -> bytes:
+def line(target: DiscoveryTarget) -> bytes:
     """Encode the target group of one instance. Like Kubernetes annotations, its metadata may set the metrics port and
     path."""
     instance, metadata = target.instance, target.metadata

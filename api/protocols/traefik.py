@@ -10,7 +10,7 @@ import re
 
 import orjson
 
-from artemis.api.protocols.common.targets import JSON_LINE, Target
+from artemis.api.protocols.common.targets import JSON_LINE, DiscoveryTarget
 
 PROVIDER = "@"
 """Separates a service name from its provider, so a name must not contain it."""
@@ -21,7 +21,7 @@ _NOT_IN_YAML = re.compile("[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
 """Control characters and line breaks that JSON allows."""
 
 
-def line(target: Target) -> bytes:
+def line(target: DiscoveryTarget) -> bytes:
     """Encode one server."""
     server: dict[str, object] = {"url": f"{target.scheme}://{target.address}"}
     if target.weight != 1:

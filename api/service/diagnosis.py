@@ -33,8 +33,10 @@ async def _closest_name(wanted: str, names: Sequence[str]) -> str | None:
     if len(wanted) > NAME_CHARACTERS_MAX:
         return None
     close: list[str] = []
-    async for some in slices(names, HEAVY_BATCH_SIZE):
-        close += get_close_matches(wanted, [name for name in some if len(name) <= NAME_CHARACTERS_MAX], n=1, cutoff=0.8)
+    async for chunk in slices(names, HEAVY_BATCH_SIZE):
+        close += get_close_matches(
+            wanted, [name for name in chunk if len(name) <= NAME_CHARACTERS_MAX], n=1, cutoff=0.8
+        )
     return next(iter(get_close_matches(wanted, close, n=1, cutoff=0.8)), None)
 
 
@@ -96,9 +98,9 @@ class Diagnosis:
 
     async def _of_registered(self, keys: Sequence[InstanceKey]) -> list[Finding]:
         """The findings for registered instances."""
-        some = dict.fromkeys(keys[: FINDINGS_MAX + 1])
-        moves = await self._latest_moves(set(some)) if some else {}
-        records = filter(None, map(self._registry.find, some))  # some may have ended meanwhile
+        chunk = dict.fromkeys(keys[: FINDINGS_MAX + 1])
+        moves = await self._latest_moves(set(chunk)) if chunk else {}
+        records = filter(None, map(self._registry.find, chunk))  # some may have ended meanwhile
         return [finding for record in records for finding in self._of_record(record, moves)]
 
     def _of_record(self, record: Record, moves: Mapping[InstanceKey, str]) -> Iterator[Finding]:
@@ -163,8 +165,8 @@ class Diagnosis:
         """
         moves: dict[InstanceKey, str] = {}
         newer: dict[InstanceKey, InstanceChange] = {}
-        async for some in slices(self._registry.history()[::-1]):
-            for change in some:
+        async for chunk in slices(self._registry.history()[::-1]):
+            for change in chunk:
                 if change.type == "reload" or (key := change.key) not in wanted:
                     continue
                 if key in newer:
@@ -184,9 +186,9 @@ class Diagnosis:
     async def _moved_from(self, ip: str) -> list[Finding]:
         """The instances that were recently at ``ip`` and are now registered at another address."""
         moved: dict[InstanceKey, None] = {}
-        async for some in slices(self._registry.history()):
+        async for chunk in slices(self._registry.history()):
             moved.update(
-                [(each.key, None) for each in some if each.type != "reload" and canonical(each.instance.ip) == ip]
+                [(each.key, None) for each in chunk if each.type != "reload" and canonical(each.instance.ip) == ip]
             )
         findings: list[Finding] = []
         for key in moved:
@@ -199,8 +201,8 @@ class Diagnosis:
     async def _removals(self, wanted: Callable[[InstanceKey, str | None], bool]) -> list[Finding]:
         findings: dict[InstanceKey, Finding] = {}
         # Before log format 4 a removal left only its change, without a cause.
-        async for some in slices(self._registry.history()):
-            for change in some:
+        async for chunk in slices(self._registry.history()):
+            for change in chunk:
                 if change.type == "reload":
                     continue
                 findings.pop(change.key, None)

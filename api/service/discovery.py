@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadResult
 from artemis.api.service.errors import PermissionDenied
@@ -11,6 +11,23 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import slices
 from artemis.catalog.services import ServiceView
 from artemis.changes import Change, Compacted
+from artemis.model import Instance, canonical
+
+
+def instance_filter(
+    regions: Iterable[str] = (), zones: Iterable[str] = (), metadata: Iterable[tuple[str, str]] = ()
+) -> Callable[[Instance], bool] | None:
+    """A test for instances in any of the regions and zones that have all the metadata. None: no filter."""
+    region_ids, zone_ids, entries = set(map(canonical, regions)), set(map(canonical, zones)), set(metadata)
+
+    def matches(instance: Instance) -> bool:
+        return (
+            (not region_ids or canonical(instance.region_id) in region_ids)
+            and (not zone_ids or canonical(instance.zone_id) in zone_ids)
+            and (not entries or entries <= (instance.metadata or {}).items())
+        )
+
+    return matches if region_ids or zone_ids or entries else None
 
 
 class DiscoveryService:

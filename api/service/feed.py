@@ -32,7 +32,7 @@ from artemis.registry import Registry
 _by_revision = attrgetter("revision")
 
 
-class ServiceChanges:
+class ChangeIndex:
     """The changes in the registry's change log, by canonical service id."""
 
     def __init__(self, registry: Registry) -> None:
@@ -46,17 +46,17 @@ class ServiceChanges:
         """Append the next ``changes``, and drop those that the registry no longer retains."""
         for change in changes:
             service = change.service_id
-            kept = self._of.get(service)
-            if kept is None:
-                kept = self._of[service] = deque()
-            kept.append(change)
+            retained = self._of.get(service)
+            if retained is None:
+                retained = self._of[service] = deque()
+            retained.append(change)
             self._order.append((change.revision, service))
         oldest = registry.changes_oldest
         while self._order and self._order[0][0] <= oldest:
             service = self._order.popleft()[1]
-            kept = self._of[service]
-            kept.popleft()
-            if not kept:
+            retained = self._of[service]
+            retained.popleft()
+            if not retained:
                 del self._of[service]
 
     def since(self, revision: int, services: Iterable[str]) -> Sequence[Change]:
@@ -71,7 +71,7 @@ class ServiceChanges:
         return found
 
 
-CALLED_AT_ONCE = 128
+WAKE_BATCH_SIZE = 128
 """Subscribers that are woken per event-loop iteration: a few milliseconds of work."""
 TIMER_SECONDS = 0.001
 """Precision of the event loop's timers."""
@@ -82,7 +82,7 @@ BATCH_CHANGES_MAX = 250
 instances count several times (``slicing.weight``)."""
 
 
-class Batch(NamedTuple):
+class ChangeBatch(NamedTuple):
     """All changes for a subscription, after the previous batch and up to ``revision``.
 
     Changes are in order, with all changes of one log entry in one batch. A batch without changes is a bookmark.
@@ -110,16 +110,16 @@ class ChangeFeed:
         self._node = node
         self._memory = memory or ResourceLimit("held_bytes_max", HELD_BYTES_MAX)
         self._revision = node.registry.revision
-        self._index: ServiceChanges | None = None
+        self._index: ChangeIndex | None = None
         """Built when the first subscriber of specific services needs it."""
         self._idle_of: dict[str | None, dict[Subscription, None]] = {}
         """Idle subscriptions by service. Those of all services are under None."""
         self._idle = 0
-        self._called: deque[Subscription] = deque()
+        self._to_wake: deque[Subscription] = deque()
         self._scheduled: asyncio.Handle | None = None
         self._loop: asyncio.AbstractEventLoop
         """The event loop of the subscribers. Entries may be applied while no loop is running."""
-        self.readers: dict[Subscription, None] = {}
+        self.subscribers: dict[Subscription, None] = {}
         """All open subscriptions, the oldest first. Read only."""
         self.draining = False
         """Set when the node shuts down. Subscribers that wait with a timeout then get a bookmark at once."""
@@ -128,7 +128,7 @@ class ChangeFeed:
     @property
     def subscriptions(self) -> int:
         """Number of open subscriptions."""
-        return len(self.readers)
+        return len(self.subscribers)
 
     @property
     def revision(self) -> int:
@@ -149,29 +149,29 @@ class ChangeFeed:
         no memory for the service ids.
         """
         position = self.revision if since is None else since
-        chosen = None if services is None else frozenset(services)
-        subscription = Subscription(self, position, chosen, client, reloads=reloads)
-        self.readers[subscription] = None
+        selected = None if services is None else frozenset(services)
+        subscription = Subscription(self, position, selected, client, reloads=reloads)
+        self.subscribers[subscription] = None
         return subscription
 
     def drain(self) -> None:
         """Give every subscriber that waits with a timeout its bookmark now, because the node is shutting down."""
         self.draining = True
-        for subscription in self.readers:
-            subscription._call()
+        for subscription in self.subscribers:
+            subscription._notify()
 
     # Waking
 
     def _on_applied(self, _index: int) -> None:
         if self._idle and self._scheduled is None and self._node.registry.revision != self._revision:
-            self._scheduled = self._loop.call_soon(self._turn)
+            self._scheduled = self._loop.call_soon(self._wake_batch)
 
-    def _turn(self) -> None:
+    def _wake_batch(self) -> None:
         self._advance()
-        for _ in range(min(len(self._called), CALLED_AT_ONCE)):
-            self._called.popleft()._call()
-        # Scheduled after the work of the readers woken in this turn.
-        self._scheduled = self._loop.call_soon(self._turn) if self._called else None
+        for _ in range(min(len(self._to_wake), WAKE_BATCH_SIZE)):
+            self._to_wake.popleft()._notify()
+        # Runs after the subscribers that were just woken.
+        self._scheduled = self._loop.call_soon(self._wake_batch) if self._to_wake else None
 
     def _advance(self) -> None:
         """Process newly applied changes, and schedule the idle subscribers that they concern."""
@@ -182,38 +182,38 @@ class ChangeFeed:
         changes = registry.changes_since(before)
         if isinstance(changes, Compacted):
             if self._index is not None:
-                self._index = ServiceChanges(registry)
+                self._index = ChangeIndex(registry)
             for idle in self._idle_of.values():
-                self._mark(idle, before)
+                self._mark_pending(idle, before)
             return
         if self._index is not None:
             self._index.add(registry, changes)
         if not self._idle:
             return
         if changes and (waiting := self._idle_of.get(None)):
-            self._mark(waiting, before)
+            self._mark_pending(waiting, before)
         for change in changes:
             if waiting := self._idle_of.get(change.service_id):
-                self._mark(waiting, before)
+                self._mark_pending(waiting, before)
 
-    def _mark(self, waiting: dict[Subscription, None], complete_to: int) -> None:
+    def _mark_pending(self, waiting: dict[Subscription, None], complete_to: int) -> None:
         """Schedule all of ``waiting``, which have seen everything up to ``complete_to``."""
         for subscription in waiting:
-            if subscription._mark(complete_to):
+            if subscription._mark_pending(complete_to):
                 self._idle -= 1
-                self._called.append(subscription)
+                self._to_wake.append(subscription)
         waiting.clear()
-        if self._called and self._scheduled is None:
-            self._scheduled = self._loop.call_soon(self._turn)
+        if self._to_wake and self._scheduled is None:
+            self._scheduled = self._loop.call_soon(self._wake_batch)
 
     # For subscriptions
 
-    def _enlist(self, subscription: Subscription, services: Iterable[str] | None) -> None:
+    def _add_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Add ``subscription``, which has seen everything, to the idle readers of ``services``."""
         for service in (None,) if services is None else services:
             self._idle_of.setdefault(service, {})[subscription] = None
 
-    def _leave(self, subscription: Subscription, services: Iterable[str] | None) -> None:
+    def _remove_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Remove ``subscription`` from the idle readers of ``services``."""
         for service in (None,) if services is None else services:
             waiting = self._idle_of.get(service)
@@ -234,7 +234,7 @@ class ChangeFeed:
             assert not isinstance(changes, Compacted)
             return [change for change in changes if change.service_id in services]
         if self._index is None:
-            self._index = ServiceChanges(registry)
+            self._index = ChangeIndex(registry)
         return self._index.since(position, services)
 
 
@@ -270,18 +270,18 @@ class Subscription:
             return max(self._position, self._feed._revision)
         return self._position
 
-    async def next(self, wait_s: float | None = None) -> Batch | Behind:
+    async def next(self, wait_s: float | None = None) -> ChangeBatch | Behind:
         """Wait for changes, or return a bookmark after ``wait_s`` seconds without any (None: wait forever).
 
         Safe to cancel: the next call returns what this one would have.
         """
         loop = self._feed._loop = asyncio.get_running_loop()
         deadline = None if wait_s is None else loop.time() + wait_s
-        while (found := self._take()) is None:
+        while (found := self._poll()) is None:
             if deadline is not None:
                 if self._feed.draining or deadline - loop.time() < TIMER_SECONDS:
-                    return Batch((), self.revision)
-                # An earlier timer stays: a new one for each change would be a tenth of its cost.
+                    return ChangeBatch((), self.revision)
+                # Reuse an earlier timer: a new one for each change would add a tenth to its cost.
                 if self._timer is None or self._timer.when() > deadline + TIMER_SECONDS:
                     self._wake()
                     self._timer = loop.call_at(deadline, self._wake)
@@ -307,7 +307,7 @@ class Subscription:
         if self._idle:
             self._feed._advance()
             if self._idle:
-                self._feed._enlist(self, new)
+                self._feed._add_idle(self, new)
 
     def remove(self, services: Iterable[str]) -> None:
         """Stop watching these services."""
@@ -315,18 +315,18 @@ class Subscription:
             return
         gone = self.services.intersection(services)
         self._feed._memory.release(self.client, _size_of(gone))
-        self._feed._leave(self, gone)
+        self._feed._remove_idle(self, gone)
         self.services -= gone
 
     def close(self) -> None:
         """Release the subscription. A pending ``next`` never returns, so the caller has to cancel it."""
-        if self in self._feed.readers:
+        if self in self._feed.subscribers:
             self._waiter = None
             self._wake()
             self._stop_waiting()
-            self._feed._leave(self, self.services)
+            self._feed._remove_idle(self, self.services)
             self._feed._memory.release(self.client, _size_of(self.services))
-            del self._feed.readers[self]
+            del self._feed.subscribers[self]
 
     def __enter__(self) -> Subscription:
         return self
@@ -334,9 +334,9 @@ class Subscription:
     def __exit__(self, *_exc: object) -> None:
         self.close()
 
-    def _take(self) -> Batch | Behind | None:
+    def _poll(self) -> ChangeBatch | Behind | None:
         feed = self._feed
-        if self not in feed.readers:
+        if self not in feed.subscribers:
             raise RuntimeError("the subscription is closed")
         if self._idle:
             feed._advance()
@@ -348,14 +348,14 @@ class Subscription:
         if not self._reloads:
             changes = [change for change in changes if change.type != "reload"]
         if changes:
-            return self._cut(changes, feed._revision)
+            return self._take_batch(changes, feed._revision)
         self._position = max(self._position, feed._revision)
         self._idle = True
         feed._idle += 1
-        feed._enlist(self, self.services)
+        feed._add_idle(self, self.services)
         return None
 
-    def _cut(self, changes: Sequence[Change], revision: int) -> Batch:
+    def _take_batch(self, changes: Sequence[Change], revision: int) -> ChangeBatch:
         """Take one batch from the start of ``changes``, which are complete up to ``revision``.
 
         The change log does not mark entries, but changes with different clocks belong to different entries.
@@ -366,9 +366,9 @@ class Subscription:
         if end < len(changes):
             changes, revision = changes[:end], changes[end - 1].revision
         self._position = revision
-        return Batch(tuple(changes), revision)
+        return ChangeBatch(tuple(changes), revision)
 
-    def _mark(self, complete_to: int) -> bool:
+    def _mark_pending(self, complete_to: int) -> bool:
         """Leave the idle state with the cursor at ``complete_to``. Returns False if the subscription was not idle."""
         if not self._idle:
             return False
@@ -376,7 +376,7 @@ class Subscription:
         self._position = max(self._position, complete_to)
         return True
 
-    def _call(self) -> None:
+    def _notify(self) -> None:
         """Wake a pending ``next``."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
@@ -386,9 +386,9 @@ class Subscription:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._call()
+        self._notify()
 
     def _stop_waiting(self) -> None:
         self._feed._advance()
-        if self._mark(self._feed._revision):
+        if self._mark_pending(self._feed._revision):
             self._feed._idle -= 1

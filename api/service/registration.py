@@ -19,7 +19,14 @@ from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, Sta
 from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.renewals import RenewalBatcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec, WriteItem, WritePolicy, WriteValidator
+from artemis.api.service.validation import (
+    InstanceRef,
+    InstanceSpec,
+    ItemFailure,
+    WriteItem,
+    WritePolicy,
+    WriteValidator,
+)
 from artemis.catalog.commands import Condition, Register, Registration, Unregister
 from artemis.errors import Unavailable
 from artemis.model import Instance, InstanceKey, Record, identity
@@ -33,7 +40,7 @@ RE_REGISTER = "Instance is not exising! Need re-register."
 class WriteResult(Struct, frozen=True, gc=False):
     """The result of a batch write."""
 
-    failures: Sequence[Failure]
+    failures: Sequence[ItemFailure]
     revision: int
     applied: int
     """Number of items that were written."""
@@ -67,11 +74,11 @@ class RegistrationService:
     ) -> WriteResult:
         """Register or replace instances. Each gets a new lease."""
         accepted: list[InstanceSpec] = []
-        failures: list[Failure] = []
+        failures: list[ItemFailure] = []
         registrations: list[Registration] = []
         for spec in specs:
             checked = self._validator.check(spec, policy, call.principal) or self._validator.ttl_ms(spec, policy)
-            if isinstance(checked, Failure):
+            if isinstance(checked, ItemFailure):
                 failures.append(checked)
             else:
                 accepted.append(spec)
@@ -99,7 +106,7 @@ class RegistrationService:
         conditions = _conditions(accepted, expected_revision)
         missing, refused, revision = await self._renewals.renew(keys, conditions, timeout_ms)
         if missing or refused:
-            failures += [Failure(accepted[position], "not-found", RE_REGISTER) for position in missing]
+            failures += [ItemFailure(accepted[position], "not-found", RE_REGISTER) for position in missing]
             failures += _conflicts(accepted, refused)
         return WriteResult(failures, revision, len(accepted) - len(missing) - len(refused))
 
@@ -170,7 +177,7 @@ class RegistrationService:
             raise not_registered(*ids)
         return record
 
-    def _nothing_accepted(self, failures: Sequence[Failure]) -> WriteResult:
+    def _nothing_accepted(self, failures: Sequence[ItemFailure]) -> WriteResult:
         # A missing leader takes precedence over errors in the request (``java-http.md`` 4.2).
         if not self._node.status().known_leader:
             raise Unavailable("no leader is known", definite=True)
@@ -207,10 +214,10 @@ def _conditions(items: Sequence[WriteItem], expected_revision: int | None) -> tu
     )
 
 
-def _conflicts(items: Sequence[WriteItem], conflicts: Iterable[Conflict]) -> Iterable[Failure]:
+def _conflicts(items: Sequence[WriteItem], conflicts: Iterable[Conflict]) -> Iterable[ItemFailure]:
     for each in conflicts:
         found = f"has revision {each.revision} and epoch {each.epoch}" if each.epoch else "does not exist"
-        yield Failure(items[each.position], "condition-failed", f"condition failed: the instance {found}", each)
+        yield ItemFailure(items[each.position], "condition-failed", f"condition failed: the instance {found}", each)
 
 
 def _idempotency_key(
@@ -230,7 +237,7 @@ def _idempotency_key(
     return idempotency_key(request_id, content)
 
 
-def _audit_details(accepted: Sequence[WriteItem], failures: Sequence[Failure]) -> dict[str, object]:
+def _audit_details(accepted: Sequence[WriteItem], failures: Sequence[ItemFailure]) -> dict[str, object]:
     failed = dict.fromkeys(_path(each.item) for each in failures)
     return {"instances": [path for path in map(_path, accepted) if path not in failed], "failed": list(failed) or None}
 

@@ -89,7 +89,7 @@ PlacementRule = Literal["region-and-zone", "region", "zone-if-given"]
 FailureReason = Literal["forbidden", "invalid", "invalid-ttl", "not-found", "condition-failed"]
 
 
-class Failure(NamedTuple):
+class ItemFailure(NamedTuple):
     """An item that a write skipped, and why. The other items are still written."""
 
     item: WriteItem
@@ -125,10 +125,10 @@ class WriteValidator:
 
     def partition(
         self, items: Sequence[Item], policy: WritePolicy, principal: Principal | None
-    ) -> tuple[list[Item], list[Failure]]:
+    ) -> tuple[list[Item], list[ItemFailure]]:
         """Split ``items`` into those that may be written and those that may not."""
         accepted: list[Item] = []
-        failures: list[Failure] = []
+        failures: list[ItemFailure] = []
         for item in items:
             failure = self.check(item, policy, principal)
             if failure is None:
@@ -137,15 +137,15 @@ class WriteValidator:
                 failures.append(failure)
         return accepted, failures
 
-    def check(self, item: WriteItem, policy: WritePolicy, principal: Principal | None) -> Failure | None:
+    def check(self, item: WriteItem, policy: WritePolicy, principal: Principal | None) -> ItemFailure | None:
         """The first rule that ``item`` breaks, in the order of ``java-http.md`` 4.2, or None."""
         denial = self._misplaced(item, policy) if self._placement.is_restricted else None
         if denial is None and principal is not None:
             denial = self.denial(principal, item.service_id, item.metadata if isinstance(item, InstanceSpec) else None)
         if denial is not None:
-            return Failure(item, "forbidden", denial)
+            return ItemFailure(item, "forbidden", denial)
         problem = _invalid_field(item, policy) if isinstance(item, InstanceSpec) else None
-        return None if problem is None else Failure(item, "invalid", problem)
+        return None if problem is None else ItemFailure(item, "invalid", problem)
 
     def denial(
         self, principal: Principal | None, service_id: str | None, metadata: Mapping[str, str | None] | None
@@ -157,7 +157,7 @@ class WriteValidator:
         denials = [self._authorizer.service_denial(principal, name) for name in (service_id, *aliases(metadata))]
         return next(filter(None, denials), None)
 
-    def ttl_ms(self, spec: InstanceSpec, policy: WritePolicy) -> int | Failure:
+    def ttl_ms(self, spec: InstanceSpec, policy: WritePolicy) -> int | ItemFailure:
         """The lease TTL of a registration.
 
         The first of these applies: the TTL of ``spec``, ``lease_ttl_ms`` in its metadata, the ``java_registry`` mark,
@@ -178,7 +178,7 @@ class WriteValidator:
         if ttl_ms is not None and (policy.clamp_ttl or least <= ttl_ms <= most):
             return min(max(ttl_ms, least), most)
         message = f"instance.{field}: must be {least} to {most} milliseconds, not {shown(requested)}"
-        return Failure(spec, "invalid-ttl", message)
+        return ItemFailure(spec, "invalid-ttl", message)
 
     def _misplaced(self, item: WriteItem, policy: WritePolicy) -> str | None:
         placement = self._placement

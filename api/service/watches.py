@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Literal
 
 from artemis.api.service.consistency import require_ready
-from artemis.api.service.feed import Batch, ChangeFeed, Subscription
+from artemis.api.service.feed import ChangeBatch, ChangeFeed, Subscription
 from artemis.api.service.limits import Client
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import Unavailable
@@ -34,7 +34,7 @@ class WatchCounters:
         self.resyncs = 0
         """Watches that fell behind the oldest retained change after they had started."""
 
-    def sent(self, transport: Transport, batch: Batch) -> None:
+    def sent(self, transport: Transport, batch: ChangeBatch) -> None:
         """Count a response or message."""
         if batch.changes:
             self.batches[transport] += 1

@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
-from artemis.api.protocols.common.targets import LeftOut
+from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.messages import QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
@@ -64,7 +64,7 @@ def bound() -> DnsSockets:
 async def name_server(node: ReplicatedRegistry, filters: DiscoveryFilters | None = None) -> AsyncIterator[Server]:
     """Both sides in this process. Only ``test_a_new_process_takes_over`` starts a real one."""
     sockets = bound()
-    process = DnsProcess(node, LeftOut(), sockets, DnsSettings(), HttpSettings(region_id="lab"), filters)
+    process = DnsProcess(node, SkippedInstances(), sockets, DnsSettings(), HttpSettings(region_id="lab"), filters)
     near, far = socket.socketpair()
     setup = process.setup(far.detach())
     setup = replace(setup, udp_fd=os.dup(setup.udp_fd), tcp_fd=os.dup(setup.tcp_fd))
@@ -300,7 +300,7 @@ def test_a_new_process_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
         node = LoopbackCluster()["n1"]
         await register(node, instance("orders", "o1", "10.0.0.1"))
         sockets = bound()
-        process = DnsProcess(node, LeftOut(), sockets, DnsSettings(), HttpSettings())
+        process = DnsProcess(node, SkippedInstances(), sockets, DnsSettings(), HttpSettings())
         running = asyncio.ensure_future(process.run())
         server = Server(sockets.udp.getsockname()[1])
         for _ in range(2):

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from artemis.api.config.settings import HttpSettings
-from artemis.api.protocols.common import lists
+from artemis.api.protocols.common import list_cache
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -172,8 +172,8 @@ def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeyp
         assert not waiting.done()
         waiting.cancel()
 
-    monkeypatch.setattr(lists, "LARGE", 0)
-    monkeypatch.setattr(lists, "AGE", 1e9)
+    monkeypatch.setattr(list_cache, "LARGE_REGISTRY", 0)
+    monkeypatch.setattr(list_cache, "MAX_AGE_FACTOR", 1e9)
     asyncio.run(run())
 
 

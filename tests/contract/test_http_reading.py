@@ -123,7 +123,7 @@ def test_the_hint_is_the_first_known_name_that_shows_one() -> None:
         (b'{"instances":[{"port":1,"metadata":{"serviceId":"a"}}]}', None),
     ):
         assert asyncio.run(bodies.read_write(bounded(content, 5))).naming == naming
-    assert bodies.read_place(bounded(b'{"version":1}', 5)).naming is None
+    assert bodies.read_scope(bounded(b'{"version":1}', 5)).naming is None
     assert asyncio.run(bodies.read_lookup(bounded(b'{"discovery_configs":[{"serviceId":"s"}]}', 5))).naming == "snake"
 
 

@@ -359,5 +359,5 @@ def test_the_eleventh_listing_in_ten_seconds_is_refused() -> None:
 
 def test_the_dialects_differ_in_the_name_of_the_list() -> None:
     fields = {"leases": 1, "nothing": None}
-    assert b'"nothing":null' in JAVA.reported(fields)
-    assert b"nothing" not in RUST.reported(fields)
+    assert b'"nothing":null' in JAVA.encode_success(fields)
+    assert b"nothing" not in RUST.encode_success(fields)

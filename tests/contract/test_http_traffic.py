@@ -11,7 +11,7 @@ from artemis.api.cli import services, tools, traffic
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin import reports
 from artemis.api.protocols.admin import traffic as traffic_routes
-from artemis.api.protocols.artemis.watch import listeners
+from artemis.api.protocols.artemis.watch import watchers
 from artemis.management import sweep
 from artemis.part import StateLimits
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance
@@ -275,7 +275,7 @@ def test_a_list_that_is_cut_says_so(
     for module in (services, traffic):
         monkeypatch.setattr(module, "read", read)
     for most, hint in ((2, f"{told}\n"), (100, "")):
-        for module, bound in ((traffic_routes, "ROWS_MAX"), (listeners, "ROWS_MAX"), (reports, "FINDINGS_MAX")):
+        for module, bound in ((traffic_routes, "ROWS_MAX"), (watchers, "ROWS_MAX"), (reports, "FINDINGS_MAX")):
             monkeypatch.setattr(module, bound, most)
         assert tools.main(command.format(most=most).split()) == 0
         assert capsys.readouterr().err == hint

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http import cache
 from artemis.api.protocols import envoy
-from artemis.api.protocols.common import lists, reading
-from artemis.api.protocols.common.targets import _NAME
+from artemis.api.protocols.common import list_cache, selection
+from artemis.api.service.endpoints import _NAME
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -200,8 +200,8 @@ def test_nobody_is_sent_to_an_instance_that_is_out_of_traffic() -> None:
 
 def test_readers_of_a_large_list_share_one_that_may_be_older(monkeypatch: pytest.MonkeyPatch) -> None:
     _, api = registered(GOOD)
-    monkeypatch.setattr(lists, "LARGE", 0)
-    monkeypatch.setattr(lists, "AGE", 1e9)
+    monkeypatch.setattr(list_cache, "LARGE_REGISTRY", 0)
+    monkeypatch.setattr(list_cache, "MAX_AGE_FACTOR", 1e9)
 
     async def get_many() -> set[bytes]:
         answers = [api.sending("GET", PROMETHEUS, content=None, headers={}) for _ in range(3)]
@@ -253,7 +253,7 @@ def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) ->
     whole = answers()
     monkeypatch.setattr(cache, "HEAVY_BATCH_SIZE", 2)
     assert answers() == whole
-    for module in (cache, reading):
+    for module in (cache, selection):
         monkeypatch.setattr(module, "LIGHT_BATCH_SIZE", 3)
     assert answers() == whole
 

@@ -79,12 +79,12 @@ def test_each_path_is_described_or_left_out_for_a_reason() -> None:
     served = {path for path, route in walk(app.routes) if isinstance(route, Route) and route.include_in_schema}
     served -= {"/", "/ui", "/ui/{page}"}  # the console
     served = {path.removesuffix(".json") if path.startswith("/api/") else path for path in served}
-    left_out = {
+    skipped = {
         path: [name for name in UNDESCRIBED if (path.startswith(name) if name[-1] == "/" else path == name)]
         for path in served
     }
-    assert {path for path, names in left_out.items() if not names} == DOCUMENT["paths"].keys()
-    assert {name for names in left_out.values() for name in names} == UNDESCRIBED.keys()
+    assert {path for path, names in skipped.items() if not names} == DOCUMENT["paths"].keys()
+    assert {name for names in skipped.values() for name in names} == UNDESCRIBED.keys()
 
 
 SCHEMA = schemathesis.openapi.from_dict(closed(DOCUMENT))

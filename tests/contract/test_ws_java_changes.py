@@ -164,7 +164,7 @@ async def test_a_client_is_told_no_more_reloads_than_it_has_done() -> None:
             for number in range(len(ids)):
                 await other.subscribe(f"other{number}")
         sent = site.metric("artemis_push_messages_total", kind="discovery") - len(ids)
-        assert 1 <= sent <= reloads.TOLD_AT_ONCE
+        assert 1 <= sent <= reloads.RELOAD_BATCH_SIZE
         may_go_on.set()
         await until(lambda: len(told) >= len(ids))
         assert sorted(told) == sorted(ids)

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis.api.service.feed import Batch, Behind, ChangeFeed, Subscription
+from artemis.api.service.feed import Behind, ChangeBatch, ChangeFeed, Subscription
 from artemis.changes import Change, Compacted, InstanceChange
 from artemis.commands import decode_entry
 from artemis.model import InstanceKey, key_of
@@ -39,7 +39,7 @@ class Reader:
     subscription: Subscription
     revision: int = 0
     copy: dict[InstanceKey, Change] = field(default_factory=dict)
-    asked: asyncio.Task[Batch | Behind] | None = None
+    asked: asyncio.Task[ChangeBatch | Behind] | None = None
     resyncs: int = 0
 
     def takes(self, change: Change) -> bool:
@@ -72,7 +72,7 @@ class World:
             got, reader.asked = reader.asked.result(), None
             self.given(reader, got)
 
-    def given(self, reader: Reader, got: Batch | Behind) -> None:
+    def given(self, reader: Reader, got: ChangeBatch | Behind) -> None:
         if isinstance(got, Behind):
             registry = self.cluster[reader.node_id].registry
             assert reader.revision < got.oldest <= registry.changes_oldest

@@ -13,7 +13,7 @@ from artemis.api.protocols.artemis.discovery.routes import DiscoveryRoutes
 from artemis.api.protocols.common import responses
 from artemis.api.service import registration
 from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadResult
-from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.api.service.feed import Behind, ChangeBatch, Subscription
 from artemis.catalog.commands import Unregister
 from artemis.changes import Change
 from artemis.consensus.node import RegistryNode
@@ -91,26 +91,26 @@ def drop_the_last_change_of_a_delta(patch: pytest.MonkeyPatch) -> None:
 
 
 def skip_the_change_that_wakes(patch: pytest.MonkeyPatch) -> None:
-    guarded = Subscription._mark
-    patch.setattr(Subscription, "_mark", lambda self, complete_to: guarded(self, complete_to + 1))
+    guarded = Subscription._mark_pending
+    patch.setattr(Subscription, "_mark_pending", lambda self, complete_to: guarded(self, complete_to + 1))
 
 
 def vouch_for_what_is_not_applied(patch: pytest.MonkeyPatch) -> None:
     guarded = Subscription.next
 
-    async def next_batch(self: Subscription, wait_s: float | None = None) -> Batch | Behind:
+    async def next_batch(self: Subscription, wait_s: float | None = None) -> ChangeBatch | Behind:
         got = await guarded(self, wait_s)
-        return got if isinstance(got, Behind) or got.changes else Batch((), got.revision + 1)
+        return got if isinstance(got, Behind) or got.changes else ChangeBatch((), got.revision + 1)
 
     patch.setattr(Subscription, "next", next_batch)
 
 
 def cut_entries_in_two(patch: pytest.MonkeyPatch) -> None:
-    def cut(self: Subscription, changes: Sequence[Change], revision: int) -> Batch:
+    def cut(self: Subscription, changes: Sequence[Change], revision: int) -> ChangeBatch:
         self._position = changes[0].revision
-        return Batch((changes[0],), changes[0].revision)
+        return ChangeBatch((changes[0],), changes[0].revision)
 
-    patch.setattr(Subscription, "_cut", cut)
+    patch.setattr(Subscription, "_take_batch", cut)
 
 
 @pytest.mark.parametrize(

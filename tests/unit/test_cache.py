@@ -180,7 +180,7 @@ def test_what_is_kept_takes_as_much_memory_as_it_counts_for(characters: int) -> 
     asyncio.run(node.propose(register(*instances), timeout_ms=1_000))
     changes = node.registry.changes_since(0)
     assert not isinstance(changes, Compacted)
-    cache, encode = EncodedChanges(0), partial(SNAKE.change, epoch_offset_ms=0)
+    cache, encode = EncodedChanges(0), partial(SNAKE.encode_change, epoch_offset_ms=0)
     tracemalloc.start()
     kept = [cache.one(encode, change) for change in changes]
     kept += [SNAKE.service(service.service_id, service.records) for service in node.registry.services()]

@@ -34,4 +34,4 @@ INSTANCES = st.builds(
 def test_an_instance_is_written_as_its_fields_are(instance: Instance) -> None:
     fields = orjson.dumps(instance_fields(instance), option=orjson.OPT_SORT_KEYS)
     assert b'"instances":[%b]' % fields in JAVA.service("s", [record(instance)])
-    assert b'"instance":%b}' % fields in JAVA.changed_instance(change(1, "new", instance, 0), 0)
+    assert b'"instance":%b}' % fields in JAVA.encode_delta_entry(change(1, "new", instance, 0), 0)

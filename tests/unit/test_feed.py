@@ -11,7 +11,7 @@ import pytest
 from artemis.api.http.cache import EncodedChanges
 from artemis.api.service import feed as feed_module
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
-from artemis.api.service.feed import CALLED_AT_ONCE, Batch, Behind, ChangeFeed, Subscription
+from artemis.api.service.feed import WAKE_BATCH_SIZE, Behind, ChangeBatch, ChangeFeed, Subscription
 from artemis.api.service.limits import LimitReached, ResourceLimit
 from artemis.changes import Change
 from artemis.model import canonical
@@ -37,8 +37,8 @@ def play(story: Callable[[Scene], Awaitable[None]], limits: StateLimits | None =
     sockets.play(lambda: story(Scene(limits)))
 
 
-def shown(batch: Batch | Behind) -> list[tuple[int, str, str]]:
-    assert isinstance(batch, Batch)
+def shown(batch: ChangeBatch | Behind) -> list[tuple[int, str, str]]:
+    assert isinstance(batch, ChangeBatch)
     return [(change.revision, change.type, change.instance.service_id) for change in batch.changes]
 
 
@@ -79,7 +79,7 @@ def test_a_reader_gets_what_was_before_it_asked_and_what_comes_after() -> None:
             await scene.register("a")
             batch = await asked
             assert shown(batch) == [(2, "change", "a")]
-            assert isinstance(batch, Batch)
+            assert isinstance(batch, ChangeBatch)
             assert (batch.revision, reader.revision) == (2, 2)
 
     play(story)
@@ -98,14 +98,14 @@ def test_all_changes_of_one_entry_are_in_one_batch() -> None:
 
 def test_a_reader_of_a_service_is_never_called_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = 0
-    take = Subscription._take
+    take = Subscription._poll
 
-    def counted(self: Subscription) -> Batch | Behind | None:
+    def counted(self: Subscription) -> ChangeBatch | Behind | None:
         nonlocal looks
         looks += 1
         return take(self)
 
-    monkeypatch.setattr(Subscription, "_take", counted)
+    monkeypatch.setattr(Subscription, "_poll", counted)
 
     async def story(scene: Scene) -> None:
         nonlocal looks
@@ -140,7 +140,7 @@ def test_of_services_added_one_by_one_nothing_is_missed_and_nobody_is_woken() ->
                 if number % 3 == 0:
                     await scene.register(f"s{number // 2}")
                     got = await asked
-                    assert isinstance(got, Batch)
+                    assert isinstance(got, ChangeBatch)
                     assert [change.revision for change in got.changes] == [scene.feed.revision]
                     asked = asyncio.ensure_future(reader.next())
                     await turns()
@@ -196,7 +196,7 @@ def test_the_four_places_a_watch_may_begin_at(
                 assert await reader.next() == expected
                 return
             if since == 17:
-                assert got == Batch((), 17)
+                assert got == ChangeBatch((), 17)
                 for _ in range(3):
                     asked = asyncio.ensure_future(reader.next())
                     await turns()
@@ -230,12 +230,12 @@ def test_a_reader_that_stood_still_for_too_long_is_told_so_until_it_seeks() -> N
 def test_an_idle_reader_outlives_any_number_of_changes_that_are_not_for_it() -> None:
     async def story(scene: Scene) -> None:
         with scene.feed.subscribe(services=("a",)) as reader:
-            assert await reader.next(wait_s=0) == Batch((), 0)
+            assert await reader.next(wait_s=0) == ChangeBatch((), 0)
             for _ in range(100):
                 await scene.register("b")
             await turns()
             # Nobody waits now; the reader was busy sending its bookmark.
-            assert await reader.next(wait_s=0) == Batch((), 100)
+            assert await reader.next(wait_s=0) == ChangeBatch((), 100)
 
     play(story, StateLimits(changes_max=10))
 
@@ -283,7 +283,7 @@ def test_a_long_history_comes_in_batches_that_end_with_an_entry(monkeypatch: pyt
             ends = []
             while reader.revision < 15:
                 batch = await reader.next()
-                assert isinstance(batch, Batch)
+                assert isinstance(batch, ChangeBatch)
                 assert batch.revision == batch.changes[-1].revision
                 ends.append(batch.revision)
             assert ends == [6, 12, 15]
@@ -311,7 +311,7 @@ def test_a_bookmark_comes_when_its_own_time_is_over(earlier_wait_s: float | None
             await asyncio.gather(reader.next(earlier_wait_s), scene.register("a"))
             began = time.monotonic()
             bookmark, _ = await asyncio.gather(reader.next(wait_s=0.1), scene.register("b"))
-            assert bookmark == Batch((), 2)
+            assert bookmark == ChangeBatch((), 2)
             assert time.monotonic() - began >= 0.1 - feed_module.TIMER_SECONDS
 
     play(story)
@@ -383,7 +383,7 @@ def test_thousands_of_readers_are_called_in_slices() -> None:
         await scene.register("a")
         await watching
         await asyncio.gather(*reading)
-        assert most <= CALLED_AT_ONCE
+        assert most <= WAKE_BATCH_SIZE
 
     play(story)
 

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from artemis.api.protocols.artemis.push import rust_messages
 from artemis.api.protocols.artemis.push.java_messages import (
     change_message,
-    heartbeat_answers,
+    heartbeat_responses,
     read_subscription,
     reload_message,
 )
-from artemis.api.protocols.artemis.push.sessions import Pace
+from artemis.api.protocols.artemis.push.sessions import SendThrottle
 from artemis.api.service.registration import RE_REGISTER
-from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
+from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change
 from artemis.model import ChangeType, Instance
 from tests.support.http import NOW_MS
@@ -29,7 +29,7 @@ from tests.support.replica import change as made_change
 BYTES_MAX = 7_680
 
 
-def failed(number: int, size: int = 300) -> Failure:
+def failed(number: int, size: int = 300) -> ItemFailure:
     instance = InstanceSpec(
         service_id="svc1",
         instance_id=f"i{number}",
@@ -38,15 +38,15 @@ def failed(number: int, size: int = 300) -> Failure:
         url="http://10.0.0.1:8080/",
         metadata={"padding": "x" * size},
     )
-    return Failure(instance, "not-found", RE_REGISTER)
+    return ItemFailure(instance, "not-found", RE_REGISTER)
 
 
-def failures(instances: list[Failure], keys: list[InstanceRef] | None = None) -> list[Failure]:
-    return [*instances, *(Failure(key, "not-found", RE_REGISTER) for key in keys or ())]
+def failures(instances: list[ItemFailure], keys: list[InstanceRef] | None = None) -> list[ItemFailure]:
+    return [*instances, *(ItemFailure(key, "not-found", RE_REGISTER) for key in keys or ())]
 
 
-def answers(made: list[Failure], *, by_key: bool = False, bytes_max: int = BYTES_MAX) -> list[dict[str, Any]]:
-    texts = list(heartbeat_answers(made, by_key=by_key, bytes_max=bytes_max))
+def answers(made: list[ItemFailure], *, by_key: bool = False, bytes_max: int = BYTES_MAX) -> list[dict[str, Any]]:
+    texts = list(heartbeat_responses(made, by_key=by_key, bytes_max=bytes_max))
     return [orjson.loads(text) for text in texts]
 
 
@@ -93,7 +93,7 @@ def test_a_failed_instance_is_echoed_with_every_field() -> None:
 @given(st.lists(st.integers(0, 9_000), min_size=1, max_size=60), st.integers(1_200, 9_000))
 def test_every_failure_is_in_one_answer_and_no_answer_is_too_long(sizes: list[int], bytes_max: int) -> None:
     made = failures([failed(number, size) for number, size in enumerate(sizes)])
-    texts = list(heartbeat_answers(made, by_key=False, bytes_max=bytes_max))
+    texts = list(heartbeat_responses(made, by_key=False, bytes_max=bytes_max))
     heard: list[str] = []
     for text in texts:
         answer = orjson.loads(text)
@@ -105,8 +105,8 @@ def test_every_failure_is_in_one_answer_and_no_answer_is_too_long(sizes: list[in
 
 
 def test_answers_are_as_full_as_their_limit_allows() -> None:
-    texts = list(heartbeat_answers(failures([failed(n) for n in range(100)]), by_key=False, bytes_max=BYTES_MAX))
-    one = len(next(iter(heartbeat_answers(failures([failed(10)]), by_key=False, bytes_max=BYTES_MAX))))
+    texts = list(heartbeat_responses(failures([failed(n) for n in range(100)]), by_key=False, bytes_max=BYTES_MAX))
+    one = len(next(iter(heartbeat_responses(failures([failed(10)]), by_key=False, bytes_max=BYTES_MAX))))
     assert all(BYTES_MAX - one < len(text) <= BYTES_MAX for text in texts[:-1])
 
 
@@ -235,14 +235,14 @@ def test_pushes_share_each_turn_of_the_loop_with_everything_else() -> None:
     """Ten senders that never wait for their clients: what else wants to run gets its turn between their messages."""
 
     async def story() -> list[int]:
-        pace = Pace(messages_per_turn=4)
+        pace = SendThrottle(batch_size=4)
         sent = 0
         seen: list[int] = []
 
         async def sender() -> None:
             nonlocal sent
             for _ in range(20):
-                await pace.turn()
+                await pace.acquire()
                 sent += 1
 
         tasks = [asyncio.ensure_future(sender()) for _ in range(10)]

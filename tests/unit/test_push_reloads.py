@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import cast
 
-from artemis.api.protocols.artemis.push.reloads import TOLD_AT_ONCE, Reloads
-from artemis.api.protocols.artemis.push.sessions import Session
+from artemis.api.protocols.artemis.push.reloads import RELOAD_BATCH_SIZE, ReloadQueue
+from artemis.api.protocols.artemis.push.sessions import PushSession
 from tests.support.loopback import LoopbackCluster, LoopbackNode
 from tests.support.replica import instance, register
 from tests.support.sockets import until
@@ -35,13 +35,13 @@ async def registered(node: LoopbackNode) -> None:
         await node.propose(register(instance(one, "i1")), timeout_ms=1_000)
 
 
-def play(story: Callable[[Reloads, Slow], Awaitable[None]]) -> list[str]:
+def play(story: Callable[[ReloadQueue, Slow], Awaitable[None]]) -> list[str]:
     async def run() -> list[str]:
         node = LoopbackCluster("n1")["n1"]
         await registered(node)
-        reloads = Reloads(lambda: node.registry, lambda service_id, _cause: service_id.encode())
+        reloads = ReloadQueue(lambda: node.registry, lambda service_id, _cause: service_id.encode())
         slow = Slow()
-        telling = asyncio.ensure_future(reloads.tell(cast(Session, slow)))
+        telling = asyncio.ensure_future(reloads.send_all(cast(PushSession, slow)))
         async with asyncio.timeout(20):
             await story(reloads, slow)
         telling.cancel()
@@ -52,7 +52,7 @@ def play(story: Callable[[Reloads, Slow], Awaitable[None]]) -> list[str]:
 
 
 def test_what_changed_last_is_told_first_and_what_is_gone_before_it() -> None:
-    async def story(reloads: Reloads, slow: Slow) -> None:
+    async def story(reloads: ReloadQueue, slow: Slow) -> None:
         for one in [*SERVICES, "gone"]:
             reloads.add(one, "subscribed")
         while len(slow.told) <= len(SERVICES):
@@ -63,11 +63,11 @@ def test_what_changed_last_is_told_first_and_what_is_gone_before_it() -> None:
 
 
 def test_the_next_few_wait_for_the_client_and_each_is_told_once() -> None:
-    async def story(reloads: Reloads, slow: Slow) -> None:
+    async def story(reloads: ReloadQueue, slow: Slow) -> None:
         for one in SERVICES:
             reloads.add(one, "subscribed")
             reloads.add(one, "behind")
-        for done in range(TOLD_AT_ONCE, len(SERVICES), TOLD_AT_ONCE):
+        for done in range(RELOAD_BATCH_SIZE, len(SERVICES), RELOAD_BATCH_SIZE):
             await until(lambda done=done: len(slow.told) >= done)  # type: ignore[misc]
             for _ in range(5):
                 await asyncio.sleep(0)

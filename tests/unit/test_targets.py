@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from artemis.api.protocols.common.targets import LeftOut, target_of
+from artemis.api.protocols.common.targets import SkippedInstances, target_of
 from artemis.model import Instance, is_available
 from tests.support.replica import record
 
@@ -65,22 +65,22 @@ def test_an_instance_is_healthy_unless_its_status_says_otherwise(status: str | N
 
 
 def test_an_instance_that_is_left_out_is_counted_and_named_once(caplog: pytest.LogCaptureFixture) -> None:
-    left_out = LeftOut()
+    skipped = SkippedInstances()
     records = [record(Instance(service_id="s\n", instance_id=f"i{number}", port=1)) for number in range(7)]
     with caplog.at_level(logging.WARNING):
         for _ in range(2):
-            assert left_out.targets("prometheus", records) == []
-    assert left_out.counts == {("prometheus", "no-host"): 7}
+            assert skipped.targets("prometheus", records) == []
+    assert skipped.counts == {("prometheus", "no-host"): 7}
     (line,) = caplog.messages
     assert line.startswith(r"prometheus does not show 's\n' 'i0', ")
     assert line.endswith("'i4' and 2 more: no-host")
 
 
 def test_what_is_remembered_of_them_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LeftOut, "KEPT_BYTES_MAX", 1_000)
-    left_out = LeftOut()
+    monkeypatch.setattr(SkippedInstances, "SEEN_BYTES_MAX", 1_000)
+    skipped = SkippedInstances()
     instances = [Instance(service_id="s", instance_id=f"i{number}") for number in range(9)]
-    left_out.add("dns", "no-host", instances)
-    assert left_out._known.size_bytes <= 1_000
-    left_out.add("dns", "no-host", instances[-1:])
-    assert left_out.counts["dns", "no-host"] == 9
+    skipped.add("dns", "no-host", instances)
+    assert skipped._seen.size_bytes <= 1_000
+    skipped.add("dns", "no-host", instances[-1:])
+    assert skipped.counts["dns", "no-host"] == 9

@@ -35,11 +35,11 @@ class BackupRoute:
         except Unavailable as exc:
             raise _unavailable(exc.message) from exc
         if self._sent() is not None:
-            # What changes meanwhile is in memory twice, for each backup.
+            # Each backup pins a copy of everything that changes while it is sent.
             raise _unavailable("this node is sending a backup to another client; try again later, or ask another node")
         label = label_of(node, self._cluster, self._deps.layer.clock.now_ms())
         stream = backup.encode(label, node.registry.freeze())
-        self._sent = ref(stream)  # it dies with the response, however that ends
+        self._sent = ref(stream)  # cleared when the response is freed, however it ends
         return ApiResponse(
             b"",
             "success",

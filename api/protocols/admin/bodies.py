@@ -48,4 +48,4 @@ def to_fields(values: Mapping[str, object]) -> Fields:
 async def report(deps: Dependencies, request: DialectRequest, query: Callable[[], Awaitable[Fields]]) -> ApiResponse:
     """Wait for the consistency that ``request`` asks for, then respond with the result of ``query``."""
     read = await deps.layer.consistency.wait(deps.options.read(request))
-    return read_response(read, request.dialect.reported(await query()))
+    return read_response(read, request.dialect.encode_success(await query()))

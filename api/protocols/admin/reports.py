@@ -14,7 +14,7 @@ from artemis.api.http.options import READ_PARAMETERS, read_number, read_paramete
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.bodies import Fields, report, to_fields
 from artemis.api.protocols.admin.traffic import target_fields
-from artemis.api.protocols.artemis.dialects import Data
+from artemis.api.protocols.artemis.dialects import DataMap
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.diagnosis import FINDINGS_MAX, Diagnosis
 from artemis.api.service.history import HistoryQuery, InstanceEvent, OperatorEvent, read_history
@@ -112,7 +112,7 @@ def _encode_cursor(cursor: Cursor | None) -> str | None:
 
 
 def _instance_fields(instance: Instance, state: InstanceState) -> Fields:
-    metadata = None if instance.metadata is None else Data(instance.metadata)
+    metadata = None if instance.metadata is None else DataMap(instance.metadata)
     return to_fields({**asdict(instance), "metadata": metadata, **state._asdict()})
 
 

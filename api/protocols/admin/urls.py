@@ -13,16 +13,16 @@ from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.members import change_members
 from artemis.api.protocols.admin.tokens import TokenRoutes
 from artemis.api.protocols.admin.traffic import TrafficRoutes
-from artemis.api.protocols.artemis.dialects import Spoken
+from artemis.api.protocols.artemis.dialects import DialectPolicy
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import SNAKE
 from artemis.api.protocols.artemis.status.routes import StatusRoutes
-from artemis.api.protocols.artemis.watch.listeners import listeners
+from artemis.api.protocols.artemis.watch.watchers import listeners
 from artemis.api.protocols.common.routing import BARE, Operation, api_mounts
 from artemis.api.protocols.components import Components
 
 # No client of the Rust server calls these routes, so without a prefix they ignore the setting snake_default.
-operation = partial(Operation, root_dialects=Spoken(SNAKE, JAVA))
+operation = partial(Operation, root_dialects=DialectPolicy(SNAKE, JAVA))
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:

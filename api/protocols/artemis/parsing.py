@@ -7,9 +7,9 @@ from starlette.types import Receive, Scope
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_INSTANCE, VALUES_PER_SERVICE
 from artemis.api.http.requests import ApiRequest
-from artemis.api.protocols.artemis.dialects import Dialect, Spoken
-from artemis.api.protocols.artemis.dialects.bodies import ServiceBody, WriteBody, read_place, read_query, read_write
-from artemis.api.protocols.artemis.dialects.reading import Naming
+from artemis.api.protocols.artemis.dialects import Dialect, DialectPolicy
+from artemis.api.protocols.artemis.dialects.bodies import ServiceBody, WriteBody, read_query, read_scope, read_write
+from artemis.api.protocols.artemis.dialects.lenient_json import Naming
 from artemis.api.protocols.artemis.dialects.snake import SNAKE
 from artemis.api.service.limits import ResourceLimits
 
@@ -17,10 +17,10 @@ from artemis.api.service.limits import ResourceLimits
 class DialectRequest(ApiRequest):
     """A request whose response is written in one of the dialects."""
 
-    def __init__(self, dialects: Spoken, scope: Scope, receive: Receive, resources: ResourceLimits) -> None:
+    def __init__(self, dialects: DialectPolicy, scope: Scope, receive: Receive, resources: ResourceLimits) -> None:
         super().__init__(scope, receive, resources)
         self.dialects = dialects
-        self.dialect = dialects.unhinted
+        self.dialect = dialects.default
         """The dialect of the response. ``select_dialect`` changes it once the spelling of the request is known."""
 
 
@@ -36,7 +36,7 @@ async def parse_scope(request: DialectRequest, settings: HttpSettings) -> Servic
     if request.method == "GET":
         body = read_query(request.query)
     else:
-        body = read_place(await request.read_json(settings.body_bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
+        body = read_scope(await request.read_json(settings.body_bytes_max, SERVICES_MAX, VALUES_PER_SERVICE))
     select_dialect(request, body.naming)
     return body
 

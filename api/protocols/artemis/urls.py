@@ -9,20 +9,20 @@ from starlette.routing import BaseRoute, Mount
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.routing import GET, GET_OR_POST, POST, SocketRoute
-from artemis.api.protocols.artemis.dialects import Dialect, Spoken
+from artemis.api.protocols.artemis.dialects import Dialect, DialectPolicy
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
 from artemis.api.protocols.artemis.discovery.routes import DiscoveryRoutes
 from artemis.api.protocols.artemis.management.routes import ManagementRoutes
-from artemis.api.protocols.artemis.push.java_changes import AllChanges, ChangeMessages, ServiceChanges
+from artemis.api.protocols.artemis.push.java_changes import AllChangesSocket, ChangeMessages, ServiceChangesSocket
 from artemis.api.protocols.artemis.push.java_heartbeat import HeartbeatSocket
 from artemis.api.protocols.artemis.push.rust_socket import RustSocket
 from artemis.api.protocols.artemis.registry.replication import ReplicationRoutes
 from artemis.api.protocols.artemis.registry.routes import RegistryRoutes
 from artemis.api.protocols.artemis.status.routes import StatusRoutes
 from artemis.api.protocols.artemis.status.up_nodes import up_nodes
+from artemis.api.protocols.artemis.watch.common import BatchEncoder
 from artemis.api.protocols.artemis.watch.poll import WatchPoll
-from artemis.api.protocols.artemis.watch.shared import BatchEncoder
 from artemis.api.protocols.artemis.watch.stream import WatchSocket
 from artemis.api.protocols.common.routing import BARE, JSON, ROOT, Operation, api_mounts, dialects_at, prefixes
 from artemis.api.protocols.components import Components
@@ -69,7 +69,7 @@ def _status(components: Components) -> Iterator[Mount]:
     deps = components.deps
     status = StatusRoutes(deps, components.deployment, components.sockets)
     # The Rust server had these routes in camelCase only.
-    operation = partial(Operation, GET_OR_POST, name="status", root_dialects=Spoken(RUST, RUST))
+    operation = partial(Operation, GET_OR_POST, name="status", root_dialects=DialectPolicy(RUST, RUST))
     legacy_leases = partial(status.leases, legacy=True)
     operations = (
         operation("/node", status.node, None, kind="node-status"),  # a probe; members of version 0.1.0 call it too
@@ -117,9 +117,9 @@ def _management(deps: Dependencies) -> Iterator[Mount]:
             f"management-{path.rpartition('/')[2]}",
             kind,
             rate_limit,
-            Spoken(dialect, dialect),
+            DialectPolicy(dialect, dialect),
         )
-        for path, kind, handler, allows_get, rate_limit, dialect in ManagementRoutes(deps).served()
+        for path, kind, handler, allows_get, rate_limit, dialect in ManagementRoutes(deps).paths()
     ]
     return api_mounts(deps, "/management", operations, (JSON,))
 
@@ -139,7 +139,7 @@ def _push(components: Components) -> Iterator[BaseRoute]:
     deps, sessions = components.deps, components.sessions
     messages = ChangeMessages(deps, sessions)
     heartbeat = HeartbeatSocket(deps, sessions)
-    changes, all_changes = ServiceChanges(deps, sessions, messages), AllChanges(deps, sessions, messages)
+    changes, all_changes = ServiceChangesSocket(deps, sessions, messages), AllChangesSocket(deps, sessions, messages)
     java = [
         SocketRoute("/registry/heartbeat", heartbeat, permission="register", operation="java-heartbeat"),
         SocketRoute("/discovery/instance-change", changes, permission="read", operation="java-changes"),

@@ -13,7 +13,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import error_body
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Refusal, write_failed
-from artemis.api.protocols.artemis.dialects import WRITES, Kind
+from artemis.api.protocols.artemis.dialects import WRITES, ResponseKind
 from artemis.api.protocols.artemis.dialects.java import Java
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.cluster import health_of
@@ -37,7 +37,7 @@ def respond(
     node: ReplicatedRegistry, request: DialectRequest, fields: Mapping[str, object], level: Consistency | None = None
 ) -> ApiResponse:
     """A success with ``fields`` in the client's dialect, describing the current state of ``node``."""
-    return ApiResponse(request.dialect.reported(fields), "success", node.status(), node.registry.revision, level)
+    return ApiResponse(request.dialect.encode_success(fields), "success", node.status(), node.registry.revision, level)
 
 
 def read_response(
@@ -47,14 +47,16 @@ def read_response(
     return ApiResponse(body, "success", read.status, read.revision, read.level, headers, rest=rest)
 
 
-def error_response(deps: Dependencies, kind: Kind, request: DialectRequest, exc: Refusal | ArtemisError) -> ApiResponse:
+def error_response(
+    deps: Dependencies, kind: ResponseKind, request: DialectRequest, exc: Refusal | ArtemisError
+) -> ApiResponse:
     """The response to a failed request in a dialect of Artemis: usually HTTP 200 with a code in the body."""
     is_write, dialect = kind in WRITES, request.dialect
     if isinstance(exc, ArtemisError):
         plane: Plane = "registry" if is_write else "discovery"
         exc = refusal_for(deps, exc, plane if isinstance(dialect, Java) else None)
     return ApiResponse(
-        dialect.failed(kind, exc.code, exc.message),
+        dialect.encode_error(kind, exc.code, exc.message),
         exc.code,
         deps.node.status(),
         deps.node.registry.revision,

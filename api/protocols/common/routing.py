@@ -19,7 +19,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.rate_limits import LIMITED
 from artemis.api.http.responses import Refusal
 from artemis.api.http.routing import ApiRoute, Handler
-from artemis.api.protocols.artemis.dialects import WRITES, Kind, Spoken
+from artemis.api.protocols.artemis.dialects import WRITES, DialectPolicy, ResponseKind
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, parse_write
@@ -39,11 +39,11 @@ class Operation(NamedTuple):
     permission: Permission | None
     name: str
     """The label in metrics and in the audit log."""
-    kind: Kind
+    kind: ResponseKind
     """Selects the shape of the response when the request is refused."""
     rate_limit: str | None = None
     """The key in the setting ``rate_limits``."""
-    root_dialects: Spoken | None = None
+    root_dialects: DialectPolicy | None = None
     """The dialects without a prefix, if they differ from ``dialects_at``."""
     fast: bool = False
 
@@ -53,15 +53,15 @@ def prefixes(settings: HttpSettings) -> tuple[str, ...]:
     return (ARTEMIS, *settings.contexts, ROOT)
 
 
-def dialects_at(prefix: str, suffix: str, settings: HttpSettings) -> Spoken:
+def dialects_at(prefix: str, suffix: str, settings: HttpSettings) -> DialectPolicy:
     """The dialects of a path (``java-client-and-push.md`` 1 and 11).
 
     Java clients end every path in ``.json``. Clients of the Rust server that write camelCase never do.
     """
     if prefix != ROOT:
-        return Spoken(JAVA, JAVA)
+        return DialectPolicy(JAVA, JAVA)
     camel = JAVA if suffix else RUST
-    return Spoken(SNAKE if settings.snake_default else camel, camel)
+    return DialectPolicy(SNAKE if settings.snake_default else camel, camel)
 
 
 def api_mounts(
@@ -84,7 +84,7 @@ def _api_route(deps: Dependencies, operation: Operation, prefix: str, suffix: st
         operation,
         suffix,
         new_request=partial(DialectRequest, dialects),
-        validation_status=HTTPStatus.UNPROCESSABLE_ENTITY if dialects.unhinted.strict else HTTPStatus.BAD_REQUEST,
+        validation_status=HTTPStatus.UNPROCESSABLE_ENTITY if dialects.default.strict else HTTPStatus.BAD_REQUEST,
         on_refusal=partial(error_response, deps, operation.kind),
         on_rate_limit=partial(_refuse_rate_limited, deps, operation),
     )

@@ -33,12 +33,12 @@ HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
 UP, PULLED_OUT = "up", "pulled-out"
 """Status of an instance that takes requests, and of one that an operator took out of traffic."""
 
-Reason = Literal["no-host", "no-port", "host-name"]
+SkipReason = Literal["no-host", "no-port", "host-name"]
 """Why a view skips an instance: it has no usable host or port, or a host name where an IP address is required."""
-NO_PORT: frozenset[Reason] = frozenset(("no-port",))
+NO_PORT: frozenset[SkipReason] = frozenset(("no-port",))
 
 
-class Target(msgspec.Struct, frozen=True, gc=False):
+class DiscoveryTarget(msgspec.Struct, frozen=True, gc=False):
     """An instance and the address at which it can be reached."""
 
     record: Record
@@ -49,16 +49,16 @@ class Target(msgspec.Struct, frozen=True, gc=False):
     port: int
     """0 if the instance has none."""
     scheme: Scheme
-    is_out: bool = False
+    pulled_out: bool = False
 
     @property
     def status(self) -> str:
         """``PULLED_OUT``, or the registered status in lower case, or ``up`` if there is none."""
-        return PULLED_OUT if self.is_out else canonical(self.instance.status) or UP
+        return PULLED_OUT if self.pulled_out else canonical(self.instance.status) or UP
 
     @property
     def is_healthy(self) -> bool:
-        return is_available(self.instance, pulled_out=self.is_out)
+        return is_available(self.instance, pulled_out=self.pulled_out)
 
     @property
     def address(self) -> str:
@@ -98,57 +98,57 @@ def tags_of(instance: Instance) -> list[str]:
     return tags + [f"{key}={value}" for key, value in metadata.items()]
 
 
-def target_of(record: Record, *, is_out: bool = False) -> Target | None:
+def target_of(record: Record, *, pulled_out: bool = False) -> DiscoveryTarget | None:
     """The target for an instance; None if it has no usable host."""
     instance = record.instance
     endpoint = endpoint_of(instance)
-    return None if endpoint is None else Target(record, instance, *endpoint, is_out)
+    return None if endpoint is None else DiscoveryTarget(record, instance, *endpoint, pulled_out)
 
 
-class LeftOut:
+class SkippedInstances:
     """Counts and logs the instances that a view cannot represent, once per view and reason."""
 
-    KEPT_BYTES_MAX = 4 * 1024 * 1024
+    SEEN_BYTES_MAX = 4 * 1024 * 1024
     """Remembers about 10,000 reported instances. Beyond that, the oldest are reported again."""
     NAMED_MAX = 5
 
     def __init__(self) -> None:
-        self.counts: Counter[tuple[str, Reason]] = Counter()
+        self.counts: Counter[tuple[str, SkipReason]] = Counter()
         """By view and reason."""
-        self._known: BoundedCache[tuple[str, Reason, InstanceKey], None] = BoundedCache(
-            self.KEPT_BYTES_MAX, lambda key, _: 300 + sum(map(getsizeof, msgspec.structs.astuple(key[2])))
+        self._seen: BoundedCache[tuple[str, SkipReason, InstanceKey], None] = BoundedCache(
+            self.SEEN_BYTES_MAX, lambda key, _: 300 + sum(map(getsizeof, msgspec.structs.astuple(key[2])))
         )
 
     def targets(
-        self, view: str, records: Iterable[Record], out: Set[int] = frozenset(), *, unfit: Set[Reason] = NO_PORT
-    ) -> list[Target]:
+        self, view: str, records: Iterable[Record], out: Set[int] = frozenset(), *, skip_if: Set[SkipReason] = NO_PORT
+    ) -> list[DiscoveryTarget]:
         """Convert records to targets, skipping those without a host or with a reason in ``skip_if``.
 
         ``out``: the lease ids of pulled-out instances.
         """
-        found: list[Target] = []
-        lacking: dict[Reason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
+        found: list[DiscoveryTarget] = []
+        skipped: dict[SkipReason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
         for record in records:
-            target = target_of(record, is_out=record.lease_id in out)
+            target = target_of(record, pulled_out=record.lease_id in out)
             if target is None:
-                lacking["no-host"].append(record.instance)
-            elif not target.port and "no-port" in unfit:
-                lacking["no-port"].append(record.instance)
-            elif target.is_name and "host-name" in unfit:
-                lacking["host-name"].append(record.instance)
+                skipped["no-host"].append(record.instance)
+            elif not target.port and "no-port" in skip_if:
+                skipped["no-port"].append(record.instance)
+            elif target.is_name and "host-name" in skip_if:
+                skipped["host-name"].append(record.instance)
             else:
                 found.append(target)
-        for reason, instances in lacking.items():
+        for reason, instances in skipped.items():
             self.add(view, reason, instances)
         return found
 
-    def add(self, view: str, reason: Reason, instances: Iterable[Instance]) -> None:
+    def add(self, view: str, reason: SkipReason, instances: Iterable[Instance]) -> None:
         """Record that ``view`` skips ``instances``, and log the first few that are new."""
         new: list[Instance] = []
         for instance in instances:
             key = (view, reason, key_of(instance))
-            if key not in self._known:
-                self._known.put(key, None)
+            if key not in self._seen:
+                self._seen.put(key, None)
                 new.append(instance)
         if new:
             self.counts[view, reason] += len(new)

@@ -13,10 +13,18 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols import prometheus, traefik
-from artemis.api.protocols.common.lists import Batch, Found, Frame, Lists, Piece, bare, joined
-from artemis.api.protocols.common.reading import Selection, encoded, read_selection, view_options, wait_for_read
+from artemis.api.protocols.common.list_cache import (
+    EncodedList,
+    LineBatch,
+    ListCache,
+    Piece,
+    ServiceFrame,
+    join_list,
+    no_frame,
+)
 from artemis.api.protocols.common.responses import read_response
-from artemis.api.protocols.common.targets import NO_PORT, LeftOut, Reason, Target
+from artemis.api.protocols.common.selection import Selection, encode_lines, read_selection, view_options, wait_for_read
+from artemis.api.protocols.common.targets import NO_PORT, DiscoveryTarget, SkippedInstances, SkipReason
 from artemis.model import Record, canonical
 
 LINES_BYTES_MAX = 16 * 1024 * 1024
@@ -29,79 +37,83 @@ class View(NamedTuple):
 
     name: str
     """Used in the path, the metrics and the log."""
-    line: Callable[[Target], bytes]
+    line: Callable[[DiscoveryTarget], bytes]
     """Encodes one instance, including the line break."""
-    unfit: Set[Reason] = NO_PORT
+    skip_if: Set[SkipReason] = NO_PORT
     """Reasons for which an instance is skipped."""
     before: bytes = b"["
-    frame: Frame = bare
+    frame: ServiceFrame = no_frame
     after: bytes = b"]"
-    nothing: bytes | None = None
-    """``before``, ``frame``, ``after`` and ``empty`` are the arguments of ``join_list``."""
+    empty: bytes | None = None
+    """``before``, ``frame``, ``after`` and ``without_lines`` are the arguments of ``join_list``."""
 
 
 LISTS = (
     View("prometheus", prometheus.line),
-    View("traefik", traefik.line, before=b'{"http":{"services":{', frame=traefik.frame, after=b"}}}", nothing=b"{}"),
+    View("traefik", traefik.line, before=b'{"http":{"services":{', frame=traefik.frame, after=b"}}}", empty=b"{}"),
 )
 
 
 class Views:
     """Encodes and caches the views of one node. They include pulled-out instances."""
 
-    def __init__(self, deps: Dependencies, left_out: LeftOut) -> None:
-        self.left_out = left_out
-        self.lists = Lists(deps.node, deps.filters)
-        self.kept = EncodedServices(LINES_BYTES_MAX, deps.filters)
+    def __init__(self, deps: Dependencies, skipped: SkippedInstances) -> None:
+        self.skipped = skipped
+        self.lists = ListCache(deps.node, deps.filters)
+        self.line_cache = EncodedServices(LINES_BYTES_MAX, deps.filters)
         self._discovery = deps.layer.discovery
-        self._forms: dict[tuple[View, bool | None], ServiceEncoder] = {}
+        self._encoders: dict[tuple[View, bool | None], ServiceEncoder] = {}
 
     @property
     def size_bytes(self) -> int:
-        return self.kept.size_bytes + self.lists.size_bytes
+        return self.line_cache.size_bytes + self.lists.size_bytes
 
-    async def lines(self, view: View, selection: Selection) -> AsyncIterator[Batch]:
+    async def lines(self, view: View, selection: Selection) -> AsyncIterator[LineBatch]:
         """Encode the selected services at one revision, one batch per event-loop iteration.
 
         A service without lines is omitted, unless it was requested by name; it then comes last.
         """
-        form = self._form(view, selection.healthy)
+        encoder = self._encoder(view, selection.healthy)
         if selection.services is None:
-            async for batch in encoded(
-                self.kept, form, await self._discovery.services_with_pulled_out(), selection.wanted
+            async for batch in encode_lines(
+                self.line_cache, encoder, await self._discovery.services_with_pulled_out(), selection.wanted
             ):
                 yield [each for each in batch if each[1]]
             return
-        asked = {canonical(name): name for name in selection.services}
-        services = [service for service in map(self._discovery.service_with_pulled_out, asked) if service is not None]
-        empty = dict(asked)
-        async for batch in encoded(self.kept, form, services, selection.wanted):
-            found = [(asked[canonical(name)], lines) for name, lines in batch if lines]
+        requested = {canonical(name): name for name in selection.services}
+        services = [
+            service for service in map(self._discovery.service_with_pulled_out, requested) if service is not None
+        ]
+        without_lines = dict(requested)
+        async for batch in encode_lines(self.line_cache, encoder, services, selection.wanted):
+            found = [(requested[canonical(name)], lines) for name, lines in batch if lines]
             for name, _ in found:
-                empty.pop(canonical(name), None)
+                without_lines.pop(canonical(name), None)
             yield found
-        yield [(name, b"") for name in empty.values()]
+        yield [(name, b"") for name in without_lines.values()]
 
-    async def find(self, request: ApiRequest, view: View, selection: Selection, *, of_any_age: bool = False) -> Found:
+    async def find(
+        self, request: ApiRequest, view: View, selection: Selection, *, any_age: bool = False
+    ) -> EncodedList:
         """Encode a selection as one list. Only unfiltered lists are cached, because many clients request those."""
 
         def make() -> AsyncIterator[Piece]:
-            return joined(view.before, self.lines(view, selection), view.frame, view.after, nothing=view.nothing)
+            return join_list(view.before, self.lines(view, selection), view.frame, view.after, empty=view.empty)
 
         name = (view, selection.healthy) if selection.services is None and selection.wanted is None else None
-        return await self.lists.find(request, name, make, of_any_age=of_any_age)
+        return await self.lists.find(request, name, make, any_age=any_age)
 
-    def _form(self, view: View, healthy: bool | None) -> ServiceEncoder:
+    def _encoder(self, view: View, healthy: bool | None) -> ServiceEncoder:
         """The encoder of a view. It is created once, because its identity is part of the cache key."""
         key = view, healthy
-        if key not in self._forms:
+        if key not in self._encoders:
 
             def lines(records: Iterable[Record], out: Set[int]) -> bytes:
-                targets = self.left_out.targets(view.name, records, out, unfit=view.unfit)
+                targets = self.skipped.targets(view.name, records, out, skip_if=view.skip_if)
                 return b"".join([view.line(target) for target in targets if healthy in (None, target.is_healthy)])
 
-            self._forms[key] = ServiceEncoder(lines, lists_hidden=True)
-        return self._forms[key]
+            self._encoders[key] = ServiceEncoder(lines, lists_hidden=True)
+        return self._encoders[key]
 
 
 async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiRequest) -> ApiResponse:
@@ -109,7 +121,7 @@ async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiR
     selection = read_selection(request.query)
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
-    found = await views.find(request, view, selection, of_any_age=options.accepts_any_age(read.level))
+    found = await views.find(request, view, selection, any_age=options.accepts_any_age(read.level))
     return ApiResponse(found.body, "success", read.status, found.revision, read.level, found.headers, rest=found.rest)
 
 

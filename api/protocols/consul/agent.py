@@ -18,11 +18,11 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.dialects.reading import parse
+from artemis.api.protocols.artemis.dialects.lenient_json import parse
+from artemis.api.protocols.common.single_writes import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.common.targets import CONSUL_FIELDS, UP
-from artemis.api.protocols.common.writing import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.consul.catalog import seconds_of
-from artemis.api.protocols.consul.ids import Ids
+from artemis.api.protocols.consul.instance_index import InstanceIndex
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.text import is_blank, shown
 from artemis.model import Instance, Record, canonical
@@ -37,7 +37,7 @@ S = TypeVar("S", bound=Struct)
 STATUS_OF: dict[str, Status] = {"pass": "passing", "warn": "warning", "fail": "critical"}
 
 
-class Check(Struct, frozen=True):
+class AgentCheck(Struct, frozen=True):
     """A check in a registration. Field names are matched in lower case and without underscores."""
 
     ttl: str | None = None
@@ -45,7 +45,7 @@ class Check(Struct, frozen=True):
     checkid: str | None = None
 
 
-class Sent(Struct, frozen=True):
+class ServiceRegistration(Struct, frozen=True):
     """The body of a registration. Unknown fields are ignored."""
 
     name: str
@@ -59,26 +59,26 @@ class Sent(Struct, frozen=True):
     checks: list[dict[str, object]] | None = None
 
 
-class Report(Struct, frozen=True):
+class CheckUpdate(Struct, frozen=True):
     """The body of a check update."""
 
     status: Status
 
 
-def _converted(value: object, wanted: type[S], name: str) -> S:
+def _converted(value: object, schema: type[S], name: str) -> S:
     """Convert a JSON object, normalizing its field names: clients write ``CheckID`` as well as ``check_id``."""
     if not isinstance(value, dict):
         raise bad_request(f"{name}: must be a JSON object")
     try:
-        return msgspec.convert({key.replace("_", "").lower(): each for key, each in value.items()}, wanted)
+        return msgspec.convert({key.replace("_", "").lower(): each for key, each in value.items()}, schema)
     except msgspec.ValidationError as exc:
         raise bad_request(f"{name}: {exc}") from exc
 
 
-def _check(sent: Sent, name: str) -> Check:
+def _check(body: ServiceRegistration, name: str) -> AgentCheck:
     """The single TTL check of a registration. Raises ``HTTPException`` (400) for anything else."""
-    given = [*([sent.check] if sent.check else []), *(sent.checks or [])]
-    checks = [_converted(each, Check, "Check") for each in given]
+    given = [*([body.check] if body.check else []), *(body.checks or [])]
+    checks = [_converted(each, AgentCheck, "Check") for each in given]
     if len(checks) != 1 or not checks[0].ttl:
         raise bad_request("Check: must be one with TTL; this registry does not probe instances, they report to it")
     if checks[0].checkid not in (None, "", CHECK + name):
@@ -91,19 +91,19 @@ def _status(status: str) -> str:
     return UP if status == "passing" else status
 
 
-def _metadata(sent: Sent) -> dict[str, str | None]:
+def _metadata(body: ServiceRegistration) -> dict[str, str | None]:
     """Store tags and weight as metadata, so that they read back unchanged. A tag ``version=2`` becomes an entry."""
-    entries = [tag.partition("=") for tag in sent.tags or () if "=" in tag]
-    tags = [tag for tag in sent.tags or () if "=" not in tag]
+    entries = [tag.partition("=") for tag in body.tags or () if "=" in tag]
+    tags = [tag for tag in body.tags or () if "=" not in tag]
     if any("," in tag for tag in tags):
         raise bad_request("Tags: must not have a comma, except after =")
     metadata: dict[str, str | None] = {key: value for key, _, value in entries}
     if tags:
         metadata["tags"] = ",".join(tags)
-    weight = next((value for key, value in (sent.weights or {}).items() if key.lower() == "passing"), 1)
+    weight = next((value for key, value in (body.weights or {}).items() if key.lower() == "passing"), 1)
     if weight != 1:
         metadata["weight"] = str(weight)
-    return {**metadata, **(sent.meta or {}), CONSUL_FIELDS: ""}
+    return {**metadata, **(body.meta or {}), CONSUL_FIELDS: ""}
 
 
 class AgentRoutes:
@@ -112,30 +112,30 @@ class AgentRoutes:
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
         self._registration = deps.layer.registration
-        self._ids = Ids(deps.node)
+        self._ids = InstanceIndex(deps.node)
 
     async def register(self, request: ApiRequest) -> ApiResponse:
         """Register or replace one instance."""
-        sent = _converted(await self._body(request), Sent, "body")
-        name = sent.id or sent.name
-        if is_blank(name) or is_blank(sent.name):
+        body = _converted(await self._body(request), ServiceRegistration, "body")
+        name = body.id or body.name
+        if is_blank(name) or is_blank(body.name):
             raise bad_request("Name: must not be blank")
-        if not 0 <= sent.port <= PORT_MAX:
-            raise bad_request(f"Port: must be 0 to {PORT_MAX}, not {sent.port}")
-        check = _check(sent, name)
-        present = await self._ids.find(name)
-        if present is not None and canonical(present.instance.service_id) != canonical(sent.name):
+        if not 0 <= body.port <= PORT_MAX:
+            raise bad_request(f"Port: must be 0 to {PORT_MAX}, not {body.port}")
+        check = _check(body, name)
+        current = await self._ids.find(name)
+        if current is not None and canonical(current.instance.service_id) != canonical(body.name):
             raise HTTPException(
-                HTTPStatus.CONFLICT, f"ID: {shown(name)} is an instance of {present.instance.service_id}"
+                HTTPStatus.CONFLICT, f"ID: {shown(name)} is an instance of {current.instance.service_id}"
             )
         instance = Instance(
-            region_id=None if present is None else present.instance.region_id,
-            service_id=sent.name,
+            region_id=None if current is None else current.instance.region_id,
+            service_id=body.name,
             instance_id=name,
-            ip=sent.address or request.address,
-            port=sent.port,
+            ip=body.address or request.address,
+            port=body.port,
             status=_status(check.status),
-            metadata=_metadata(sent),
+            metadata=_metadata(body),
         )
         ttl_ms, call = int(seconds_of("Check.TTL", check.ttl or "") * 1000), single_write(self._deps, request)
         return written(self._deps, await self._registration.register_one(call, instance, ttl_ms, LENIENT_POLICY))
@@ -154,7 +154,7 @@ class AgentRoutes:
                 raise HTTPException(
                     HTTPStatus.NOT_FOUND, f"{shown(state)}: must be one of {', '.join(STATUS_OF)}, update"
                 )
-            status = _converted(await self._body(request), Report, "body").status
+            status = _converted(await self._body(request), CheckUpdate, "body").status
         record, call = await self._require(request), single_write(self._deps, request)
         if canonical(record.instance.status) == _status(status):
             return written(self._deps, await self._registration.renew_one(call, record.key, LENIENT_POLICY))

@@ -24,9 +24,9 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.watch.poll import next_changes
-from artemis.api.protocols.common.lists import Batch, Found, bare, joined
-from artemis.api.protocols.common.reading import Selection, wait_for_read
-from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, Reason, Target, tags_of
+from artemis.api.protocols.common.list_cache import EncodedList, LineBatch, join_list, no_frame
+from artemis.api.protocols.common.selection import Selection, wait_for_read
+from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, DiscoveryTarget, SkipReason, tags_of
 from artemis.api.protocols.common.views import View, Views
 from artemis.api.service.consistency import ReadOptions, ReadResult
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
@@ -40,7 +40,7 @@ _DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s)?(?:(\d+)ms)?
 """A Go duration such as ``1m30s``."""
 
 
-def _node(target: Target, region: str) -> dict[str, object]:
+def _node(target: DiscoveryTarget, region: str) -> dict[str, object]:
     name = target.instance.machine_name or target.host
     return {
         "ID": str(uuid5(NAMESPACE_DNS, name)),
@@ -52,7 +52,7 @@ def _node(target: Target, region: str) -> dict[str, object]:
     }
 
 
-def _checks(target: Target) -> list[dict[str, object]]:
+def _checks(target: DiscoveryTarget) -> list[dict[str, object]]:
     """The lease as a TTL check, and a maintenance check if the instance is pulled out."""
     instance = target.instance
     lease = {
@@ -69,7 +69,7 @@ def _checks(target: Target) -> list[dict[str, object]]:
         "Definition": {},
         **_indexes(target),
     }
-    if not target.is_out:
+    if not target.pulled_out:
         return [lease]
     maintenance = {"CheckID": f"_service_maintenance:{instance.instance_id}", "Name": "Service Maintenance Mode"}
     return [
@@ -78,11 +78,11 @@ def _checks(target: Target) -> list[dict[str, object]]:
     ]
 
 
-def _indexes(target: Target) -> dict[str, object]:
+def _indexes(target: DiscoveryTarget) -> dict[str, object]:
     return {"CreateIndex": target.record.revision, "ModifyIndex": target.record.revision}
 
 
-def _health_line(target: Target, region: str) -> bytes:
+def _health_line(target: DiscoveryTarget, region: str) -> bytes:
     instance = target.instance
     service = {
         "ID": instance.instance_id,
@@ -99,7 +99,7 @@ def _health_line(target: Target, region: str) -> bytes:
     return JSON_LINE % orjson.dumps(found)
 
 
-def _catalog_line(target: Target, region: str) -> bytes:
+def _catalog_line(target: DiscoveryTarget, region: str) -> bytes:
     instance = target.instance
     found = {
         **_node(target, region),
@@ -115,7 +115,7 @@ def _catalog_line(target: Target, region: str) -> bytes:
     return JSON_LINE % orjson.dumps(found)
 
 
-def _check_lines(target: Target) -> bytes:
+def _check_lines(target: DiscoveryTarget) -> bytes:
     return b"".join([JSON_LINE % orjson.dumps(check) for check in _checks(target)])
 
 
@@ -124,19 +124,19 @@ ALL = Selection(None, None, None)
 STATES = ("any", "passing", "warning", "critical")
 
 
-class Asked(NamedTuple):
+class BlockingRead(NamedTuple):
     """The state that a blocking query has waited for."""
 
     read: ReadResult
-    at: int
+    consul_index: int
     """The value of ``X-Consul-Index``."""
 
-    def answer(self, body: bytes | Found, status_code: int = HTTPStatus.OK) -> ApiResponse:
+    def response(self, body: bytes | EncodedList, status_code: int = HTTPStatus.OK) -> ApiResponse:
         """A response with ``body`` and Consul's headers."""
-        found = body if isinstance(body, Found) else Found(body, (), [], self.read.revision)
+        found = body if isinstance(body, EncodedList) else EncodedList(body, (), [], self.read.revision)
         level = {"linearizable": b"consistent", "stale": b"stale"}[self.read.level]
         headers = [
-            (b"x-consul-index", b"%d" % self.at),
+            (b"x-consul-index", b"%d" % self.consul_index),
             (b"x-consul-knownleader", b"true" if self.read.status.known_leader else b"false"),
             (b"x-consul-lastcontact", b"%d" % self.read.status.apply_lag_ms),
             (b"x-consul-effective-consistency", level),
@@ -154,7 +154,7 @@ class Asked(NamedTuple):
         )
 
 
-class ConsulRoutes:
+class CatalogRoutes:
     """The read handlers of ``/v1/…``. They raise ``HTTPException``."""
 
     def __init__(self, deps: Dependencies, views: Views) -> None:
@@ -162,7 +162,7 @@ class ConsulRoutes:
         self._node = deps.node
         self._views = views
         self._region = region = deps.settings.region_id or REGION
-        view = partial(View, "consul", unfit=frozenset[Reason]())  # an instance without a port is one there
+        view = partial(View, "consul", skip_if=frozenset[SkipReason]())  # Consul allows instances without a port
         self._health = view(partial(_health_line, region=region))
         self._catalog = view(partial(_catalog_line, region=region))
         self._checks = view(_check_lines)
@@ -189,8 +189,8 @@ class ConsulRoutes:
         def wanted(instance: Instance) -> bool:
             return tags <= set(map(canonical, tags_of(instance)))
 
-        asked = await self._ask(request, name)
-        return asked.answer(
+        result = await self._blocking_read(request, name)
+        return result.response(
             await self._views.find(request, view, Selection((name,), wanted if tags else None, healthy))
         )
 
@@ -200,79 +200,81 @@ class ConsulRoutes:
         if name not in STATES:
             raise bad_request(f"state: must be one of {', '.join(STATES)}, not {shown(name)}")
         if name == "warning":  # no instance is in this state
-            return (await self._ask(request)).answer(b"[]")
+            return (await self._blocking_read(request)).response(b"[]")
         healthy = None if name == "any" else name == "passing"
-        asked = await self._ask(request, listed=(self._checks, healthy))
-        return asked.answer(await self._views.find(request, self._checks, Selection(None, None, healthy)))
+        result = await self._blocking_read(request, listed=(self._checks, healthy))
+        return result.response(await self._views.find(request, self._checks, Selection(None, None, healthy)))
 
     async def catalog_nodes(self, request: ApiRequest) -> ApiResponse:
         """The machines that have instances."""
 
-        async def nodes() -> AsyncIterator[Batch]:
+        async def nodes() -> AsyncIterator[LineBatch]:
             found: dict[bytes, None] = {}
             async for batch in self._views.lines(self._nodes, ALL):
                 for _, lines in batch:
                     found.update(dict.fromkeys(lines.splitlines(keepends=True)))
             yield [("", b"".join(found))]
 
-        asked = await self._ask(request, listed="nodes")
-        return asked.answer(await self._views.lists.find(request, "nodes", lambda: joined(b"[", nodes(), bare, b"]")))
+        result = await self._blocking_read(request, listed="nodes")
+        return result.response(
+            await self._views.lists.find(request, "nodes", lambda: join_list(b"[", nodes(), no_frame, b"]"))
+        )
 
     async def catalog_services(self, request: ApiRequest) -> ApiResponse:
         """All services with their tags."""
 
-        async def services() -> AsyncIterator[Batch]:
-            present, tags, slicer = None, set[str](), Slicer(MEDIUM_BATCH_SIZE)
+        async def services() -> AsyncIterator[LineBatch]:
+            current, tags, slicer = None, set[str](), Slicer(MEDIUM_BATCH_SIZE)
             async for batch in self._views.lines(self._tags, ALL):
                 for name, lines in batch:
-                    if name != present:
-                        if present is not None:
-                            yield [(present, JSON_LINE % orjson.dumps(sorted(tags)))]
-                        present, tags = name, set()
+                    if name != current:
+                        if current is not None:
+                            yield [(current, JSON_LINE % orjson.dumps(sorted(tags)))]
+                        current, tags = name, set()
                     distinct = set(lines.splitlines())
                     tags.update(*map(orjson.loads, distinct))
                     await slicer.spend(len(distinct))
-            if present is not None:
-                yield [(present, JSON_LINE % orjson.dumps(sorted(tags)))]
+            if current is not None:
+                yield [(current, JSON_LINE % orjson.dumps(sorted(tags)))]
 
-        asked = await self._ask(request, listed="services")
-        return asked.answer(
-            await self._views.lists.find(request, "services", lambda: joined(b"{", services(), _named, b"}"))
+        result = await self._blocking_read(request, listed="services")
+        return result.response(
+            await self._views.lists.find(request, "services", lambda: join_list(b"{", services(), _named, b"}"))
         )
 
     async def datacenters(self, request: ApiRequest) -> ApiResponse:
         """The region of this node."""
-        return (await self._ask(request)).answer(orjson.dumps([self._region]))
+        return (await self._blocking_read(request)).response(orjson.dumps([self._region]))
 
     async def agent(self, request: ApiRequest) -> ApiResponse:
         """Describe this node. Many clients call this first."""
-        asked = await self._ask(request)
+        result = await self._blocking_read(request)
         config = {
             "Datacenter": self._region,
-            "NodeName": asked.read.status.node_id,
+            "NodeName": result.read.status.node_id,
             "Version": version("artemis-registry"),
         }
-        return asked.answer(orjson.dumps({"Config": config}))
+        return result.response(orjson.dumps({"Config": config}))
 
     async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""
-        asked = await self._ask(request)
-        member = self._node.registry.members.get(asked.read.status.leader_id or "")
-        return asked.answer(orjson.dumps((member and Url(member.url).address) or ""))
+        result = await self._blocking_read(request)
+        member = self._node.registry.members.get(result.read.status.leader_id or "")
+        return result.response(orjson.dumps((member and Url(member.url).address) or ""))
 
     async def peers(self, request: ApiRequest) -> ApiResponse:
         """The addresses of all members."""
-        asked = await self._ask(request)
+        result = await self._blocking_read(request)
         members = self._node.registry.members.values()
-        return asked.answer(orjson.dumps([Url(member.url).address for member in members]))
+        return result.response(orjson.dumps([Url(member.url).address for member in members]))
 
     async def key(self, request: ApiRequest) -> ApiResponse:
         """There is no key-value store. A 404 with an index satisfies programs that watch a key."""
-        return (await self._ask(request, changes=False)).answer(b"", HTTPStatus.NOT_FOUND)
+        return (await self._blocking_read(request, changes=False)).response(b"", HTTPStatus.NOT_FOUND)
 
-    async def _ask(
+    async def _blocking_read(
         self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: Hashable = None
-    ) -> Asked:
+    ) -> BlockingRead:
         """Wait until the state may be read and, if the request names the current index, for a change.
 
         ``service``: wait only for changes of this service. ``changes``: False if the result never changes. ``listed``:
@@ -289,12 +291,12 @@ class ConsulRoutes:
         if query.get("index") == str(index) and wait_s:
             watched = None if changes and service is None else [canonical(service)] if changes else []
             await self._changed(request, watched, int(wait_s * 1000))
-            await self._views.lists.rest(listed)
-            authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have ended meanwhile
-            # What was read before the wait was current then, and this node has not gone back since.
+            await self._views.lists.wait_until_expired(listed)
+            authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have expired during the wait
+            # No second barrier: the state was current before the wait, and has only advanced since.
             read = await wait_for_read(self._deps, STALE)
             index = self._index(service) if changes else 1
-        return Asked(read, index)
+        return BlockingRead(read, index)
 
     def _read_options(self, query: Mapping[str, str]) -> ReadOptions:
         """Translate Consul's consistency modes: ``stale``, the default, and ``consistent``."""

@@ -14,14 +14,14 @@ from artemis.api.http.routing import GET, PUT
 from artemis.api.protocols.common.routing import Operation, foreign_routes
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul.agent import AgentRoutes
-from artemis.api.protocols.consul.catalog import ConsulRoutes
+from artemis.api.protocols.consul.catalog import CatalogRoutes
 
 SERVICE = "/agent/service"
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
     deps = components.deps
-    catalog, agent = ConsulRoutes(deps, components.views), AgentRoutes(deps)
+    catalog, agent = CatalogRoutes(deps, components.views), AgentRoutes(deps)
     reads = {
         "/catalog/services": catalog.catalog_services,
         "/catalog/service/{name}": catalog.catalog_service,

@@ -19,7 +19,7 @@ from ipaddress import ip_address
 import msgspec
 
 from artemis.api.config.addresses import Url
-from artemis.api.protocols.common.targets import LeftOut, Target
+from artemis.api.protocols.common.targets import DiscoveryTarget, SkippedInstances
 from artemis.api.protocols.dns.messages import Host, NameQuery, NameResult
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -38,11 +38,13 @@ TEXT_BYTES_MAX = 255
 class NameDirectory:
     """Resolves the DNS process's queries from the applied state, which also works without a quorum."""
 
-    def __init__(self, node: ReplicatedRegistry, left_out: LeftOut, region: str, filters: DiscoveryFilters) -> None:
+    def __init__(
+        self, node: ReplicatedRegistry, skipped: SkippedInstances, region: str, filters: DiscoveryFilters
+    ) -> None:
         """``region`` is the label of this cluster in qualified names, in lower case."""
         self._node = node
         self._filters = filters
-        self._left_out = left_out
+        self._skipped = skipped
         self._service_suffixes = (".service", f".service.{region}")
         self._node_suffix = f".node.{region}"
         self._empty_non_terminals = {
@@ -99,7 +101,7 @@ class NameDirectory:
         size = 0
         async for some in slices(records, HEAVY_BATCH_SIZE):
             healthy = (each for each in some if is_available(each.instance))
-            for target in self._left_out.targets(VIEW, healthy):
+            for target in self._skipped.targets(VIEW, healthy):
                 if tag is None or tag in map(canonical, target.tags):
                     host = Host(
                         *_address_and_name(target.host),
@@ -127,7 +129,7 @@ def _host_of(member: Member) -> Host:
     return Host(*_address_and_name(address.host), address.port, 1)
 
 
-def _txt_data(target: Target) -> bytes:
+def _txt_data(target: DiscoveryTarget) -> bytes:
     """Encode the metadata as TXT record data, omitting entries that are too long for it."""
     entries = [f"{key}={value}".encode() for key, value in target.metadata.items()]
     return b"".join([len(entry).to_bytes() + entry for entry in entries if len(entry) <= TEXT_BYTES_MAX])

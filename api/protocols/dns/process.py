@@ -12,7 +12,7 @@ from artemis.api.config.rate_limits import DEFAULT_LIMITS
 from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.jobs.supervisor import ChildProcess
-from artemis.api.protocols.common.targets import REGION, LeftOut
+from artemis.api.protocols.common.targets import REGION, SkippedInstances
 from artemis.api.protocols.dns.directory import NameDirectory
 from artemis.api.protocols.dns.messages import DnsServerSettings, QueryBatch
 from artemis.api.service.filters import DiscoveryFilters
@@ -41,7 +41,7 @@ class DnsProcess:
     def __init__(
         self,
         node: ReplicatedRegistry,
-        left_out: LeftOut,
+        skipped: SkippedInstances,
         sockets: DnsSockets,
         dns: DnsSettings,
         http: HttpSettings,
@@ -62,7 +62,7 @@ class DnsProcess:
             client_percent=http.client_percent_max,
             exempt=tuple(map(str, http.client_percent_exempt)),
         )
-        self._directory = NameDirectory(node, left_out, region, filters or DiscoveryFilters({}))
+        self._directory = NameDirectory(node, skipped, region, filters or DiscoveryFilters({}))
         self.child = ChildProcess("dns", "artemis.api.protocols.dns.server", required=True)
         self.report = QueryBatch()
         """The latest message from the DNS process, with its counters."""

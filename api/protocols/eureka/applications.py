@@ -15,9 +15,9 @@ import orjson
 
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.protocols.common.lists import Batch, Frame, Piece, joined
-from artemis.api.protocols.common.reading import encoded
-from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, Target
+from artemis.api.protocols.common.list_cache import LineBatch, Piece, ServiceFrame, join_list
+from artemis.api.protocols.common.selection import encode_lines
+from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, DiscoveryTarget
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.instances import STATUSES, Action, Json, describe, status_of
@@ -28,7 +28,7 @@ from artemis.model import ChangeType, InstanceKey, Record
 
 VIEW = "eureka"
 DELTA_MS = 180_000
-DELTA_KEPT_S = 1.0
+DELTA_CACHE_S = 1.0
 """How long a delta is cached. Thousands of clients poll it, and building it scans all recent changes."""
 RESYNC = "RESYNC_1_"
 """A hash that matches no list, so that clients fetch everything."""
@@ -36,7 +36,7 @@ RESYNC = "RESYNC_1_"
 _ACTIONS: dict[ChangeType, Action] = {"new": "ADDED", "change": "MODIFIED", "delete": "DELETED"}
 
 
-class Format(NamedTuple):
+class WireFormat(NamedTuple):
     """How lists and instances are encoded in JSON or XML."""
 
     media_type: bytes
@@ -44,7 +44,7 @@ class Format(NamedTuple):
     """Encodes an instance as one line."""
     separator: bytes
     """The line ending, if the last line of a list must not have it."""
-    application: Frame
+    application: ServiceFrame
     head: Callable[[int, str], bytes]
     """Encodes the start of a list from its revision and hash."""
     tail: bytes
@@ -57,7 +57,7 @@ class Format(NamedTuple):
         return before + line.removesuffix(self.separator) + after
 
 
-JSON = Format(
+JSON = WireFormat(
     b"application/json",
     lambda fields: JSON_LINE % orjson.dumps(fields),
     SEPARATOR,
@@ -68,7 +68,7 @@ JSON = Format(
     b"]}}",
     lambda name: (b'{"%b":' % name.encode(), b"}"),
 )
-XML = Format(
+XML = WireFormat(
     b"application/xml",
     lambda fields: xml.element("instance", fields).encode() + b"\n",
     b"",
@@ -85,10 +85,10 @@ XML = Format(
 class Applications:
     """Builds the lists of one node in one format."""
 
-    def __init__(self, deps: Dependencies, views: Views, form: Format) -> None:
+    def __init__(self, deps: Dependencies, views: Views, wire_format: WireFormat) -> None:
         self._deps = deps
         self._views = views
-        self.form = form
+        self.wire_format = wire_format
         self._offset_ms: int | None = None
         self.lines = ServiceEncoder(self._lines, lists_hidden=True)
         """Encodes the instances of a service, one per line."""
@@ -96,16 +96,16 @@ class Applications:
         """Encodes each instance as one byte, the index of its status, for the hash."""
 
     def _lines(self, records: Iterable[Record], out: Set[int]) -> bytes:
-        return b"".join([self._line(target, "ADDED") for target in self._views.left_out.targets(VIEW, records, out)])
+        return b"".join([self._line(target, "ADDED") for target in self._views.skipped.targets(VIEW, records, out)])
 
-    def _line(self, target: Target, action: Action) -> bytes:
+    def _line(self, target: DiscoveryTarget, action: Action) -> bytes:
         if self._offset_ms is None:
-            # It moves with each look at the clock, and equal states shall have equal answers.
+            # Fixed once: the offset jitters, and equal states must produce equal responses.
             self._offset_ms = self._deps.layer.clock.offset_ms()
-        return self.form.instance(describe(target, target.record.granted_ms + self._offset_ms, action))
+        return self.wire_format.instance(describe(target, target.record.granted_ms + self._offset_ms, action))
 
-    def joined(self, before: bytes, batches: AsyncIterator[Batch], after: bytes) -> AsyncIterator[Piece]:
-        return joined(before, batches, self.form.application, after, separator=self.form.separator)
+    def joined(self, before: bytes, batches: AsyncIterator[LineBatch], after: bytes) -> AsyncIterator[Piece]:
+        return join_list(before, batches, self.wire_format.application, after, separator=self.wire_format.separator)
 
     async def all(self) -> AsyncIterator[Piece]:
         """Produce the full list, at the revision at which iteration starts."""
@@ -113,8 +113,10 @@ class Applications:
             self._deps.node.registry.revision,
             await self._deps.layer.discovery.services_with_pulled_out(),
         )
-        head = self.form.head(revision, await self._hash(services))
-        async for piece in self.joined(head, encoded(self._views.kept, self.lines, services), self.form.tail):
+        head = self.wire_format.head(revision, await self._hash(services))
+        async for piece in self.joined(
+            head, encode_lines(self._views.line_cache, self.lines, services), self.wire_format.tail
+        ):
             yield piece
 
     async def changed(self) -> AsyncIterator[Piece]:
@@ -123,13 +125,13 @@ class Applications:
         revision, changes, since_ms = registry.revision, registry.history(), registry.clock_ms - DELTA_MS
         is_complete = registry.changes_oldest == 0 or (bool(changes) and changes[0].clock_ms < since_ms)
         services = await self._deps.layer.discovery.services_with_pulled_out()
-        head = self.form.head(revision, await self._hash(services) if is_complete else RESYNC)
+        head = self.wire_format.head(revision, await self._hash(services) if is_complete else RESYNC)
         async for piece in self.joined(
-            head, self._last_of_each(changes if is_complete else (), since_ms), self.form.tail
+            head, self._last_of_each(changes if is_complete else (), since_ms), self.wire_format.tail
         ):
             yield piece
 
-    async def _last_of_each(self, changes: Sequence[Change], since_ms: int) -> AsyncIterator[Batch]:
+    async def _last_of_each(self, changes: Sequence[Change], since_ms: int) -> AsyncIterator[LineBatch]:
         """The last change of each instance after ``since_ms``, by service."""
         seen: set[InstanceKey] = set()
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
@@ -147,23 +149,23 @@ class Applications:
         """Encode one change for the delta. Empty for an instance that the lists skip."""
         assert isinstance(change, InstanceChange)
         key = change.key
-        is_out = change.hidden or change.because == "pulled-out"
+        pulled_out = change.hidden or change.because == "pulled-out"
         is_gone = change.type == "delete" and change.because != "pulled-out"
         record = None if is_gone else self._deps.node.registry.find(key)
         if record is None:
             record = Record(change.encoded, key, key.instance_id, 0, change.revision, 0, change.clock_ms, 0)
-        action = _ACTIONS[change.type] if is_gone or not is_out else "MODIFIED"
-        out = {record.lease_id} if is_out else frozenset[int]()
-        return b"".join([self._line(each, action) for each in self._views.left_out.targets(VIEW, [record], out)])
+        action = _ACTIONS[change.type] if is_gone or not pulled_out else "MODIFIED"
+        out = {record.lease_id} if pulled_out else frozenset[int]()
+        return b"".join([self._line(each, action) for each in self._views.skipped.targets(VIEW, [record], out)])
 
     async def _hash(self, services: Sequence[ServiceView]) -> str:
         """Compute ``apps__hashcode`` for ``services``."""
         counts = [0] * len(STATUSES)
-        async for batch in encoded(self._views.kept, self._codes, services):
+        async for batch in encode_lines(self._views.line_cache, self._codes, services):
             codes = b"".join([each for _, each in batch])
             counts = [count + codes.count(code) for code, count in enumerate(counts)]
         return "".join([f"{status}_{count}_" for status, count in zip(STATUSES, counts, strict=True) if count])
 
     def _status_codes(self, records: Iterable[Record], out: Set[int]) -> bytes:
-        targets = self._views.left_out.targets(VIEW, records, out)
+        targets = self._views.skipped.targets(VIEW, records, out)
         return bytes([STATUSES.index(status_of(target.status)) for target in targets])

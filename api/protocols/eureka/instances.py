@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct, field
 
 from artemis.api.http.errors import bad_request
-from artemis.api.protocols.common.targets import PULLED_OUT, UP, Target
+from artemis.api.protocols.common.targets import PULLED_OUT, UP, DiscoveryTarget
 from artemis.api.service.endpoints import PORT_MAX, address_of
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import EUREKA_FIELDS
@@ -25,19 +25,19 @@ Action = Literal["ADDED", "MODIFIED", "DELETED"]
 Json = dict[str, object]
 
 
-class Port(Struct, frozen=True):
+class PortInfo(Struct, frozen=True):
     number: int = field(name="$")
     enabled: bool = field(name="@enabled", default=False)
 
 
-class Lease(Struct, frozen=True, rename="camel"):
+class LeaseInfo(Struct, frozen=True, rename="camel"):
     """The renewal interval and the TTL of a client."""
 
     renewal_interval_in_secs: int = 30
     duration_in_secs: int = 90
 
 
-class DataCenter(Struct, frozen=True, omit_defaults=True):
+class DataCenterInfo(Struct, frozen=True, omit_defaults=True):
     """Where a client runs. Java clients cannot decode it without ``@class``."""
 
     kind: str = field(name="@class")
@@ -45,10 +45,10 @@ class DataCenter(Struct, frozen=True, omit_defaults=True):
     metadata: dict[str, str] = {}
 
 
-MY_OWN = DataCenter("com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "MyOwn")
+MY_OWN = DataCenterInfo("com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "MyOwn")
 
 
-class Kept(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
+class EurekaFields(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
     """The fields that only Eureka clients know. None stands for the default value."""
 
     last_dirty_timestamp: int = 0
@@ -58,13 +58,13 @@ class Kept(Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"
     secure_vip_address: str | None = None
     status_page_url: str | None = None
     secure_health_check_url: str | None = None
-    port: Port | None = None
-    secure_port: Port | None = None
-    lease_info: Lease | None = None
-    data_center_info: DataCenter | None = None
+    port: PortInfo | None = None
+    secure_port: PortInfo | None = None
+    lease_info: LeaseInfo | None = None
+    data_center_info: DataCenterInfo | None = None
 
 
-class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
+class InstanceInfo(EurekaFields, frozen=True, kw_only=True, rename="camel"):
     """The body of a registration. Unknown fields are ignored."""
 
     app: str
@@ -80,7 +80,7 @@ class Sent(Kept, frozen=True, kw_only=True, rename="camel"):
 def read_instance(fields: object, app: str) -> tuple[Instance, int]:
     """Parse a registration at the path of ``app`` into an instance and a TTL in ms. Raises ``HTTPException``."""
     try:
-        sent = msgspec.convert(fields, Sent, strict=False)
+        sent = msgspec.convert(fields, InstanceInfo, strict=False)
     except msgspec.ValidationError as exc:
         raise bad_request(f"instance: {exc}") from exc
     instance_id = sent.instance_id or sent.host_name
@@ -90,7 +90,7 @@ def read_instance(fields: object, app: str) -> tuple[Instance, int]:
         raise bad_request("instance.instanceId, instance.hostName: one of them must not be blank")
     if sent.data_center_info is None:
         raise bad_request("instance.dataCenterInfo: is required, with @class and name")
-    plain, secure = sent.port or Port(0), sent.secure_port or Port(443)
+    plain, secure = sent.port or PortInfo(0), sent.secure_port or PortInfo(443)
     is_secure = secure.enabled and not plain.enabled
     port, scheme = (secure.number, "https") if is_secure else (plain.number, "http")
     if not 0 <= port <= PORT_MAX:
@@ -107,30 +107,32 @@ def read_instance(fields: object, app: str) -> tuple[Instance, int]:
         url=sent.home_page_url or f"{scheme}://{address_of(sent.host_name, port)}/",
         health_check_url=sent.health_check_url,
         status=canonical(status_of(sent.status)),
-        metadata={**metadata, EUREKA_FIELDS: _kept(sent, usual_ports(port, scheme))},
+        metadata={**metadata, EUREKA_FIELDS: _encode_eureka_fields(sent, default_ports(port, scheme))},
     )
-    lease = sent.lease_info or Lease()
+    lease = sent.lease_info or LeaseInfo()
     return instance, lease.duration_in_secs * 1000
 
 
-def _kept(sent: Sent, ports: tuple[Port, Port]) -> str:
+def _encode_eureka_fields(sent: InstanceInfo, ports: tuple[PortInfo, PortInfo]) -> str:
     """Encode the Eureka-only fields of a registration, omitting default values."""
-    usual = {
+    defaults = {
         "vip_address": canonical(sent.app),
         "secure_vip_address": canonical(sent.app),
         "port": ports[0],
         "secure_port": ports[1],
-        "lease_info": Lease(),
+        "lease_info": LeaseInfo(),
         "data_center_info": MY_OWN,
     }
-    values = {name: getattr(sent, name) or None for name in Kept.__struct_fields__ if name != "last_dirty_timestamp"}
-    unusual = {name: value for name, value in values.items() if value != usual.get(name)}
-    return msgspec.json.encode(Kept(last_dirty_timestamp=sent.last_dirty_timestamp, **unusual)).decode()
+    values = {
+        name: getattr(sent, name) or None for name in EurekaFields.__struct_fields__ if name != "last_dirty_timestamp"
+    }
+    custom = {name: value for name, value in values.items() if value != defaults.get(name)}
+    return msgspec.json.encode(EurekaFields(last_dirty_timestamp=sent.last_dirty_timestamp, **custom)).decode()
 
 
-def usual_ports(port: int, scheme: str) -> tuple[Port, Port]:
+def default_ports(port: int, scheme: str) -> tuple[PortInfo, PortInfo]:
     """The default ``port`` and ``securePort`` of an instance that uses only one of them."""
-    return (Port(80), Port(port, True)) if scheme == "https" else (Port(port, True), Port(443))
+    return (PortInfo(80), PortInfo(port, True)) if scheme == "https" else (PortInfo(port, True), PortInfo(443))
 
 
 def _text(key: str, value: object) -> str | None:
@@ -150,27 +152,27 @@ def status_of(status: str | None) -> str:
     return status if status in STATUSES else OUT_OF_SERVICE if canonical(status) == PULLED_OUT else "UNKNOWN"
 
 
-def kept_of(instance: Instance) -> Kept | None:
+def eureka_fields_of(instance: Instance) -> EurekaFields | None:
     """The stored Eureka-only fields, or None if the instance was registered through another protocol."""
     text = (instance.metadata or {}).get(EUREKA_FIELDS)
     if text is None:
         return None
     try:
-        return msgspec.json.decode(text, type=Kept)
+        return msgspec.json.decode(text, type=EurekaFields)
     except (msgspec.DecodeError, RecursionError):  # another client wrote it
         return None
 
 
-def describe(target: Target, registered_ms: int, action: Action) -> Json:
+def describe(target: DiscoveryTarget, registered_ms: int, action: Action) -> Json:
     """The ``InstanceInfo`` of an instance. ``registered_ms``: the wall clock time of its registration.
 
     Renewal times are not reported, because every heartbeat would then invalidate the cached lists.
     """
     instance = target.instance
-    kept = kept_of(instance)
-    sent = kept or Kept()
-    ports = usual_ports(target.port, target.scheme)
-    lease = sent.lease_info or Lease()
+    stored = eureka_fields_of(instance)
+    sent = stored or EurekaFields()
+    ports = default_ports(target.port, target.scheme)
+    lease = sent.lease_info or LeaseInfo()
     urls = {
         "homePageUrl": instance.url,
         "statusPageUrl": sent.status_page_url,
@@ -180,10 +182,10 @@ def describe(target: Target, registered_ms: int, action: Action) -> Json:
     return {
         "instanceId": instance.instance_id,
         # Clients in Java connect to this name.
-        "hostName": (instance.machine_name if kept else None) or target.host,
+        "hostName": (instance.machine_name if stored else None) or target.host,
         "app": instance.service_id.upper(),
         "ipAddr": instance.ip or target.host,
-        "overriddenStatus": OUT_OF_SERVICE if target.is_out else "UNKNOWN",
+        "overriddenStatus": OUT_OF_SERVICE if target.pulled_out else "UNKNOWN",
         "port": _port(sent.port or ports[0]),
         "securePort": _port(sent.secure_port or ports[1]),
         "countryId": 1,
@@ -207,5 +209,5 @@ def describe(target: Target, registered_ms: int, action: Action) -> Json:
     }
 
 
-def _port(port: Port) -> Json:
+def _port(port: PortInfo) -> Json:
     return {"$": port.number, "@enabled": "true" if port.enabled else "false"}

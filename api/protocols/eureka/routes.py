@@ -17,21 +17,21 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.dialects.reading import parse
-from artemis.api.protocols.common.lists import Batch, Piece
-from artemis.api.protocols.common.reading import encoded, view_options, wait_for_read
+from artemis.api.protocols.artemis.dialects.lenient_json import parse
+from artemis.api.protocols.common.list_cache import LineBatch, Piece
+from artemis.api.protocols.common.selection import encode_lines, view_options, wait_for_read
+from artemis.api.protocols.common.single_writes import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.common.views import Views
-from artemis.api.protocols.common.writing import LENIENT_POLICY, set_pulled_out, single_write, written
 from artemis.api.protocols.eureka import xml
-from artemis.api.protocols.eureka.applications import DELTA_KEPT_S, JSON, XML, Applications
-from artemis.api.protocols.eureka.instances import STATUSES, Kept, kept_of, read_instance
+from artemis.api.protocols.eureka.applications import DELTA_CACHE_S, JSON, XML, Applications
+from artemis.api.protocols.eureka.instances import STATUSES, EurekaFields, eureka_fields_of, read_instance
 from artemis.api.service.registration import not_registered
 from artemis.api.service.text import shown, whole_number
 from artemis.model import Instance, Record, canonical
 
 OUT_OF_SERVICE = "out-of-service"
 """Name of the pull-out in the operation log."""
-SENT = "instance"
+ROOT_FIELD = "instance"
 """The only field in the body of a registration."""
 
 
@@ -53,9 +53,9 @@ class EurekaRoutes:
             body: object = xml.read(await request.read_body(bytes_max))
         else:
             body = parse(await request.read_json(bytes_max))
-        if not isinstance(body, dict) or SENT not in body:
-            raise bad_request(f"{SENT}: is required")
-        instance, ttl_ms = read_instance(body[SENT], request.path_values[0])
+        if not isinstance(body, dict) or ROOT_FIELD not in body:
+            raise bad_request(f"{ROOT_FIELD}: is required")
+        instance, ttl_ms = read_instance(body[ROOT_FIELD], request.path_values[0])
         _, current = self._registration.locate(request.path_values[0], instance.instance_id)
         instance = instance.replace(region_id=None if current is None else current.instance.region_id)
         call = single_write(self._deps, request)
@@ -65,10 +65,10 @@ class EurekaRoutes:
     async def renew(self, request: ApiRequest) -> ApiResponse:
         """Renew the lease of one instance."""
         key, record = self._registration.locate(*request.path_values)
-        kept = None if record is None else kept_of(record.instance)
+        stored = None if record is None else eureka_fields_of(record.instance)
         sent = whole_number(dict(request.query).get("lastDirtyTimestamp", ""))
-        if kept is not None and sent is not None and sent > kept.last_dirty_timestamp:
-            # The client has changed its instance, and that registration was lost.
+        if stored is not None and sent is not None and sent > stored.last_dirty_timestamp:
+            # The client has changed its instance and that registration was lost, so make it register again.
             raise not_registered(key.service_id, key.instance_id)
         call = single_write(self._deps, request)
         return written(self._deps, await self._registration.renew_one(call, key, LENIENT_POLICY))
@@ -105,14 +105,14 @@ class EurekaRoutes:
 
     async def changed(self, request: ApiRequest) -> ApiResponse:
         """The instances that changed in the last minutes."""
-        return await self._list(request, "delta", self._lists(request).changed, DELTA_KEPT_S)
+        return await self._list(request, "delta", self._lists(request).changed, DELTA_CACHE_S)
 
     async def application(self, request: ApiRequest) -> ApiResponse:
         """All instances of one application."""
         (name,) = request.path_values
         lists = self._lists(request)
 
-        async def lines() -> AsyncIterator[Batch]:
+        async def lines() -> AsyncIterator[LineBatch]:
             is_empty = True
             async for batch in self._matching(request, None, name):
                 is_empty = is_empty and not any(found for _, found in batch)
@@ -120,19 +120,19 @@ class EurekaRoutes:
             if is_empty:
                 raise HTTPException(HTTPStatus.NOT_FOUND, f"{name}: has no instance")
 
-        before, after = lists.form.alone("application")
+        before, after = lists.wire_format.alone("application")
         return await self._list(request, None, lambda: lists.joined(before, lines(), after))
 
     async def instance(self, request: ApiRequest) -> ApiResponse:
         """One instance, by application and id or by its id alone."""
         *app, instance_id = request.path_values
         wanted = canonical(instance_id)
-        form = self._lists(request).form
+        wire_format = self._lists(request).wire_format
 
         async def found() -> AsyncIterator[Piece]:
             async for batch in self._matching(request, lambda each: canonical(each.instance_id) == wanted, *app):
                 for _, lines in batch:
-                    yield form.one("instance", lines.splitlines(keepends=True)[0])
+                    yield wire_format.one("instance", lines.splitlines(keepends=True)[0])
                     return
             raise not_registered(instance_id)
 
@@ -140,31 +140,31 @@ class EurekaRoutes:
 
     async def by_vip(self, request: ApiRequest) -> ApiResponse:
         """The instances with a virtual address."""
-        return await self._by_address(request, lambda kept: kept.vip_address)
+        return await self._by_address(request, lambda stored: stored.vip_address)
 
     async def by_secure_vip(self, request: ApiRequest) -> ApiResponse:
         """The instances with a secure virtual address."""
-        return await self._by_address(request, lambda kept: kept.secure_vip_address)
+        return await self._by_address(request, lambda stored: stored.secure_vip_address)
 
-    async def _by_address(self, request: ApiRequest, address_of: Callable[[Kept], str | None]) -> ApiResponse:
+    async def _by_address(self, request: ApiRequest, address_of: Callable[[EurekaFields], str | None]) -> ApiResponse:
         wanted = canonical(request.path_values[0])
 
         def has_address(instance: Instance) -> bool:
-            kept = kept_of(instance)
-            addresses = (kept and address_of(kept)) or instance.service_id
+            stored = eureka_fields_of(instance)
+            addresses = (stored and address_of(stored)) or instance.service_id
             return wanted in canonical(addresses).split(",")
 
         lists = self._lists(request)
-        head, tail = lists.form.head(-1, ""), lists.form.tail
+        head, tail = lists.wire_format.head(-1, ""), lists.wire_format.tail
         return await self._list(request, None, lambda: lists.joined(head, self._matching(request, has_address), tail))
 
     async def _matching(
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
-    ) -> AsyncIterator[Batch]:
+    ) -> AsyncIterator[LineBatch]:
         """Encode the ``wanted`` instances of one application, or of all."""
         service = None if app is None else self._discovery.service_with_pulled_out(app)
         services = await self._discovery.services_with_pulled_out() if app is None else [service] if service else []
-        async for batch in encoded(self._views.kept, self._lists(request).lines, services, wanted):
+        async for batch in encode_lines(self._views.line_cache, self._lists(request).lines, services, wanted):
             yield batch
 
     async def _list(
@@ -177,10 +177,10 @@ class EurekaRoutes:
         """Respond with the list that ``make`` builds. ``name`` and ``seconds`` are as in ``ListCache.find``."""
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
-        of_any_age = options.accepts_any_age(read.level)
-        media_type = self._lists(request).form.media_type
+        any_age = options.accepts_any_age(read.level)
+        media_type = self._lists(request).wire_format.media_type
         key = None if name is None else (name, media_type)
-        found = await self._views.lists.find(request, key, make, of_any_age=of_any_age, seconds=seconds)
+        found = await self._views.lists.find(request, key, make, any_age=any_age, seconds=seconds)
         return ApiResponse(
             found.body,
             "success",

@@ -14,10 +14,10 @@ from typing import Literal, NamedTuple, Protocol
 
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
-from artemis.api.service.validation import Failure, FailureReason
+from artemis.api.service.validation import FailureReason, ItemFailure
 from artemis.changes import Change
 
-Kind = Literal[
+ResponseKind = Literal[
     "register",
     "heartbeat",
     "unregister",
@@ -42,7 +42,7 @@ Kind = Literal[
     "change-members",
 ]
 
-WRITES = frozenset[Kind](("register", "heartbeat", "unregister", "operate"))
+WRITES = frozenset[ResponseKind](("register", "heartbeat", "unregister", "operate"))
 
 
 FAILURE_CODES: Mapping[FailureReason, Code] = {
@@ -54,7 +54,7 @@ FAILURE_CODES: Mapping[FailureReason, Code] = {
 }
 
 
-class Data(dict[str, object]):
+class DataMap(dict[str, object]):
     """A JSON object whose keys are data, such as service ids, so that dialects must not respell them."""
 
 
@@ -80,11 +80,11 @@ class Dialect(Protocol):
     revised_listed_service: ServiceEncoder
     """Like ``listed_service``, with the revision and the lease epoch of each instance."""
 
-    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+    def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
         """The response to a request that failed as a whole."""
         ...
 
-    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+    def encode_write_result(self, kind: ResponseKind, failures: Sequence[ItemFailure], *, by_key: bool) -> bytes:
         """The response to a write that succeeded except for ``failures``.
 
         ``by_key``: the request named keys, so its client knows only the closed set of codes.
@@ -95,11 +95,11 @@ class Dialect(Protocol):
         """The fragment of a service without instances."""
         ...
 
-    def found(self, service: bytes) -> bytes:
+    def encode_service(self, service: bytes) -> bytes:
         """The response that contains one encoded service."""
         return b'{%b,"service":%b}' % (self.success, service)
 
-    def listed(self, services: Sequence[bytes], version: int | None = None) -> list[bytes]:
+    def encode_services(self, services: Sequence[bytes], version: int | None = None) -> list[bytes]:
         """The pieces of a response with several services, or with all services at the revision ``version``.
 
         An element of ``services`` may hold several fragments, separated by commas.
@@ -107,31 +107,31 @@ class Dialect(Protocol):
         end = b"]}" if version is None else b'],"version":%d}' % version
         return in_pieces(b'{%b,"services":[' % self.success, services, end)
 
-    def changed(self, delta: Data, version: int) -> bytes:
+    def encode_delta(self, delta: DataMap, version: int) -> bytes:
         """The response to a delta request. ``delta`` maps service ids to fragments from ``encode_delta_entry``."""
         ...
 
-    def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
+    def encode_delta_entry(self, change: Change, epoch_offset_ms: int) -> bytes:
         """The fragment of one change in a delta. ``epoch_offset_ms`` converts lease clock to wall clock times."""
         ...
 
-    def change(self, change: Change, epoch_offset_ms: int) -> bytes:
+    def encode_change(self, change: Change, epoch_offset_ms: int) -> bytes:
         """The fragment of one change in a watch, which includes its revision."""
         ...
 
-    def fragment(self, fields: Mapping[str, object]) -> bytes:
+    def encode_fields(self, fields: Mapping[str, object]) -> bytes:
         """Encode ``fields``, whose keys are in camelCase, in the spelling of this dialect."""
         ...
 
-    def reported(self, fields: Mapping[str, object]) -> bytes:
+    def encode_success(self, fields: Mapping[str, object]) -> bytes:
         """A successful response with ``fields``, whose keys are in camelCase."""
         ...
 
 
-class Spoken(NamedTuple):
+class DialectPolicy(NamedTuple):
     """Selects the dialect on one path. A snake_case request gets a snake_case response on every path."""
 
-    unhinted: Dialect
+    default: Dialect
     """For requests whose spelling could be either."""
     camel: Dialect
 

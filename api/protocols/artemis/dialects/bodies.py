@@ -12,14 +12,14 @@ import msgspec
 
 from artemis.api.http.errors import ValidationError, too_many
 from artemis.api.http.json_bounds import BoundedJson
-from artemis.api.protocols.artemis.dialects import shapes
-from artemis.api.protocols.artemis.dialects.reading import Document, Fields, Naming, parse
+from artemis.api.protocols.artemis.dialects import schemas
+from artemis.api.protocols.artemis.dialects.lenient_json import JsonDocument, JsonObject, Naming, parse
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX, InstanceRef, InstanceSpec, WriteItem
 
 INT64_MIN = -(2**63)
 
-Shape = TypeVar("Shape")
+Schema = TypeVar("Schema")
 Item = TypeVar("Item")
 
 
@@ -63,26 +63,26 @@ class LeasesBody(msgspec.Struct, frozen=True):
     naming: Naming | None
 
 
-Decoders = dict[Naming, msgspec.json.Decoder[Shape]]
+Decoders = dict[Naming, msgspec.json.Decoder[Schema]]
 
 
-def _decoders(snake: type[Shape], camel: type[Shape]) -> Decoders[Shape]:
+def _decoders(snake: type[Schema], camel: type[Schema]) -> Decoders[Schema]:
     return {"snake": msgspec.json.Decoder(snake), "camel": msgspec.json.Decoder(camel)}
 
 
-_write = _decoders(shapes.Write, shapes.CamelWrite)
-_lookup = _decoders(shapes.Lookup, shapes.CamelLookup)
-_service = _decoders(shapes.Service, shapes.CamelService)
+_write = _decoders(schemas.WriteRequest, schemas.CamelWriteRequest)
+_lookup = _decoders(schemas.LookupRequest, schemas.CamelLookupRequest)
+_service = _decoders(schemas.ServiceRequest, schemas.CamelServiceRequest)
 
 
-def _exact(decoders: Decoders[Shape], body: BoundedJson) -> tuple[Shape | None, Naming]:
+def _exact(decoders: Decoders[Schema], body: BoundedJson) -> tuple[Schema | None, Naming]:
     """Decode a body against its exact schema. Returns None for it if it does not match, and the guessed spelling."""
     # A wrong guess costs time but never changes the result.
     naming: Naming = "camel" if b'"serviceId"' in body.content else "snake"
     try:
         return decoders[naming].decode(body.content), naming
     except (msgspec.DecodeError, ValueError, RecursionError):
-        # Another shape, or no JSON at all. The lenient reader finds out and names the error.
+        # Another shape, or not JSON at all. The lenient parser accepts it or names the error.
         return None, naming
 
 
@@ -102,10 +102,10 @@ async def read_write(body: BoundedJson) -> WriteBody:
 
 
 async def _read_write_leniently(body: BoundedJson) -> WriteBody:
-    document = Document()
+    document = JsonDocument()
     top = document.fields(parse(body), "")
     for name in ("expected_revision", "expected_epoch"):
-        # Unknown names are ignored, but the client relies on this one.
+        # Unknown fields are ignored, but ignoring a condition would turn the write into an unconditional one.
         if top.get(name) is not None:
             raise ValidationError(f"{top.path(name)}: must be inside an instance or key")
     # Counted before any is converted, which costs many times as much.
@@ -120,7 +120,7 @@ async def _read_write_leniently(body: BoundedJson) -> WriteBody:
     )
 
 
-async def _read_each(top: Fields, name: str, read: Callable[[Any, str], Item]) -> list[Item] | None:
+async def _read_each(top: JsonObject, name: str, read: Callable[[Any, str], Item]) -> list[Item] | None:
     """Apply ``read`` to each element of a list and its path, yielding to the event loop in between."""
     items = top.items(name)
     if items is None:
@@ -134,7 +134,7 @@ async def _read_each(top: Fields, name: str, read: Callable[[Any, str], Item]) -
     return found
 
 
-def _instance(fields: Fields) -> InstanceSpec:
+def _instance(fields: JsonObject) -> InstanceSpec:
     try:
         return msgspec.convert(fields.values, InstanceSpec)
     except msgspec.ValidationError:
@@ -142,7 +142,7 @@ def _instance(fields: Fields) -> InstanceSpec:
         return _instance_leniently(fields)
 
 
-def _instance_leniently(fields: Fields) -> InstanceSpec:
+def _instance_leniently(fields: JsonObject) -> InstanceSpec:
     return InstanceSpec(
         service_id=fields.text("service_id"),
         instance_id=fields.text("instance_id"),
@@ -163,7 +163,7 @@ def _instance_leniently(fields: Fields) -> InstanceSpec:
     )
 
 
-def _key(fields: Fields) -> InstanceRef:
+def _key(fields: JsonObject) -> InstanceRef:
     # The identity has three parts: without its region a key would name another instance.
     return InstanceRef(
         region_id=fields.required_text("region_id"),
@@ -184,7 +184,7 @@ async def read_lookup(body: BoundedJson) -> LookupBody:
         return LookupBody(
             [config.service_id for config in found.discovery_configs], found.region_id, found.zone_id, naming
         )
-    document = Document()
+    document = JsonDocument()
     top = document.fields(parse(body), "")
     _check_number("discoveryConfigs", top.items("discovery_configs"), body)
     service_ids = await _read_each(
@@ -193,9 +193,9 @@ async def read_lookup(body: BoundedJson) -> LookupBody:
     return LookupBody(service_ids, top.text("region_id"), top.text("zone_id"), document.naming)
 
 
-def read_pick(body: BoundedJson) -> ServiceBody | None:
+def read_single_lookup(body: BoundedJson) -> ServiceBody | None:
     """Parse a lookup of one instance. Returns None if the body is not one."""
-    document = Document()
+    document = JsonDocument()
     top = document.fields(parse(body), "")
     config = top.child("discovery_config")
     if config is None:
@@ -209,14 +209,14 @@ def read_service(body: BoundedJson) -> ServiceBody:
     found, naming = _exact(_service, body)
     if found is not None:
         return ServiceBody(found.discovery_config.service_id, found.region_id, found.zone_id, naming)
-    document = Document()
+    document = JsonDocument()
     top = document.fields(parse(body), "")
     config = top.child("discovery_config")
     service_id = None if config is None else _config(config)
     return ServiceBody(service_id, top.text("region_id"), top.text("zone_id"), document.naming)
 
 
-def _config(fields: Fields) -> str | None:
+def _config(fields: JsonObject) -> str | None:
     """The service id of a discovery config. The other fields are read only to report wrong types."""
     fields.text("region_id")
     fields.text("zone_id")
@@ -224,9 +224,9 @@ def _config(fields: Fields) -> str | None:
     return fields.text("service_id")
 
 
-def read_place(body: BoundedJson) -> ServiceBody:
+def read_scope(body: BoundedJson) -> ServiceBody:
     """Parse a request that has only the client's region and zone, and possibly a version."""
-    document = Document()
+    document = JsonDocument()
     top = document.fields(parse(body), "")
     version = top.integer("version", INT64_MIN, INT64_MAX) or 0
     return ServiceBody(None, top.text("region_id"), top.text("zone_id"), document.naming, version)
@@ -234,14 +234,14 @@ def read_place(body: BoundedJson) -> ServiceBody:
 
 def read_query(query: list[tuple[str, str]]) -> ServiceBody:
     """Parse ``?serviceId=…&regionId=…&zoneId=…`` in either spelling."""
-    document = Document()
+    document = JsonDocument()
     fields = document.fields(dict(query), "")
     return ServiceBody(fields.text("service_id"), fields.text("region_id"), fields.text("zone_id"), document.naming)
 
 
 def read_leases(body: BoundedJson) -> LeasesBody:
     """Parse a request for a list of leases."""
-    document = Document()
+    document = JsonDocument()
     top = document.fields(parse(body), "")
     _check_number("serviceIds", top.items("service_ids"), body)
     return LeasesBody(tuple(top.plain_texts("service_ids")), document.naming)
@@ -249,9 +249,9 @@ def read_leases(body: BoundedJson) -> LeasesBody:
 
 def read_leases_query(query: list[tuple[str, str]]) -> LeasesBody:
     """Parse ``?appIds=a,b``, which may be repeated or spelled ``serviceIds``. Empty elements are ignored."""
-    document = Document()
+    document = JsonDocument()
     service_ids: list[str] = []
     for name, value in query:
-        if document.saw(name) in ("app_ids", "service_ids"):
+        if document.note_name(name) in ("app_ids", "service_ids"):
             service_ids += (item for item in value.split(",") if item)
     return LeasesBody(tuple(service_ids), document.naming)

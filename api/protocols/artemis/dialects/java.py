@@ -10,8 +10,8 @@ import orjson
 
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
-from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
-from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
+from artemis.api.protocols.artemis.dialects import FAILURE_CODES, DataMap, Dialect, ResponseKind
+from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, encoded_wire_instance
 from artemis.management.routes import Route, Routes
 from artemis.model import Instance, Record
@@ -21,9 +21,12 @@ _STATUS = {"success": "success", "partial_fail": "partial_fail"}
 _SUCCESS = b'"responseStatus":{"errorCode":"success","message":"","status":"success"}'
 _WRITTEN = b'{"failedInstances":null,' + _SUCCESS + b"}"
 
-_KEYS_FAILED: dict[Kind, str] = {"heartbeat": "Some heartbeats failed", "unregister": "Some unregistrations failed"}
+_KEYS_FAILED: dict[ResponseKind, str] = {
+    "heartbeat": "Some heartbeats failed",
+    "unregister": "Some unregistrations failed",
+}
 
-_EMPTY_PAYLOAD: dict[Kind, dict[str, object]] = {
+_EMPTY_PAYLOAD: dict[ResponseKind, dict[str, object]] = {
     "register": {"failedInstances": None},
     "heartbeat": {"failedInstances": None},
     "unregister": {"failedInstances": None},
@@ -69,19 +72,19 @@ class Java(Dialect):
         self.service = self.listed_service = ServiceEncoder(_rows, _service)
         self.revised_service = self.revised_listed_service = ServiceEncoder(_revised_rows, _service)
 
-    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+    def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
         return _dump({**_EMPTY_PAYLOAD.get(kind, {}), "responseStatus": response_status(code, message)})
 
-    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+    def encode_write_result(self, kind: ResponseKind, failures: Sequence[ItemFailure], *, by_key: bool) -> bytes:
         if not failures:
             return _WRITTEN
-        answer: dict[str, object] = {
+        response: dict[str, object] = {
             "failedInstances": [
                 {
                     "errorCode": FAILURE_CODES[failure.reason],
                     "errorMessage": f"{instance_text(failure.item)}: {failure.message}",
                     "instance": instance_fields(failure.item),
-                    **_present(failure.conflict),
+                    **_conflict_fields(failure.conflict),
                 }
                 for failure in failures
                 if isinstance(failure.item, InstanceSpec)
@@ -90,34 +93,34 @@ class Java(Dialect):
             "responseStatus": response_status("partial_fail", ""),
         }
         if by_key:
-            answer["failedInstanceKeys"] = [
+            response["failedInstanceKeys"] = [
                 _failed_key(each) for each in failures if isinstance(each.item, InstanceRef)
             ]
-            answer["responseStatus"] = {
+            response["responseStatus"] = {
                 "errorCode": "bad-request",
                 "errorMessage": _KEYS_FAILED[kind],
                 "message": _KEYS_FAILED[kind],
                 "status": "partial_fail",
             }
-        return _dump(answer)
+        return _dump(response)
 
     def unknown_service(self, service_id: str, routes: Routes | None = None) -> bytes:
         return _service(service_id, None, routes)
 
-    def changed(self, delta: Data, version: int) -> bytes:
+    def encode_delta(self, delta: DataMap, version: int) -> bytes:
         return b'{"delta":%b,%b,"version":%d}' % (_dump(delta), _SUCCESS, version)
 
-    def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
+    def encode_delta_entry(self, change: Change, epoch_offset_ms: int) -> bytes:
         return _dump(_change_fields(change, epoch_offset_ms))
 
-    def change(self, change: Change, epoch_offset_ms: int) -> bytes:
+    def encode_change(self, change: Change, epoch_offset_ms: int) -> bytes:
         because = {} if change.because is None else {"because": change.because}
         return _dump({**_change_fields(change, epoch_offset_ms), "revision": change.revision, **because})
 
-    def fragment(self, fields: Mapping[str, object]) -> bytes:
+    def encode_fields(self, fields: Mapping[str, object]) -> bytes:
         return _dump(fields)
 
-    def reported(self, fields: Mapping[str, object]) -> bytes:
+    def encode_success(self, fields: Mapping[str, object]) -> bytes:
         return _dump({**fields, "responseStatus": response_status("success", "")})
 
 
@@ -153,7 +156,7 @@ def _route(rule: Route) -> dict[str, object]:
     return {"groups": groups, "routeId": rule.name, "strategy": rule.strategy}
 
 
-def _shown(record: Record, held: Set[int]) -> dict[str, object]:
+def _record_fields(record: Record, held: Set[int]) -> dict[str, object]:
     fields = instance_fields(record.instance)
     if record.lease_id in held:
         fields["held"] = True
@@ -173,12 +176,17 @@ def _row(encoded: bytes) -> bytes:
 
 
 def _rows(records: Iterable[Record], held: Set[int]) -> bytes:
-    return b",".join([_dump(_shown(each, held)) if each.lease_id in held else _row(each.encoded) for each in records])
+    return b",".join(
+        [_dump(_record_fields(each, held)) if each.lease_id in held else _row(each.encoded) for each in records]
+    )
 
 
 def _revised_rows(records: Iterable[Record], held: Set[int]) -> bytes:
     return b",".join(
-        [_dump(_shown(each, held) | {"leaseEpoch": each.lease_id, "revision": each.revision}) for each in records]
+        [
+            _dump(_record_fields(each, held) | {"leaseEpoch": each.lease_id, "revision": each.revision})
+            for each in records
+        ]
     )
 
 
@@ -210,11 +218,11 @@ def instance_text(instance: Instance | InstanceSpec) -> str:
     return "/".join("null" if part is None else part.lower() for part in parts)
 
 
-def _present(conflict: Conflict | None) -> dict[str, object]:
+def _conflict_fields(conflict: Conflict | None) -> dict[str, object]:
     return {} if conflict is None else {"currentEpoch": conflict.epoch, "currentRevision": conflict.revision}
 
 
-def _failed_key(failure: Failure) -> dict[str, object]:
+def _failed_key(failure: ItemFailure) -> dict[str, object]:
     key = failure.item
     fields: dict[str, object] = {
         "groupId": key.group_id,
@@ -227,7 +235,7 @@ def _failed_key(failure: Failure) -> dict[str, object]:
         fields |= {
             "errorCode": FAILURE_CODES[failure.reason],
             "errorMessage": failure.message,
-            **_present(failure.conflict),
+            **_conflict_fields(failure.conflict),
         }
     return fields
 

@@ -19,9 +19,9 @@ import orjson
 
 from artemis.api.http.cache import ServiceEncoder
 from artemis.api.http.responses import Code
-from artemis.api.protocols.artemis.dialects import FAILURE_CODES, Data, Dialect, Kind
+from artemis.api.protocols.artemis.dialects import FAILURE_CODES, DataMap, Dialect, ResponseKind
 from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
+from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, wire_instance
 from artemis.management.routes import Route, Routes
 from artemis.model import Instance, Record, is_available
@@ -33,14 +33,14 @@ _CODES: dict[Code, str] = {
 }
 """All other failures are ``bad-request``."""
 _STATUSES = frozenset(("starting", "up", "down", "unhealthy", "unknown"))
-_SOME_FAILED: dict[Kind, str] = {
+_SOME_FAILED: dict[ResponseKind, str] = {
     "register": "Some registrations failed",
     "heartbeat": "Some heartbeats failed",
     "unregister": "Some unregistrations failed",
 }
 
 
-class Names(NamedTuple):
+class FieldNames(NamedTuple):
     """The names that have two spellings. The defaults are snake_case."""
 
     region_id: str = "region_id"
@@ -80,8 +80,8 @@ def snake(name: str) -> str:
     return "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in name)
 
 
-SNAKE_NAMES = Names()
-CAMEL_NAMES = Names(*map(camel, Names._fields))
+SNAKE_NAMES = FieldNames()
+CAMEL_NAMES = FieldNames(*map(camel, FieldNames._fields))
 
 
 class Snake(Dialect):
@@ -90,7 +90,7 @@ class Snake(Dialect):
     strict = True
     http_statuses = MappingProxyType({"rate-limited": HTTPStatus.TOO_MANY_REQUESTS})
 
-    def __init__(self, names: Names = SNAKE_NAMES) -> None:
+    def __init__(self, names: FieldNames = SNAKE_NAMES) -> None:
         self.name = "snake" if names is SNAKE_NAMES else "rust"
         self._names = names
         success = {names.response_status: {names.error_code: "success", "status": "success"}}
@@ -101,28 +101,28 @@ class Snake(Dialect):
         self.revised_service = ServiceEncoder(partial(self._rows, only_up=True, revised=True), self._service)
         self.revised_listed_service = ServiceEncoder(partial(self._rows, revised=True), self._service)
 
-    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
-        answer: dict[str, object] = {self._names.response_status: self._status(code, message)}
+    def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
+        response: dict[str, object] = {self._names.response_status: self._status(code, message)}
         if kind == "delta":
-            answer["version"] = 0
-        return orjson.dumps(answer)
+            response["version"] = 0
+        return orjson.dumps(response)
 
-    def written(self, kind: Kind, failures: Sequence[Failure], *, by_key: bool) -> bytes:
+    def encode_write_result(self, kind: ResponseKind, failures: Sequence[ItemFailure], *, by_key: bool) -> bytes:
         if not failures:
             return self._written
         names = self._names
-        answer: dict[str, Any] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
+        response: dict[str, Any] = {names.response_status: self._status("partial_fail", _SOME_FAILED[kind])}
         for failure in failures:
-            # The fields of the instance and the reason side by side, as the Rust server wrote them.
+            # The fields of the instance and the reason in one object, as the Rust server wrote them.
             sent, reason = failure.item, self._reason(failure)
             if isinstance(sent, InstanceSpec):
-                answer.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
+                response.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
             else:
                 fields = _key_fields(sent, names) | ({} if failure.conflict is None else reason)
-                answer.setdefault(names.failed_instance_keys, []).append(fields)
-        return orjson.dumps(answer)
+                response.setdefault(names.failed_instance_keys, []).append(fields)
+        return orjson.dumps(response)
 
-    def _reason(self, failure: Failure) -> dict[str, object]:
+    def _reason(self, failure: ItemFailure) -> dict[str, object]:
         names = self._names
         fields: dict[str, object] = {
             names.error_code: FAILURE_CODES[failure.reason],
@@ -178,10 +178,10 @@ class Snake(Dialect):
     def unknown_service(self, service_id: str) -> bytes:
         return self._service(service_id, b"", None)
 
-    def changed(self, delta: Data, version: int) -> bytes:
+    def encode_delta(self, delta: DataMap, version: int) -> bytes:
         return b'{%b,"delta":%b,"version":%d}' % (self.success, orjson.dumps(delta), version)
 
-    def changed_instance(self, change: Change, epoch_offset_ms: int) -> bytes:
+    def encode_delta_entry(self, change: Change, epoch_offset_ms: int) -> bytes:
         names = self._names
         return orjson.dumps(
             {
@@ -191,7 +191,7 @@ class Snake(Dialect):
             }
         )
 
-    def change(self, change: Change, epoch_offset_ms: int) -> bytes:
+    def encode_change(self, change: Change, epoch_offset_ms: int) -> bytes:
         names = self._names
         return orjson.dumps(
             {
@@ -203,21 +203,21 @@ class Snake(Dialect):
             }
         )
 
-    def fragment(self, fields: Mapping[str, object]) -> bytes:
-        return orjson.dumps(self._fitted(fields))
+    def encode_fields(self, fields: Mapping[str, object]) -> bytes:
+        return orjson.dumps(self._normalize(fields))
 
-    def reported(self, fields: Mapping[str, object]) -> bytes:
-        body = self.fragment(fields)
+    def encode_success(self, fields: Mapping[str, object]) -> bytes:
+        body = self.encode_fields(fields)
         return b"{%b,%b" % (self.success, body[1:]) if len(body) > 2 else self._written
 
-    def _fitted(self, value: object) -> object:
+    def _normalize(self, value: object) -> object:
         """Drop the nulls in ``value``, and respell its camelCase keys."""
-        if isinstance(value, Data):
-            return {key: item if isinstance(item, str) else self._fitted(item) for key, item in value.items()}
+        if isinstance(value, DataMap):
+            return {key: item if isinstance(item, str) else self._normalize(item) for key, item in value.items()}
         if isinstance(value, Mapping):
             spelled = snake if self._names is SNAKE_NAMES else str
-            return {spelled(key): self._fitted(item) for key, item in value.items() if item is not None}
-        return [self._fitted(item) for item in value] if isinstance(value, list) else value
+            return {spelled(key): self._normalize(item) for key, item in value.items() if item is not None}
+        return [self._normalize(item) for item in value] if isinstance(value, list) else value
 
     def _status(self, code: Code, message: str) -> dict[str, object]:
         names, status = self._names, code if code == "partial_fail" else "fail"
@@ -228,7 +228,7 @@ SNAKE = Snake()
 RUST = Snake(CAMEL_NAMES)
 
 
-def instance_fields(instance: Instance | InstanceSpec, names: Names = SNAKE_NAMES) -> dict[str, object]:
+def instance_fields(instance: Instance | InstanceSpec, names: FieldNames = SNAKE_NAMES) -> dict[str, object]:
     """The JSON fields of an instance, normalized for strict decoders."""
     fields: dict[str, object] = {
         names.region_id: instance.region_id or "",
@@ -260,7 +260,7 @@ def _instance_status(status: str | None) -> str:
     return lowered if lowered in _STATUSES else "unknown"
 
 
-def _key_fields(key: InstanceRef, names: Names) -> dict[str, object]:
+def _key_fields(key: InstanceRef, names: FieldNames) -> dict[str, object]:
     """The JSON fields of a key as the client sent it, in the order of the Rust server."""
     fields: dict[str, object] = {names.region_id: key.region_id}
     if key.zone_id is not None:

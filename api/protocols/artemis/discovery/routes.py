@@ -9,17 +9,18 @@ from collections.abc import Sequence
 
 import orjson
 
-from artemis.api.http.cache import join_batches
+from artemis.api.http.cache import Wanted, join_batches
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
+from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
-from artemis.api.protocols.artemis.dialects import Data, Dialect
-from artemis.api.protocols.artemis.dialects.bodies import read_lookup, read_pick, read_query, read_service
-from artemis.api.protocols.artemis.discovery.place_filter import read_filter
+from artemis.api.protocols.artemis.dialects import DataMap, Dialect
+from artemis.api.protocols.artemis.dialects.bodies import read_lookup, read_query, read_service, read_single_lookup
 from artemis.api.protocols.artemis.discovery.single_lookup import SingleLookup
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.protocols.common.responses import read_response
+from artemis.api.service.discovery import instance_filter
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import is_blank
 from artemis.changes import Change, Compacted, wire_instance
@@ -50,21 +51,23 @@ class DiscoveryRoutes:
         options = self._deps.options.read(request)
         content = await request.read_json(self._bytes_max, self._services_max, VALUES_PER_SERVICE)
         body = await read_lookup(content)
-        pick = read_pick(content) if body.service_ids is None else None
+        pick = read_single_lookup(content) if body.service_ids is None else None
         if pick is not None:
-            return await self._single.answer(request, pick, options)
+            return await self._single.respond(request, pick, options)
         dialect = select_dialect(request, body.naming)
         if not body.service_ids:
             raise Refusal("bad-request", NO_CONFIGS)
         names = [name for name in body.service_ids if name is not None and not is_blank(name)]
         read, found = await self._discovery.lookup(options, names, body.region_id, body.zone_id)
-        form = dialect.revised_service if options.instance_revisions else dialect.service
+        encoder = dialect.revised_service if options.instance_revisions else dialect.service
         if len(names) == 1 and found:  # the usual case; the general one would add a tenth to its cost
-            return read_response(read, b"".join(dialect.listed([await self._services.one(form, found[names[0]])])))
+            return read_response(
+                read, b"".join(dialect.encode_services([await self._services.one(encoder, found[names[0]])]))
+            )
         services = {service.service_id: service for service in found.values()}
         if len(names) > LIGHT_BATCH_SIZE:
             await Slicer().spend(len(names))
-        batches = self._services.many(form, services.values())
+        batches = self._services.many(encoder, services.values())
         encoded = dict(zip(services, [fragment async for batch in batches for fragment in batch], strict=True))
         fragments = [
             encoded[found[name].service_id] if name in found else dialect.unknown_service(name) for name in names
@@ -73,7 +76,7 @@ class DiscoveryRoutes:
             size = sum(len(encoded[found[name].service_id]) for name in names if name in found)
             if size - sum(map(len, encoded.values())) > REPEATED_BYTES_MAX:
                 raise Refusal("bad-request", REPEATED)
-        return read_response(read, b"".join(dialect.listed(fragments)))
+        return read_response(read, b"".join(dialect.encode_services(fragments)))
 
     async def service(self, request: DialectRequest) -> ApiResponse:
         """Look up the service that is named in the body or, with GET, by ``?serviceId=…``."""
@@ -91,18 +94,18 @@ class DiscoveryRoutes:
         read, found = await self._discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         service = found.get(service_id)
         if service is not None:
-            form = dialect.revised_service if options.instance_revisions else dialect.service
-            wanted = read_filter(request)
+            encoder = dialect.revised_service if options.instance_revisions else dialect.service
+            wanted = _location_filter(request)
             if wanted is None:
-                fragment = await self._services.one(form, service)
+                fragment = await self._services.one(encoder, service)
             else:
                 records = await self._services.visible_records(service, wanted)
-                fragment = await form.encode_in_slices(service.service_id, records, service.held)
+                fragment = await encoder.encode_in_slices(service.service_id, records, service.held)
         elif dialect.strict:
             raise Refusal("bad-request", f"Service not found: {canonical(service_id)}", consistency=read.level)
         else:
             fragment = dialect.unknown_service(service_id)
-        return read_response(read, dialect.found(fragment))
+        return read_response(read, dialect.encode_service(fragment))
 
     async def services(self, request: DialectRequest) -> ApiResponse:
         """List every service at one revision. The contract ignores the region and zone in the body."""
@@ -110,9 +113,9 @@ class DiscoveryRoutes:
         await parse_scope(request, self._deps.settings)
         dialect = request.dialect
         read, services = await self._discovery.list_services(options)
-        form = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
-        fragments = await join_batches(self._services.many(form, services, read_filter(request)))
-        return read_response(read, *dialect.listed(fragments, read.revision))
+        encoder = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
+        fragments = await join_batches(self._services.many(encoder, services, _location_filter(request)))
+        return read_response(read, *dialect.encode_services(fragments, read.revision))
 
     async def delta(self, request: DialectRequest) -> ApiResponse:
         """List all changes after ``version``, in order. The ``version`` of the response is the next one to ask for."""
@@ -123,17 +126,31 @@ class DiscoveryRoutes:
             headers = [(b"x-artemis-compacted", b"%d" % changes.oldest)]
             raise Refusal("data-not-found", NO_DELTA, consistency=read.level, headers=headers)
         delta = await self._by_service(request.dialect, changes)
-        return read_response(read, request.dialect.changed(delta, read.revision))
+        return read_response(read, request.dialect.encode_delta(delta, read.revision))
 
-    async def _by_service(self, dialect: Dialect, changes: Sequence[Change]) -> Data:
+    async def _by_service(self, dialect: Dialect, changes: Sequence[Change]) -> DataMap:
         """Group encoded changes by service. Ids are case-insensitive, so the first spelling becomes the key."""
         offset_ms = self._deps.layer.clock.offset_ms()
         of_service: dict[str, list[orjson.Fragment]] = {}
-        delta = Data()
-        async for some in slices(changes):
-            for change in some:
+        delta = DataMap()
+        async for chunk in slices(changes):
+            for change in chunk:
                 found = of_service.get(change.service_id)
                 if found is None:
                     found = of_service[change.service_id] = delta[wire_instance(change).service_id] = []
-                found.append(orjson.Fragment(dialect.changed_instance(change, offset_ms)))
+                found.append(orjson.Fragment(dialect.encode_delta_entry(change, offset_ms)))
         return delta
+
+
+def _location_filter(request: ApiRequest) -> Wanted | None:
+    """Parse the filters ``region_id`` and ``zone_id`` in the query of a GET (``java-http.md`` 6.2).
+
+    ``regionId`` and ``zoneId`` are not filters: Java clients send their own location with every request.
+    """
+    if request.method != "GET":
+        return None
+    regions, zones = (
+        [item for name, value in request.query if name.lower() in names for item in value.split(",") if item]
+        for names in (("region_id", "region_ids", "regionids"), ("zone_id", "zone_ids", "zoneids"))
+    )
+    return instance_filter(regions, zones)

@@ -16,7 +16,7 @@ import orjson
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.responses import ApiResponse, Code, Refusal
-from artemis.api.protocols.artemis.dialects import Kind
+from artemis.api.protocols.artemis.dialects import ResponseKind
 from artemis.api.protocols.artemis.dialects.bodies import ServiceBody
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, Snake
 from artemis.api.protocols.artemis.parsing import DialectRequest
@@ -30,7 +30,7 @@ ROUND_ROBIN = "round-robin"
 UP_BYTES_MAX = 1024 * 1024
 
 
-class _Picked(Snake):
+class _SingleInstanceDialect(Snake):
     http_statuses = MappingProxyType(
         {
             "no-permission": HTTPStatus.FORBIDDEN,
@@ -39,14 +39,14 @@ class _Picked(Snake):
         }
     )
 
-    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
+    def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
         return orjson.dumps({"success": False, "message": message})
 
     def picked(self, record: Record, held: Set[int]) -> bytes:
         return b'{"success":true,"instance":%b}' % self._rows((record,), held)
 
 
-_SNAKE, _CAMEL = _Picked(), _Picked(CAMEL_NAMES)
+_SNAKE, _CAMEL = _SingleInstanceDialect(), _SingleInstanceDialect(CAMEL_NAMES)
 
 
 class SingleLookup:
@@ -54,31 +54,31 @@ class SingleLookup:
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
-        self._turn = itertools.count()
-        self._up: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
+        self._counter = itertools.count()
+        self._available: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
             UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
         """Caches the available instances of each service, because decoding takes 1 µs per instance."""
 
-    async def answer(self, request: DialectRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
+    async def respond(self, request: DialectRequest, body: ServiceBody, options: ReadOptions) -> ApiResponse:
         """Respond with one available instance."""
-        form = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
+        dialect = request.dialect = _SNAKE if body.naming == "snake" else _CAMEL
         service_id = body.service_id or ""
         read, found = await self._deps.layer.discovery.lookup(options, (service_id,), body.region_id, body.zone_id)
         service = found.get(service_id)
         if service is None:
             raise Refusal("data-not-found", f"Service not found: {canonical(body.service_id)}", consistency=read.level)
-        held, up = service.held, await self._up_in(service)
+        held, up = service.held, await self._available_in(service)
         if not up:
             text = f"No instances found for service: {canonical(body.service_id)}"
             raise Refusal("data-not-found", text, consistency=read.level)
-        picked = up[next(self._turn) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
-        return read_response(read, form.picked(picked, held))
+        picked = up[next(self._counter) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
+        return read_response(read, dialect.picked(picked, held))
 
-    async def _up_in(self, service: ServiceView) -> Sequence[Record]:
-        version, kept = self._deps.service_cache.version(service), self._up.get(service.service_id)
-        if kept is not None and kept[0] == version:
-            return kept[1]
+    async def _available_in(self, service: ServiceView) -> Sequence[Record]:
+        version, entry = self._deps.service_cache.version(service), self._available.get(service.service_id)
+        if entry is not None and entry[0] == version:
+            return entry[1]
         up = await self._deps.service_cache.visible_records(service, is_available)
-        self._up.put(service.service_id, (version, up))
+        self._available.put(service.service_id, (version, up))
         return up

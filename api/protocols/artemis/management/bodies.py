@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from artemis.api.http.json_bounds import BoundedJson
-from artemis.api.protocols.artemis.dialects.reading import NAME_CHARACTERS_MAX, Document, Fields, Known, parse
+from artemis.api.protocols.artemis.dialects.lenient_json import (
+    NAME_CHARACTERS_MAX,
+    FieldName,
+    JsonDocument,
+    JsonObject,
+    parse,
+)
 from artemis.api.service.errors import Rejected
 from artemis.api.service.text import is_blank
 from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX
@@ -30,25 +36,25 @@ _NAMES = {
 }
 
 
-def read(body: BoundedJson) -> Fields:
-    return Document(_recognise).fields(parse(body), "")
+def read(body: BoundedJson) -> JsonObject:
+    return JsonDocument(_recognise).fields(parse(body), "")
 
 
-def read_query(query: Iterable[tuple[str, str]]) -> Fields:
-    return Document(_recognise).fields(dict(query), "")
+def read_query(query: Iterable[tuple[str, str]]) -> JsonObject:
+    return JsonDocument(_recognise).fields(dict(query), "")
 
 
-def _recognise(sent: str) -> Known | None:
+def _recognise(sent: str) -> FieldName | None:
     name = _NAMES.get(sent.lower()) if len(sent) <= NAME_CHARACTERS_MAX else None
-    return None if name is None else Known(name, None)
+    return None if name is None else FieldName(name, None)
 
 
-def text(fields: Fields, name: str) -> str:
+def text(fields: JsonObject, name: str) -> str:
     """A trimmed string, empty if it is missing."""
     return (fields.text(name) or "").strip()
 
 
-def required(fields: Fields, name: str) -> str:
+def required(fields: JsonObject, name: str) -> str:
     """A trimmed string that must not be blank."""
     found = text(fields, name)
     if not found:
@@ -56,7 +62,7 @@ def required(fields: Fields, name: str) -> str:
     return found
 
 
-def part_of(key: Fields | None, name: str) -> str:
+def part_of(key: JsonObject | None, name: str) -> str:
     """A required part of a key. As on the Java server, the error names only the part, not its path."""
     found = "" if key is None else text(key, name)
     if not found:
@@ -64,12 +70,12 @@ def part_of(key: Fields | None, name: str) -> str:
     return found
 
 
-def integer(fields: Fields, name: str) -> int | None:
+def integer(fields: JsonObject, name: str) -> int | None:
     """A 64-bit integer."""
     return fields.integer(name, -INT64_MAX, INT64_MAX)
 
 
-def required_id(fields: Fields, name: str) -> int:
+def required_id(fields: JsonObject, name: str) -> int:
     """A row id that must be present."""
     found = integer(fields, name)
     if found is None:
@@ -77,7 +83,7 @@ def required_id(fields: Fields, name: str) -> int:
     return found
 
 
-def children(fields: Fields, name: str) -> list[Fields]:
+def children(fields: JsonObject, name: str) -> list[JsonObject]:
     """A list of objects that must not be empty."""
     found = [child for child in fields.children(name) or () if child is not None]
     if not found:
@@ -85,7 +91,7 @@ def children(fields: Fields, name: str) -> list[Fields]:
     return found
 
 
-def ids(fields: Fields, name: str) -> frozenset[int]:
+def ids(fields: JsonObject, name: str) -> frozenset[int]:
     """A list of row ids that must not be empty."""
     found = fields.integers(name, -INT64_MAX, INT64_MAX)
     if not found:
@@ -93,12 +99,12 @@ def ids(fields: Fields, name: str) -> frozenset[int]:
     return frozenset(found)
 
 
-def texts(fields: Fields, name: str) -> list[str]:
+def texts(fields: JsonObject, name: str) -> list[str]:
     """A list of trimmed strings, without the blank ones."""
     return [each.strip() for each in fields.plain_texts(name) if not is_blank(each)]
 
 
-def instance(fields: Fields) -> Instance:
+def instance(fields: JsonObject) -> Instance:
     """An instance with trimmed strings. Missing ids are empty, and other missing fields are None."""
     return Instance(
         service_id=text(fields, "serviceId"),
@@ -116,7 +122,7 @@ def instance(fields: Fields) -> Instance:
     )
 
 
-def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) -> Author:
+def author(fields: JsonObject, address: str | None, at_ms: int, *, audited: bool) -> Author:
     """The author of a change, for the operation log. ``audited``: operator, token and operation are required."""
     by = Author(
         text(fields, "operatorId"),
@@ -139,7 +145,7 @@ def author(fields: Fields, address: str | None, at_ms: int, *, audited: bool) ->
     return by
 
 
-def tags(fields: Fields) -> Mapping[str, str]:
+def tags(fields: JsonObject) -> Mapping[str, str]:
     """The tags of a group, without blank names and values. At least one is required."""
     found = {
         name.strip(): value.strip()

@@ -8,9 +8,9 @@ from heapq import merge
 from operator import itemgetter
 from typing import NamedTuple
 
-from artemis.api.protocols.artemis.dialects.reading import Fields
+from artemis.api.protocols.artemis.dialects.lenient_json import JsonObject
 from artemis.api.protocols.artemis.management.bodies import instance, integer, text
-from artemis.api.protocols.artemis.management.views import (
+from artemis.api.protocols.artemis.management.rows import (
     KEYS,
     Row,
     group_operations_row,
@@ -28,18 +28,18 @@ from artemis.management.model import Group, LogKind, Target, TargetKind
 from artemis.management.part import Management
 from artemis.model import canonical
 
-Rows = Callable[[Fields, Management], Iterable[Row | None]]
+Rows = Callable[[JsonObject, Management], Iterable[Row | None]]
 """Returns the rows of a list in id order, with None for hidden ones. They are consumed across event-loop iterations, so
 the function must copy the state that it iterates over."""
 
 
-class Query(NamedTuple):
+class ValueQuery(NamedTuple):
     """A management path that returns one value."""
 
     path: str
     field: str
     """Name of the value in the response."""
-    value: Callable[[Fields, Management], object]
+    value: Callable[[JsonObject, Management], object]
     otherwise: object = None
     """The value in error responses."""
 
@@ -58,7 +58,7 @@ class ListQuery(NamedTuple):
     """Name of its rate limit."""
 
 
-def _target(kind: TargetKind, body: Fields) -> Target | None:
+def _target(kind: TargetKind, body: JsonObject) -> Target | None:
     """The target that the request names, in canonical form."""
     name, parts = KEYS[kind]
     key = body.child(name)
@@ -67,7 +67,7 @@ def _target(kind: TargetKind, body: Fields) -> Target | None:
     return Target(kind, **{attribute: text(key, part) for part, attribute in parts.items()}).canonical
 
 
-def _operations_of(kind: TargetKind, body: Fields, management: Management) -> Row | None:
+def _operations_of(kind: TargetKind, body: JsonObject, management: Management) -> Row | None:
     target = _target(kind, body)
     if target is None:
         raise Rejected(f"request.{KEYS[kind][0]} is null")
@@ -76,7 +76,7 @@ def _operations_of(kind: TargetKind, body: Fields, management: Management) -> Ro
 
 
 def _operations(
-    kind: TargetKind, compared: Callable[[str], str], body: Fields, management: Management
+    kind: TargetKind, compared: Callable[[str], str], body: JsonObject, management: Management
 ) -> Iterable[Row | None]:
     """The operations on all targets of one kind, filtered by the key parts that the request names."""
     wanted = [(attribute, compared(text(body, part))) for part, attribute in KEYS[kind][1].items() if text(body, part)]
@@ -89,7 +89,7 @@ def _operations(
     )
 
 
-def _instance_down(body: Fields, management: Management) -> bool:
+def _instance_down(body: JsonObject, management: Management) -> bool:
     sent = body.child("instance")
     if sent is None:
         raise Rejected("request.instance is null")
@@ -97,28 +97,28 @@ def _instance_down(body: Fields, management: Management) -> bool:
     return management.hides(named, named.key)
 
 
-def _server_down(body: Fields, management: Management) -> bool:
+def _server_down(body: JsonObject, management: Management) -> bool:
     target = _target("server", body)
     if target is None:
         raise Rejected("request.serverKey null")
     return target in management.operations
 
 
-def _zone_down(body: Fields, management: Management) -> bool:
+def _zone_down(body: JsonObject, management: Management) -> bool:
     return _target("zone", body) in management.operations
 
 
-def _group(body: Fields, management: Management) -> Group | None:
+def _group(body: JsonObject, management: Management) -> Group | None:
     group_id = integer(body, "groupId")
     return next((group for group in management.routing.groups.values() if group.id == group_id), None)
 
 
-def _group_tags(body: Fields, management: Management) -> Row | None:
+def _group_tags(body: JsonObject, management: Management) -> Row | None:
     group = _group(body, management)
     return None if group is None else tags_row(group)
 
 
-def _group_operations(body: Fields, management: Management) -> Row | None:
+def _group_operations(body: JsonObject, management: Management) -> Row | None:
     group = _group(body, management)
     return None if group is None else _with_operations(group, management)
 
@@ -131,45 +131,45 @@ def _groups(shown: Callable[[Group], Row | None]) -> Rows:
     return lambda _, management: map(shown, list(management.routing.groups.values()))
 
 
-def _all_group_operations(_: Fields, management: Management) -> Iterable[Row | None]:
+def _all_group_operations(_: JsonObject, management: Management) -> Iterable[Row | None]:
     return [_with_operations(group, management) for group in management.routing.groups.values()]
 
 
-def _members(_: Fields, management: Management) -> Iterable[Row]:
+def _members(_: JsonObject, management: Management) -> Iterable[Row]:
     return merge(*map(member_rows, management.routing.groups.values()), key=itemgetter("id"))
 
 
-def _rules(_: Fields, management: Management) -> Iterable[Row | None]:
+def _rules(_: JsonObject, management: Management) -> Iterable[Row | None]:
     return map(rule_row, list(management.routing.rules.values()))
 
 
-def _links(_: Fields, management: Management) -> Iterable[Row]:
+def _links(_: JsonObject, management: Management) -> Iterable[Row]:
     ids = {key: group.id for key, group in management.routing.groups.items()}
     return merge(
         *(link_rows(rule, ids) for rule in management.routing.rules.values()), key=itemgetter("routeRuleGroupId")
     )
 
 
-def _logical(_: Fields, management: Management) -> Iterable[Row]:
+def _logical(_: JsonObject, management: Management) -> Iterable[Row]:
     return map(logical_row, list(management.routing.logical.values()))
 
 
 def _log(name: LogKind, *filters: str) -> ListQuery:
-    def rows(_: Fields, management: Management) -> Iterable[Row | None]:
+    def rows(_: JsonObject, management: Management) -> Iterable[Row | None]:
         return (log_row(row, name) for row in management.log.rows())
 
     return ListQuery(f"log/{name}-logs", "logs", rows, (*filters, "operation", "operatorId"), limited_as="get-logs")
 
 
 QUERIES = (
-    Query("instance-operations", "operations", partial(_operations_of, "instance")),
-    Query("server-operations", "operations", partial(_operations_of, "server")),
-    Query("instance-down", "down", _instance_down, otherwise=False),
-    Query("server-down", "down", _server_down, otherwise=False),
-    Query("group/get-group-tags", "groupTags", _group_tags),
-    Query("group/get-group-operations", "groupOperations", _group_operations),
-    Query("zone/get-zone-operations", "operations", partial(_operations_of, "zone")),
-    Query("zone/is-zone-down", "down", _zone_down, otherwise=False),
+    ValueQuery("instance-operations", "operations", partial(_operations_of, "instance")),
+    ValueQuery("server-operations", "operations", partial(_operations_of, "server")),
+    ValueQuery("instance-down", "down", _instance_down, otherwise=False),
+    ValueQuery("server-down", "down", _server_down, otherwise=False),
+    ValueQuery("group/get-group-tags", "groupTags", _group_tags),
+    ValueQuery("group/get-group-operations", "groupOperations", _group_operations),
+    ValueQuery("zone/get-zone-operations", "operations", partial(_operations_of, "zone")),
+    ValueQuery("zone/is-zone-down", "down", _zone_down, otherwise=False),
 )
 
 _GROUP_FILTERS = ("groupId", "serviceId", "regionId", "zoneId", "name", "appId", "status")

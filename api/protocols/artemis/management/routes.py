@@ -20,14 +20,14 @@ from artemis.api.http.options import call_context
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Code, Headers
 from artemis.api.http.routing import Handler
-from artemis.api.protocols.artemis.dialects import Kind, in_pieces
+from artemis.api.protocols.artemis.dialects import ResponseKind, in_pieces
 from artemis.api.protocols.artemis.dialects.java import JAVA, Java, response_status
-from artemis.api.protocols.artemis.dialects.reading import Fields
+from artemis.api.protocols.artemis.dialects.lenient_json import JsonObject
 from artemis.api.protocols.artemis.management.bodies import author, integer, read, read_query, text
-from artemis.api.protocols.artemis.management.changes import CHANGES, Change, Place
-from artemis.api.protocols.artemis.management.queries import LIST_QUERIES, QUERIES, ListQuery, Query
+from artemis.api.protocols.artemis.management.mutations import MUTATIONS, EditScope, Mutation
+from artemis.api.protocols.artemis.management.queries import LIST_QUERIES, QUERIES, ListQuery, ValueQuery
+from artemis.api.protocols.artemis.management.rows import Row, routed_group
 from artemis.api.protocols.artemis.management.services import encoded_service, encoded_services
-from artemis.api.protocols.artemis.management.views import Row, routed_group
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.service.edit_limits import ITEMS_MAX
 from artemis.api.service.errors import Rejected
@@ -43,21 +43,21 @@ LOG_COMPLETE_SINCE = b"x-artemis-log-complete-since"
 _IDS = frozenset(("groupId", "routeRuleId", "routeRuleGroupId"))
 
 
-Find = Callable[[Fields, Registry], Awaitable[Row]]
+Find = Callable[[JsonObject, Registry], Awaitable[Row]]
 """Computes the fields of a response. Raises ``Rejected``."""
 
 
-class Pieces(msgspec.Struct, frozen=True):
+class EncodedRows(msgspec.Struct, frozen=True):
     """A long list as pieces of JSON. They are never joined, because 100,000 rows are 20 MB."""
 
     json: list[bytes]
 
 
-class Served(NamedTuple):
+class ManagementPath(NamedTuple):
     """One path below ``management/``."""
 
     path: str
-    kind: Kind
+    kind: ResponseKind
     handler: Handler
     get: bool
     """Whether GET is allowed besides POST."""
@@ -65,15 +65,15 @@ class Served(NamedTuple):
     dialect: Java
 
 
-class _Fixed(Java):
+class _PathDialect(Java):
     """The dialect of one path, whose error responses have the same fields as its successful ones."""
 
-    def __init__(self, nothing: Row) -> None:
+    def __init__(self, empty: Row) -> None:
         """``empty``: the fields of an error response."""
-        self._nothing = nothing
+        self._empty = empty
 
-    def failed(self, kind: Kind, code: Code, message: str) -> bytes:
-        return _encoded(self._nothing, code, message)
+    def encode_error(self, kind: ResponseKind, code: Code, message: str) -> bytes:
+        return _encoded(self._empty, code, message)
 
 
 class ManagementRoutes:
@@ -83,34 +83,36 @@ class ManagementRoutes:
         self._deps = deps
         self._node = deps.node
 
-    def served(self) -> Iterator[Served]:
-        for change in CHANGES:
-            yield Served(change.path, "operate", partial(self._change, change), False, "manage", _Fixed({}))
+    def paths(self) -> Iterator[ManagementPath]:
+        for mutation in MUTATIONS:
+            yield ManagementPath(
+                mutation.path, "operate", partial(self._mutate, mutation), False, "manage", _PathDialect({})
+            )
         for value in QUERIES:
-            yield self._finding(value.path, {value.field: value.otherwise}, partial(_value, value))
+            yield self._query_path(value.path, {value.field: value.otherwise}, partial(_value, value))
         for rows in LIST_QUERIES:
-            yield self._finding(rows.path, {rows.field: None}, partial(_rows, rows), rows.limited_as, get=rows.get)
-        yield self._finding("services", {"services": None, "version": 0}, self._services, "get-services", get=True)
-        yield self._finding("service", {"groups": None, "service": None}, self._service)
+            yield self._query_path(rows.path, {rows.field: None}, partial(_rows, rows), rows.limited_as, get=rows.get)
+        yield self._query_path("services", {"services": None, "version": 0}, self._services, "get-services", get=True)
+        yield self._query_path("service", {"groups": None, "service": None}, self._service)
 
-    def _finding(
-        self, path: str, nothing: Row, find: Find, limited_as: str | None = None, *, get: bool = False
-    ) -> Served:
+    def _query_path(
+        self, path: str, empty: Row, find: Find, limited_as: str | None = None, *, get: bool = False
+    ) -> ManagementPath:
         """The route of a query. ``empty``: the fields of its error responses."""
-        return Served(path, "management", partial(self._query, find), get, limited_as, _Fixed(nothing))
+        return ManagementPath(path, "management", partial(self._query, find), get, limited_as, _PathDialect(empty))
 
-    async def _change(self, change: Change, request: ApiRequest) -> ApiResponse:
+    async def _mutate(self, mutation: Mutation, request: ApiRequest) -> ApiResponse:
         options = self._deps.options.write(request)
         if options.expected_revision is not None:
             raise bad_request("If-Match, If-None-Match: the management plane has no conditions")
         body = await self._read(request)
         call, traffic = call_context(request, options), self._deps.layer.traffic
-        place = Place(await traffic.routing(call, linearizable=change.by_id), self._deps.settings.region_id)
+        place = EditScope(await traffic.routing(call, linearizable=mutation.by_id), self._deps.settings.region_id)
         try:
-            by = author(body, request.address, self._deps.layer.clock.now_ms(), audited=change.audited)
-            revision = await traffic.apply(call, change.edits(body, place), by, (change.path, body.values))
+            by = author(body, request.address, self._deps.layer.clock.now_ms(), audited=mutation.audited)
+            revision = await traffic.apply(call, mutation.edits(body, place), by, (mutation.path, body.values))
         except Rejected as exc:
-            raise Rejected(f"{change.failure}{exc}") from exc
+            raise Rejected(f"{mutation.failure}{exc}") from exc
         return ApiResponse(_encoded({}), "success", self._node.status(), revision, "linearizable")
 
     async def _query(self, find: Find, request: ApiRequest) -> ApiResponse:
@@ -123,13 +125,13 @@ class ManagementRoutes:
         headers: Headers = [(LOG_COMPLETE_SINCE, b"%d" % complete_since_ms)] if "logs" in found else []
         return read_response(state, *_pieces(found), headers=headers)
 
-    async def _services(self, body: Fields, registry: Registry) -> Row:
+    async def _services(self, body: JsonObject, registry: Registry) -> Row:
         first, last = _range(body)
-        views = [view async for some in slices(registry.frozen_services()) for view in some if len(view)][first:last]
+        views = [view async for chunk in slices(registry.frozen_services()) for view in chunk if len(view)][first:last]
         found = await join_batches(encoded_services(registry, views, self._deps.layer.clock.offset_ms()))
-        return {"services": Pieces(found), "version": self._deps.layer.clock.now_ms()}
+        return {"services": EncodedRows(found), "version": self._deps.layer.clock.now_ms()}
 
-    async def _service(self, body: Fields, registry: Registry) -> Row:
+    async def _service(self, body: JsonObject, registry: Registry) -> Row:
         service_id = text(body, "serviceId")
         if not service_id:
             raise Rejected(NO_SERVICE_ID)
@@ -144,21 +146,21 @@ class ManagementRoutes:
         found = await encoded_service(registry, view, self._deps.layer.clock.offset_ms())
         return {"groups": groups, "service": orjson.Fragment(found)}
 
-    async def _read(self, request: ApiRequest) -> Fields:
+    async def _read(self, request: ApiRequest) -> JsonObject:
         if request.method == "GET":
             return read_query(request.query)
         return read(await request.read_json(self._deps.settings.body_bytes_max, ITEMS_MAX))
 
 
-async def _value(query: Query, body: Fields, registry: Registry) -> Row:
+async def _value(query: ValueQuery, body: JsonObject, registry: Registry) -> Row:
     return {query.field: query.value(body, registry.management)}
 
 
-async def _rows(query: ListQuery, body: Fields, registry: Registry) -> Row:
-    return {query.field: Pieces(await join_batches(_encoded_rows(query, body, registry)))}
+async def _rows(query: ListQuery, body: JsonObject, registry: Registry) -> Row:
+    return {query.field: EncodedRows(await join_batches(_encoded_rows(query, body, registry)))}
 
 
-async def _encoded_rows(query: ListQuery, body: Fields, registry: Registry) -> AsyncIterator[list[bytes]]:
+async def _encoded_rows(query: ListQuery, body: JsonObject, registry: Registry) -> AsyncIterator[list[bytes]]:
     """Encode the requested rows, one batch per event-loop iteration."""
     wanted = {name: value for name in query.filters if (value := _filter(body, name)) not in (None, "")}
     first, last = _range(body)
@@ -177,7 +179,7 @@ async def _encoded_rows(query: ListQuery, body: Fields, registry: Registry) -> A
     yield found
 
 
-def _filter(body: Fields, name: str) -> object:
+def _filter(body: JsonObject, name: str) -> object:
     if name == "complete":
         return body.flag(name)
     return integer(body, name) if name in _IDS else canonical(text(body, name))
@@ -187,7 +189,7 @@ def _compared(value: object) -> object:
     return canonical(value) if isinstance(value, str) else value
 
 
-def _range(body: Fields) -> tuple[int, int]:
+def _range(body: JsonObject) -> tuple[int, int]:
     """The start and end positions that ``offset`` and ``limit`` select."""
     first, limit = body.count("offset", INT64_MAX) or 0, body.count("limit", INT64_MAX)
     return first, sys.maxsize if limit is None else first + limit
@@ -199,8 +201,8 @@ def _encoded(fields: Row, code: Code = "success", message: str = "") -> bytes:
 
 def _pieces(fields: Row) -> list[bytes]:
     """Encode the response to a query, which contains at most one long list."""
-    long = next((value for value in fields.values() if isinstance(value, Pieces)), None)
-    encoded = _encoded({name: [] if isinstance(value, Pieces) else value for name, value in fields.items()})
+    long = next((value for value in fields.values() if isinstance(value, EncodedRows)), None)
+    encoded = _encoded({name: [] if isinstance(value, EncodedRows) else value for name, value in fields.items()})
     if long is None:
         return [encoded]
     head, tail = encoded.split(b"[]", 1)

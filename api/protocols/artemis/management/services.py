@@ -35,8 +35,8 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
         return JAVA.unknown_service(view.service_id, routes)
     service_id, held, hidden = view.service_id, view.held, frozenset(view.hidden)
     parts = [
-        JAVA.service.rows([_with_lease(record, registry, hidden, epoch_offset_ms) for record in some], held)
-        async for some in slices(all_records, HEAVY_BATCH_SIZE)
+        JAVA.service.rows([_with_lease(record, registry, hidden, epoch_offset_ms) for record in chunk], held)
+        async for chunk in slices(all_records, HEAVY_BATCH_SIZE)
     ]
     return JAVA.service.framed(service_id, b",".join(parts), routes)
 

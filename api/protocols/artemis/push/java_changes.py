@@ -18,8 +18,8 @@ from websockets.frames import CloseCode
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.push.java_messages import change_message, read_subscription, reload_message
-from artemis.api.protocols.artemis.push.reloads import Cause, Reloads
-from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, End, Session, Sessions
+from artemis.api.protocols.artemis.push.reloads import ReloadCause, ReloadQueue
+from artemis.api.protocols.artemis.push.sessions import BEHIND, SUBSCRIPTIONS, PushSession, PushSessions, SessionEnd
 from artemis.api.service.feed import Behind, Subscription
 from artemis.api.service.limits import LimitReached
 from artemis.changes import Change, InstanceChange
@@ -28,17 +28,17 @@ from artemis.changes import Change, InstanceChange
 class ChangeMessages:
     """Encodes each change once for all sessions."""
 
-    def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
+    def __init__(self, deps: Dependencies, sessions: PushSessions) -> None:
         self._deps = deps
         self._reloads = sessions.reloads
         self._bytes_max = deps.settings.push.message_bytes_max
-        self._form = self._encode
+        self._encoder = self._encode
 
     def of(self, change: Change) -> bytes:
         """The message for a change. Empty if it does not fit into the client's buffer, so that a reload is needed."""
-        return self._deps.change_cache.one(self._form, change)
+        return self._deps.change_cache.one(self._encoder, change)
 
-    def reload(self, service_id: str, cause: Cause) -> bytes:
+    def reload(self, service_id: str, cause: ReloadCause) -> bytes:
         """The reload message for a canonical service id."""
         self._reloads[cause] += 1
         return reload_message(service_id, self._deps.layer.clock.now_ms(), self._deps.node.registry.revision)
@@ -63,23 +63,23 @@ class ChangeMessages:
         return change_message(change, self._deps.layer.clock.offset_ms(), self._bytes_max) or b""
 
 
-class ServiceChanges:
+class ServiceChangesSocket:
     """The WebSocket ``instance-change``. Each message subscribes to one more service, without an acknowledgement."""
 
-    def __init__(self, deps: Dependencies, sessions: Sessions, messages: ChangeMessages) -> None:
+    def __init__(self, deps: Dependencies, sessions: PushSessions, messages: ChangeMessages) -> None:
         self._deps = deps
         self._sessions = sessions
         self._settings = deps.settings.push
         self._messages = messages
 
     async def __call__(self, socket: ApiSocket) -> None:
-        reloads = Reloads(lambda: self._deps.node.registry, self._messages.reload)
+        reloads = ReloadQueue(lambda: self._deps.node.registry, self._messages.reload)
         with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "discovery") as session:
                 reading = session.read(partial(self._subscribe, subscription, reloads))
-                await session.run(reading, self._push(session, subscription, reloads), reloads.tell(session))
+                await session.run(reading, self._push(session, subscription, reloads), reloads.send_all(session))
 
-    async def _subscribe(self, subscription: Subscription, reloads: Reloads, message: Message) -> End | None:
+    async def _subscribe(self, subscription: Subscription, reloads: ReloadQueue, message: Message) -> SessionEnd | None:
         service_id = read_subscription(message["text"])
         if service_id is None:
             return None
@@ -90,16 +90,16 @@ class ServiceChanges:
             try:
                 subscription.add((service_id,))
             except LimitReached as reached:  # another node may have room
-                return End("subscriptions", CloseCode.TRY_AGAIN_LATER, reached.message)
+                return SessionEnd("subscriptions", CloseCode.TRY_AGAIN_LATER, reached.message)
         if self._settings.reload_on_subscribe:
             reloads.add(service_id, "subscribed")
         return None
 
-    async def _push(self, session: Session, subscription: Subscription, reloads: Reloads) -> NoReturn:
+    async def _push(self, session: PushSession, subscription: Subscription, reloads: ReloadQueue) -> NoReturn:
         while True:
             found = await subscription.next()
             if isinstance(found, Behind):
-                # Before the reloads are sent: changes from now on are pushed after them.
+                # Seek first, so that no change falls between the reloads and the next push.
                 subscription.seek(self._deps.layer.feed.revision)
                 for service_id in subscription.services or ():
                     reloads.add(service_id, "behind")
@@ -114,13 +114,13 @@ class ServiceChanges:
                     reloads.add(service_id, "canary")
 
 
-class AllChanges:
+class AllChangesSocket:
     """The WebSocket ``all-instance-change``, which pushes every change and ignores the client's messages.
 
     A session that falls behind is closed, because reloads could not name the services that have disappeared meanwhile.
     """
 
-    def __init__(self, deps: Dependencies, sessions: Sessions, messages: ChangeMessages) -> None:
+    def __init__(self, deps: Dependencies, sessions: PushSessions, messages: ChangeMessages) -> None:
         self._deps = deps
         self._sessions = sessions
         self._messages = messages
@@ -133,7 +133,7 @@ class AllChanges:
     async def _ignore(self, _message: Message) -> None:
         """There is nothing to subscribe to."""
 
-    async def _push(self, session: Session, subscription: Subscription) -> End:
+    async def _push(self, session: PushSession, subscription: Subscription) -> SessionEnd:
         while True:
             found = await subscription.next()
             if isinstance(found, Behind):

@@ -22,8 +22,8 @@ from artemis.api.http.responses import Code
 from artemis.api.http.sockets import ApiSocket
 from artemis.api.protocols.artemis.dialects.bodies import read_write
 from artemis.api.protocols.artemis.dialects.java import JAVA
-from artemis.api.protocols.artemis.push.java_messages import heartbeat_answers
-from artemis.api.protocols.artemis.push.sessions import Session, Sessions
+from artemis.api.protocols.artemis.push.java_messages import heartbeat_responses
+from artemis.api.protocols.artemis.push.sessions import PushSession, PushSessions
 from artemis.api.protocols.artemis.registry.routes import JAVA_POLICY, NO_INSTANCES
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.server.request_age import ELAPSED
@@ -39,7 +39,7 @@ WAITING_MAX = 4
 class HeartbeatSocket:
     """The heartbeat WebSocket. A long response is split into several messages."""
 
-    def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
+    def __init__(self, deps: Dependencies, sessions: PushSessions) -> None:
         self._deps = deps
         self._settings = deps.settings.push
         self._items_max = deps.settings.items_max
@@ -52,20 +52,20 @@ class HeartbeatSocket:
         waiting: asyncio.Queue[Message] = asyncio.Queue(WAITING_MAX)
         try:
             async with self._sessions.accept(socket, "registry") as session:
-                await session.run(session.read(partial(self._take, session, waiting)), self._work(session, waiting))
+                await session.run(session.read(partial(self._enqueue, session, waiting)), self._work(session, waiting))
         finally:
             while not waiting.empty():
                 self._resources.memory.release(socket.client_key, len(waiting.get_nowait()["text"]))
 
-    async def _take(self, session: Session, waiting: asyncio.Queue[Message], message: Message) -> None:
+    async def _enqueue(self, session: PushSession, waiting: asyncio.Queue[Message], message: Message) -> None:
         """Queue a heartbeat. Reading must go on while earlier ones wait for the log, or pings would time out."""
-        refusal = LIMITED if waiting.full() else self._refusal(session.socket.client_key, len(message["text"]))
+        refusal = LIMITED if waiting.full() else self._admit(session.socket.client_key, len(message["text"]))
         if refusal is None:
             waiting.put_nowait(message)
         else:
             await session.send(*self._failed("rate-limited", refusal))
 
-    def _refusal(self, client: Client, characters: int) -> str | None:
+    def _admit(self, client: Client, characters: int) -> str | None:
         """Reserve memory for a heartbeat, and apply the rate limit that it shares with HTTP (``java-http.md`` 4.3).
 
         Returns the reason for rejecting it, or None.
@@ -79,29 +79,29 @@ class HeartbeatSocket:
         self._resources.memory.release(client, characters)
         return LIMITED
 
-    async def _work(self, session: Session, waiting: asyncio.Queue[Message]) -> NoReturn:
+    async def _work(self, session: PushSession, waiting: asyncio.Queue[Message]) -> NoReturn:
         while True:
-            await self._answer(session, await waiting.get())
+            await self._respond(session, await waiting.get())
 
-    async def _answer(self, session: Session, message: Message) -> None:
-        principal = session.socket.scope.get(PRINCIPAL)  # its rights may have changed
+    async def _respond(self, session: PushSession, message: Message) -> None:
+        principal = session.socket.scope.get(PRINCIPAL)  # not cached: its token may have changed
         try:
-            for number, answer in enumerate(await self._answers(message, principal)):
+            for number, response in enumerate(await self._responses(message, principal)):
                 if number:
                     # The client registers missing instances in its receiving thread and reads no pong meanwhile.
                     await session.caught_up()
-                await session.send(answer)
+                await session.send(response)
         finally:
             self._resources.memory.release(session.socket.client_key, len(message["text"]))
 
-    async def _answers(self, message: Message, principal: Principal | None) -> list[bytes]:
+    async def _responses(self, message: Message, principal: Principal | None) -> list[bytes]:
         text: str = message["text"]
         if text.strip() == "null":
             return self._failed("bad-request", "request is null")
         try:
             body = await read_write(bounded(text.encode(), self._items_max, VALUES_PER_INSTANCE))
-        except HTTPException as fault:
-            return self._failed("bad-request", fault.detail)
+        except HTTPException as exc:
+            return self._failed("bad-request", exc.detail)
         if not body.instances and not body.keys:
             return self._failed("bad-request", NO_INSTANCES)
         try:
@@ -112,9 +112,9 @@ class HeartbeatSocket:
             return self._failed(refusal.code, refusal.message)
         self._sessions.heartbeats["partial_fail" if result.failures else "success"] += 1
         bytes_max = self._settings.message_bytes_max
-        return list(heartbeat_answers(result.failures, by_key=bool(body.keys), bytes_max=bytes_max))
+        return list(heartbeat_responses(result.failures, by_key=bool(body.keys), bytes_max=bytes_max))
 
     def _failed(self, code: Code, message: str) -> list[bytes]:
         self._sessions.heartbeats[code] += 1
         # The message may quote the request, and the client's buffer is small.
-        return [JAVA.failed("heartbeat", code, message[: self._settings.message_bytes_max // 8])]
+        return [JAVA.encode_error("heartbeat", code, message[: self._settings.message_bytes_max // 8])]

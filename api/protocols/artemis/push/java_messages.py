@@ -15,9 +15,9 @@ from starlette.exceptions import HTTPException
 from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
 from artemis.api.http.json_bounds import bounded
 from artemis.api.protocols.artemis.dialects.java import JAVA, instance_fields
-from artemis.api.protocols.artemis.dialects.reading import Document, parse
+from artemis.api.protocols.artemis.dialects.lenient_json import JsonDocument, parse
 from artemis.api.service.text import is_blank
-from artemis.api.service.validation import Failure, InstanceRef, InstanceSpec
+from artemis.api.service.validation import InstanceRef, InstanceSpec, ItemFailure
 from artemis.changes import Change, reload_of, wire_instance
 from artemis.model import canonical
 
@@ -26,7 +26,7 @@ def read_subscription(text: str) -> str | None:
     """The canonical service id in a DiscoveryConfig, or None if it is missing or too long."""
     try:
         value = parse(bounded(text.encode()))
-        service_id = None if value is None else Document().fields(value, "").text("service_id")
+        service_id = None if value is None else JsonDocument().fields(value, "").text("service_id")
     except HTTPException:
         return None
     if service_id is None or is_blank(service_id) or len(service_id) > SERVICE_ID_CHARACTERS_MAX:
@@ -37,8 +37,8 @@ def read_subscription(text: str) -> str | None:
 def change_message(change: Change, epoch_offset_ms: int, bytes_max: int) -> bytes | None:
     """One change as a message; None if it is longer than ``bytes_max``.
 
-    The service id is in lower case, as the client stores it. A repeated registration is ``new``: the Java and Rust servers
-    never sent ``change``.
+    The service id is in lower case, as the client stores it. A repeated registration is ``new``, because the Java
+    server never sent ``change``.
     """
     service_id = change.service_id
     change_time_ms = change.clock_ms + epoch_offset_ms
@@ -60,20 +60,22 @@ def _message(instance: dict[str, object], change_type: str, change_time_ms: int,
     )
 
 
-def heartbeat_answers(failures: Sequence[Failure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
+def heartbeat_responses(failures: Sequence[ItemFailure], *, by_key: bool, bytes_max: int) -> Iterator[bytes]:
     """Encode the response to a heartbeat as self-contained messages of at most ``bytes_max``.
 
     An instance that exceeds the limit by itself is still sent, alone and last. Its client must have a larger buffer,
     and could never register it otherwise.
     """
-    encode = partial(JAVA.written, "heartbeat", by_key=by_key)
+    encode = partial(JAVA.encode_write_result, "heartbeat", by_key=by_key)
     if not failures:
         yield encode(())
     for kind in (InstanceSpec, InstanceRef):  # each has a list of its own
         yield from _split([each for each in failures if isinstance(each.item, kind)], encode, bytes_max)
 
 
-def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes], bytes_max: int) -> Iterator[bytes]:
+def _split(
+    items: Sequence[ItemFailure], encode: Callable[[Sequence[ItemFailure]], bytes], bytes_max: int
+) -> Iterator[bytes]:
     """Encode ``items`` in as few messages as possible. Oversized items come last, one per message."""
     if not items:
         return
@@ -82,9 +84,9 @@ def _split(items: Sequence[Failure], encode: Callable[[Sequence[Failure]], bytes
         yield whole
         return
     alone = [len(encode((item,))) for item in items]
-    # Two responses of one element have two envelopes. One response with both has one, and a comma.
+    # Two one-element responses have two envelopes, and one response with both elements has one, plus a comma.
     envelope = len(encode((items[0],))) + len(encode((items[-1],))) - len(encode((items[0], items[-1]))) + 1
-    part: list[Failure] = []
+    part: list[ItemFailure] = []
     size = envelope
     for item, item_alone in zip(items, alone, strict=True):
         if item_alone > bytes_max:

@@ -15,27 +15,27 @@ import heapq
 from collections.abc import Callable
 from typing import Literal, NoReturn
 
-from artemis.api.protocols.artemis.push.sessions import Session
+from artemis.api.protocols.artemis.push.sessions import PushSession
 from artemis.registry import Registry
 
-Cause = Literal["subscribed", "behind", "too-large", "canary"]
+ReloadCause = Literal["subscribed", "behind", "too-large", "canary"]
 
-TOLD_AT_ONCE = 16
+RELOAD_BATCH_SIZE = 16
 """Even if each lookup takes 60 ms, the client reads its next pong within a second."""
 
 
-class Reloads:
+class ReloadQueue:
     """The queued reloads of one session. ``message`` encodes the reload of a canonical service id."""
 
-    def __init__(self, registry: Callable[[], Registry], message: Callable[[str, Cause], bytes]) -> None:
+    def __init__(self, registry: Callable[[], Registry], message: Callable[[str, ReloadCause], bytes]) -> None:
         self._registry = registry
         self._message = message
-        self._causes: dict[str, Cause] = {}
+        self._causes: dict[str, ReloadCause] = {}
         self._order: list[tuple[int, str]] = []
         """A heap of the services in ``_causes``, with the most recently changed one on top."""
         self._due = asyncio.Event()
 
-    def add(self, service_id: str, cause: Cause) -> None:
+    def add(self, service_id: str, cause: ReloadCause) -> None:
         """Queue a reload of a canonical service id, unless one is queued already."""
         if service_id in self._causes:
             return
@@ -47,11 +47,11 @@ class Reloads:
         heapq.heappush(self._order, (-revision, service_id))
         self._due.set()
 
-    async def tell(self, session: Session) -> NoReturn:
+    async def send_all(self, session: PushSession) -> NoReturn:
         """The session task that sends the queued reloads."""
         while True:
             await self._due.wait()
-            for _ in range(min(TOLD_AT_ONCE, len(self._order))):
+            for _ in range(min(RELOAD_BATCH_SIZE, len(self._order))):
                 _, service_id = heapq.heappop(self._order)
                 await session.send(self._message(service_id, self._causes.pop(service_id)))
             if not self._order:

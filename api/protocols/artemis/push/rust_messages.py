@@ -14,7 +14,7 @@ import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.json_bounds import bounded
-from artemis.api.protocols.artemis.dialects.reading import Document, parse
+from artemis.api.protocols.artemis.dialects.lenient_json import JsonDocument, parse
 from artemis.api.protocols.artemis.dialects.snake import CAMEL_NAMES, SNAKE_NAMES, instance_fields
 from artemis.api.service.text import shown
 from artemis.changes import Change, reload_of, wire_instance
@@ -25,22 +25,22 @@ TYPES: tuple[RequestType, ...] = ("subscribe", "unsubscribe", "ping")
 PONG = b'{"type":"pong"}'
 
 
-class Request(NamedTuple):
+class ClientMessage(NamedTuple):
     type: RequestType
     service_id: str
     """Spelled as sent; empty for a ping."""
 
 
-def read_request(text: str) -> Request | str:
+def read_request(text: str) -> ClientMessage | str:
     """Parse a message. Returns an error text if it is invalid."""
     try:
-        fields = Document().fields(parse(bounded(text.encode())), "")
+        fields = JsonDocument().fields(parse(bounded(text.encode())), "")
         kind = fields.text("type")
         for known in TYPES:
             if kind == known:
-                return Request(known, "" if known == "ping" else fields.required_text("service_id"))
-    except HTTPException as fault:
-        return fault.detail
+                return ClientMessage(known, "" if known == "ping" else fields.required_text("service_id"))
+    except HTTPException as exc:
+        return exc.detail
     return f"type: must be one of {', '.join(TYPES)}, not {'null' if kind is None else shown(kind)}"
 
 

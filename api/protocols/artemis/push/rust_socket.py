@@ -21,8 +21,8 @@ from artemis.api.protocols.artemis.push.rust_messages import (
     reload_fragment,
     service_change,
 )
-from artemis.api.protocols.artemis.push.sessions import Session, Sessions
-from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.api.protocols.artemis.push.sessions import PushSession, PushSessions
+from artemis.api.service.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import is_blank
 from artemis.changes import Change
@@ -34,11 +34,11 @@ CHANGES_PER_MESSAGE = 100
 class RustSocket:
     """Pushes the changes of the services that a client subscribes to."""
 
-    def __init__(self, deps: Dependencies, sessions: Sessions) -> None:
+    def __init__(self, deps: Dependencies, sessions: PushSessions) -> None:
         self._deps = deps
         self._sessions = sessions
         self._subscriptions_max = deps.settings.push.subscriptions_max
-        self._form = self._encode
+        self._encoder = self._encode
 
     async def __call__(self, socket: ApiSocket) -> None:
         spelled: dict[str, str] = {}
@@ -46,11 +46,11 @@ class RustSocket:
         with self._deps.layer.feed.subscribe(services=(), client=socket.client_key) as subscription:
             async with self._sessions.accept(socket, "rust") as session:
                 await session.run(
-                    session.read(lambda message: session.send(self._answer(message["text"], subscription, spelled))),
+                    session.read(lambda message: session.send(self._reply_to(message["text"], subscription, spelled))),
                     self._push(session, subscription, spelled),
                 )
 
-    def _answer(self, text: str, subscription: Subscription, spelled: dict[str, str]) -> bytes:
+    def _reply_to(self, text: str, subscription: Subscription, spelled: dict[str, str]) -> bytes:
         request = read_request(text)
         if isinstance(request, str):
             return error(request)
@@ -74,7 +74,7 @@ class RustSocket:
         spelled[service_id] = request.service_id
         return acknowledgement("subscribed", request.service_id, subscription.revision)
 
-    async def _push(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> NoReturn:
+    async def _push(self, session: PushSession, subscription: Subscription, spelled: dict[str, str]) -> NoReturn:
         while True:
             found = await subscription.next()
             if isinstance(found, Behind):
@@ -82,8 +82,8 @@ class RustSocket:
             else:
                 await self._changes(session, found, spelled)
 
-    async def _reload(self, session: Session, subscription: Subscription, spelled: dict[str, str]) -> None:
-        # Before the reloads are sent: changes from now on are pushed after them.
+    async def _reload(self, session: PushSession, subscription: Subscription, spelled: dict[str, str]) -> None:
+        # Seek first, so that no change falls between the reloads and the next push.
         revision = self._deps.layer.feed.revision
         subscription.seek(revision)
         for service_id, as_subscribed in sorted(spelled.items()):
@@ -91,7 +91,7 @@ class RustSocket:
             fragment = reload_fragment(service_id, self._deps.layer.clock.now_ms(), revision)
             await session.send(service_change(as_subscribed, (fragment,)))
 
-    async def _changes(self, session: Session, batch: Batch, spelled: dict[str, str]) -> None:
+    async def _changes(self, session: PushSession, batch: ChangeBatch, spelled: dict[str, str]) -> None:
         one = self._deps.change_cache.one
         for service_id, group in groupby(batch.changes, key=lambda change: change.service_id):
             changes = list(group)
@@ -101,7 +101,7 @@ class RustSocket:
                 if as_subscribed is None:
                     break  # unsubscribed since the batch was taken
                 part = changes[start : start + CHANGES_PER_MESSAGE]
-                await session.send(service_change(as_subscribed, [one(self._form, change) for change in part]))
+                await session.send(service_change(as_subscribed, [one(self._encoder, change) for change in part]))
 
     def _encode(self, change: Change) -> bytes:
         return change_fragment(change, self._deps.layer.clock.offset_ms())

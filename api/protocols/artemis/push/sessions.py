@@ -8,16 +8,16 @@
              ├──node not current──> not-current └──breaks a rule──> binary, subscriptions, behind
              └──internal error──> fault
 
-Reading never waits for work. The server answers pings only while messages are taken from it, and a Java client leaves
+Reading never waits for work. The server answers pings only while messages are being read, and a Java client disconnects
 after a second without a pong.
 
-Sending waits for a slow client and holds one batch meanwhile. All sessions together send a limited number of messages
-in one event-loop iteration (``Pace``). A send that finds room in the socket's buffer does not end the turn. If a
-thousand instances of a service with a thousand subscribers end in one entry, a million messages would follow each
-other. No pong and no heartbeat would get through, and the cluster would elect a new leader.
+Sending waits for a slow client, and holds one batch meanwhile. A send that finds room in the socket's buffer does not
+yield, so ``SendThrottle`` limits all sessions together. Without it, a thousand instances that expire in one entry would
+send a million messages to a thousand subscribers in a row. No pong or heartbeat would get through, and the cluster
+would elect a new leader.
 
-A node that lags closes its sessions, because its clients would wait for changes that others have long seen. They
-reconnect, are refused here, and go to another node.
+A node that lags closes its sessions, because their clients would wait for changes that others have long seen. They
+reconnect, are rejected here, and move to another node.
 """
 
 from __future__ import annotations
@@ -39,85 +39,87 @@ from artemis.api.http.sockets import ApiSocket, SocketStalled, text_frame
 from artemis.api.service.consistency import is_current
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-Kind = Literal["registry", "discovery", "discoveries", "rust"]
+SessionKind = Literal["registry", "discovery", "discoveries", "rust"]
 """Java heartbeats, Java changes of some services, Java changes of all services, and ``/ws``. Also metric labels."""
-KINDS: tuple[Kind, ...] = ("registry", "discovery", "discoveries", "rust")
+KINDS: tuple[SessionKind, ...] = ("registry", "discovery", "discoveries", "rust")
 JAVA_KINDS = frozenset(("registry", "discovery", "discoveries"))
 PUSHED_KINDS = frozenset(("discovery", "discoveries", "rust"))
 
-Reason = Literal["gone", "lifetime", "slow", "not-current", "behind", "binary", "subscriptions", "fault"]
-Part = Coroutine[Any, Any, "End"]
+CloseReason = Literal["gone", "lifetime", "slow", "not-current", "behind", "binary", "subscriptions", "fault"]
+SessionTask = Coroutine[Any, Any, "SessionEnd"]
 """A task of a session. The first one that returns ends the session."""
 
-MESSAGES_PER_TURN = 128
+SEND_BATCH_SIZE = 128
 """About 4 ms of sending."""
 SWEEP_S = 0.5
 
 
-class Pace:
+class SendThrottle:
     """Limits the number of messages that all sessions together send per event-loop iteration."""
 
-    def __init__(self, messages_per_turn: int = MESSAGES_PER_TURN) -> None:
-        self._per_turn = messages_per_turn
-        self._left = messages_per_turn
+    def __init__(self, batch_size: int = SEND_BATCH_SIZE) -> None:
+        self._batch_size = batch_size
+        self._remaining = batch_size
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._scheduled = False
 
-    async def turn(self) -> None:
+    async def acquire(self) -> None:
         """Wait until one more message may be sent. Callers are served in order."""
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._next_turn)
-        if self._left and not self._waiting:
-            self._left -= 1
+            asyncio.get_running_loop().call_soon(self._refill)
+        if self._remaining and not self._waiting:
+            self._remaining -= 1
             return
         waiter = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
         await waiter
 
-    def _next_turn(self) -> None:
-        self._left = self._per_turn
-        while self._left and self._waiting:
+    def _refill(self) -> None:
+        self._remaining = self._batch_size
+        while self._remaining and self._waiting:
             waiter = self._waiting.popleft()
             if not waiter.done():
-                self._left -= 1
+                self._remaining -= 1
                 waiter.set_result(None)
         self._scheduled = bool(self._waiting)
         if self._scheduled:
-            asyncio.get_running_loop().call_soon(self._next_turn)
+            asyncio.get_running_loop().call_soon(self._refill)
 
 
-class End(NamedTuple):
+class SessionEnd(NamedTuple):
     """Why a session ends, and its close frame."""
 
-    reason: Reason
+    reason: CloseReason
     code: int | None
     """The code of the close frame; None if the connection is closed already."""
     text: str = ""
 
 
-GONE = End("gone", None)
-SLOW = End("slow", None)
-LIFETIME = End("lifetime", CloseCode.GOING_AWAY, "the session has reached its maximum age; reconnect")
-NOT_CURRENT = End("not-current", CloseCode.TRY_AGAIN_LATER, "this node may have stale data; try another one")
-BEHIND = End("behind", CloseCode.TRY_AGAIN_LATER, "changes were missed; reconnect and read again")
-BINARY = End("binary", CloseCode.UNSUPPORTED_DATA, "only text messages are allowed")
-SUBSCRIPTIONS = End("subscriptions", CloseCode.POLICY_VIOLATION, "too many subscriptions")
-FAULT = End("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+GONE = SessionEnd("gone", None)
+SLOW = SessionEnd("slow", None)
+LIFETIME = SessionEnd("lifetime", CloseCode.GOING_AWAY, "the session has reached its maximum age; reconnect")
+NOT_CURRENT = SessionEnd("not-current", CloseCode.TRY_AGAIN_LATER, "this node may have stale data; try another one")
+BEHIND = SessionEnd("behind", CloseCode.TRY_AGAIN_LATER, "changes were missed; reconnect and read again")
+BINARY = SessionEnd("binary", CloseCode.UNSUPPORTED_DATA, "only text messages are allowed")
+SUBSCRIPTIONS = SessionEnd("subscriptions", CloseCode.POLICY_VIOLATION, "too many subscriptions")
+INTERNAL_ERROR = SessionEnd("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
 
 
-class Session:
+class PushSession:
     """An accepted WebSocket of a Java or Rust client. Its methods raise the errors of ``ApiSocket``."""
 
-    def __init__(self, socket: ApiSocket, kind: Kind, pace: Pace, sent: Counter[Kind]) -> None:
+    def __init__(
+        self, socket: ApiSocket, kind: SessionKind, throttle: SendThrottle, sent: Counter[SessionKind]
+    ) -> None:
         """``sent`` counts the messages of all sessions."""
         self.socket = socket
         self.kind = kind
-        self._pace = pace
+        self._throttle = throttle
         self._sent = sent
-        self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
+        self._ended: asyncio.Future[SessionEnd] = asyncio.get_running_loop().create_future()
 
-    async def read(self, take: Callable[[Message], Awaitable[End | None]]) -> End:
+    async def read(self, take: Callable[[Message], Awaitable[SessionEnd | None]]) -> SessionEnd:
         """The task that passes each text message to ``take``, until that ends the session."""
         end = None
         while end is None:
@@ -126,12 +128,12 @@ class Session:
                 end = await take(message)
             elif self.kind in JAVA_KINDS:
                 end = BINARY
-            del message
+            del message  # an idle session must not keep its last message in memory
         return end
 
     async def send(self, text: bytes) -> None:
         """Send a text message, subject to the throttle and to backpressure from the client."""
-        await self._pace.turn()
+        await self._throttle.acquire()
         await self.socket.wait_writable()
         self.socket.connection.write_frame(text_frame(text))
         self._sent[self.kind] += 1
@@ -140,16 +142,16 @@ class Session:
         """Wait until the client has processed all messages so far. It answers pings in order."""
         await self.socket.connection.round_trip()
 
-    def end(self, end: End) -> None:
+    def end(self, end: SessionEnd) -> None:
         """End the session. Only the first call counts."""
         if not self._ended.done():
             self._ended.set_result(end)
 
-    async def run(self, *parts: Part) -> None:
+    async def run(self, *coroutines: SessionTask) -> None:
         """Run the tasks until one of them returns or ``end`` is called, then close the connection."""
-        tasks = [self.socket.connection.begin(part) for part in parts]
+        tasks = [self.socket.connection.begin(coroutine) for coroutine in coroutines]
         for task in tasks:
-            task.add_done_callback(self._on_part_done)
+            task.add_done_callback(self._on_task_done)
         try:
             end = await asyncio.shield(self._ended)
         finally:
@@ -162,55 +164,55 @@ class Session:
             if isinstance(outcome, Exception) and not isinstance(outcome, WebSocketDisconnect):
                 raise outcome
 
-    def _on_part_done(self, task: asyncio.Task[End]) -> None:
+    def _on_task_done(self, task: asyncio.Task[SessionEnd]) -> None:
         if task.cancelled():
             return
         exc = task.exception()
         if isinstance(exc, WebSocketDisconnect):
             self.end(SLOW if isinstance(exc, SocketStalled) else GONE)
         else:
-            self.end(task.result() if exc is None else FAULT)
+            self.end(task.result() if exc is None else INTERNAL_ERROR)
 
     @property
-    def reason(self) -> Reason:
+    def reason(self) -> CloseReason:
         """Why the session ended. It counts as ``gone`` if it was cancelled at shutdown."""
         return self._ended.result().reason if self._ended.done() else "gone"
 
 
-class Sessions:
+class PushSessions:
     """The open sessions of a node, and their metrics."""
 
     def __init__(self, node: ReplicatedRegistry, settings: PushSettings) -> None:
         self._node = node
         self._session_s = settings.session_ms / 1000
-        self._denied: dict[Kind, frozenset[str]] = {
+        self._denied: dict[SessionKind, frozenset[str]] = {
             "registry": frozenset(settings.heartbeat_denied),
             "discovery": frozenset(settings.discovery_denied),
             "discoveries": frozenset(settings.discoveries_denied),
             "rust": frozenset(),
         }
-        self._open: dict[Session, float] = {}
+        self._open: dict[PushSession, float] = {}
         """The event-loop time at which each session was accepted."""
         self._sweeping = False
-        self._pace = Pace()
-        self.sent: Counter[Kind] = Counter()
-        self.opened: Counter[Kind] = Counter()
-        self.closed: Counter[tuple[Kind, Reason]] = Counter()
-        self.refused: Counter[tuple[Kind, str]] = Counter()
+        self._throttle = SendThrottle()
+        self.sent: Counter[SessionKind] = Counter()
+        self.opened: Counter[SessionKind] = Counter()
+        self.closed: Counter[tuple[SessionKind, CloseReason]] = Counter()
+        self.refused: Counter[tuple[SessionKind, str]] = Counter()
         self.reloads: Counter[str] = Counter()
         self.heartbeats: Counter[str] = Counter()
 
-    def count(self, kind: Kind) -> int:
+    def count(self, kind: SessionKind) -> int:
         """The number of open sessions of one kind."""
         return sum(session.kind == kind for session in self._open)
 
     @asynccontextmanager
-    async def accept(self, socket: ApiSocket, kind: Kind) -> AsyncIterator[Session]:
+    async def accept(self, socket: ApiSocket, kind: SessionKind) -> AsyncIterator[PushSession]:
         """Accept a handshake, or raise ``HTTPException`` to reject it."""
         self._check_admission(socket, kind)
         await socket.accept()
         loop = asyncio.get_running_loop()
-        session = Session(socket, kind, self._pace, self.sent)
+        session = PushSession(socket, kind, self._throttle, self.sent)
         self.opened[kind] += 1
         self._open[session] = loop.time()
         if not self._sweeping:
@@ -222,7 +224,7 @@ class Sessions:
             del self._open[session]
             self.closed[kind, session.reason] += 1
 
-    def _check_admission(self, socket: ApiSocket, kind: Kind) -> None:
+    def _check_admission(self, socket: ApiSocket, kind: SessionKind) -> None:
         peer = socket.scope["client"]
         if peer is not None and peer[0] in self._denied[kind]:
             self.refused[kind, "denied"] += 1

@@ -58,7 +58,7 @@ class ReplicationRoutes:
         if body.region_id is not None or not self._marked:
             deps.layer.discovery.check_region(body.region_id)
         fragments = await join_batches(deps.service_cache.many(request.dialect.listed_service, services))
-        return read_response(read, *request.dialect.listed(fragments))
+        return read_response(read, *request.dialect.encode_services(fragments))
 
     async def _require_mark(self, request: DialectRequest) -> None:
         if any(name == MARK for name, _ in request.scope["headers"]):

@@ -18,7 +18,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import WriteOptions, call_context
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
-from artemis.api.protocols.artemis.dialects import Dialect, Kind
+from artemis.api.protocols.artemis.dialects import Dialect, ResponseKind
 from artemis.api.protocols.artemis.dialects.bodies import WriteBody
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_write
 from artemis.api.service.registration import WriteResult
@@ -79,7 +79,7 @@ class RegistryRoutes:
         result = await self._registration.renew(call, body.items, policy, _if_match(options, body))
         return self._respond("heartbeat", request.dialect, body, result)
 
-    def _empty_write(self, kind: Kind, dialect: Dialect, body: WriteBody) -> ApiResponse:
+    def _empty_write(self, kind: ResponseKind, dialect: Dialect, body: WriteBody) -> ApiResponse:
         # The Rust server accepted an empty list. Lists of keys come from its contract, in either spelling.
         if body.keys is not None or (body.instances is not None and dialect.strict):
             result = WriteResult((), self._deps.node.registry.revision, 0, committed=False)
@@ -88,14 +88,14 @@ class RegistryRoutes:
 
     def _respond(
         self,
-        kind: Kind,
+        kind: ResponseKind,
         dialect: Dialect,
         body: WriteBody,
         result: WriteResult,
         headers: Sequence[tuple[bytes, bytes]] = (),
     ) -> ApiResponse:
         return ApiResponse(
-            dialect.written(kind, result.failures, by_key=bool(body.keys)),
+            dialect.encode_write_result(kind, result.failures, by_key=bool(body.keys)),
             "partial_fail" if result.failures else "success",
             self._deps.node.status(),
             result.revision,

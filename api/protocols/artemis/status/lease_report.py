@@ -20,7 +20,7 @@ from artemis.api.service.validation import is_legacy
 from artemis.registry import Registry
 
 
-class Leases(NamedTuple):
+class LeaseReport(NamedTuple):
     total: int
     pieces: list[bytes]
     """The members of a JSON object from service id to leases, split at arbitrary points."""
@@ -28,7 +28,7 @@ class Leases(NamedTuple):
 
 async def report(
     registry: Registry, service_ids: Iterable[str], dialect: Dialect, epoch_offset_ms: int, *, legacy: bool
-) -> Leases:
+) -> LeaseReport:
     """Encode the leases of ``service_ids``, or of all services if there are none.
 
     ``legacy``: those with the ``java_registry`` mark, else the others. Leases that end meanwhile are left out.
@@ -52,13 +52,13 @@ async def report(
                     "renewalTime": local_time(term.renewed_ms + epoch_offset_ms),
                     "ttl": term.ttl_ms,
                 }
-                encoded += (before, dialect.fragment(row))
+                encoded += (before, dialect.encode_fields(row))
                 before = b","
                 total += 1
             if await slicer.spend(weight(record)):
                 pieces.append(b"".join(encoded))
                 encoded.clear()
-    return Leases(total, [*pieces, *encoded, b"]" if total else b""])
+    return LeaseReport(total, [*pieces, *encoded, b"]" if total else b""])
 
 
 def local_time(epoch_ms: int) -> str:

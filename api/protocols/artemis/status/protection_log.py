@@ -13,7 +13,7 @@ from artemis.state import RegistryState
 
 logger = logging.getLogger(__name__)
 
-NAMED = 3
+NAMED_MAX = 3
 """Maximum number of protected services that a message names."""
 
 
@@ -28,9 +28,9 @@ class ProtectionLog:
         self._held = 0
         self._ended = 0
         """``_held`` and ``_ended`` are the values of ``lease_stats`` when protection began."""
-        node.on_applied(self._look)
+        node.on_applied(self._check)
 
-    def _look(self, _index: int) -> None:
+    def _check(self, _index: int) -> None:
         registry = self._node.registry
         scope = registry.protected_scope
         if scope == self._scope or not self._node.status().ready:
@@ -64,7 +64,7 @@ def _described(view: ProtectionView, registry: RegistryState) -> str:
     window = f"in {view.settings.window_ms // 1000} s"
     parts = [
         f"{held} of {leases} of {name} (allowed: {view.settings.allowance(leases)} {window})"
-        for name, leases, held in protected[:NAMED]
+        for name, leases, held in protected[:NAMED_MAX]
     ]
-    more = len(protected) - NAMED
+    more = len(protected) - NAMED_MAX
     return ", ".join(parts) + (f", and {more} more services" if more > 0 else "")

@@ -26,7 +26,7 @@ from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.protocols.admin.members import members_of
-from artemis.api.protocols.artemis.dialects import Data, Dialect
+from artemis.api.protocols.artemis.dialects import DataMap, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, select_dialect
 from artemis.api.protocols.artemis.status.deployment import SOURCES, Deployment
@@ -77,7 +77,7 @@ class StatusRoutes:
         """The machine-readable form of ``/readyz?verbose``, for ``artemis status``."""
         registry, status = self._deps.node.registry, self._deps.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
-        answer: dict[str, object] = {
+        fields: dict[str, object] = {
             "nodeId": status.node_id,
             "clusterId": status.cluster_id or None,
             "version": self._version,
@@ -98,7 +98,7 @@ class StatusRoutes:
             "protection": registry.protected_scope,
             **members_of(self._deps.node),
         }
-        return respond(self._deps.node, request, answer, "stale")
+        return respond(self._deps.node, request, fields, "stale")
 
     async def debug(self, request: DialectRequest) -> ApiResponse:
         """Report the latest log lines of this node and the stacks of its tasks."""
@@ -107,8 +107,8 @@ class StatusRoutes:
     async def config(self, request: DialectRequest) -> ApiResponse:
         """List every setting, with secrets hidden."""
         await parse_scope(request, self._deps.settings)
-        answer = {"properties": Data(self._deployment.properties), "sources": Data(SOURCES)}
-        return respond(self._deps.node, request, answer, "stale")
+        fields = {"properties": DataMap(self._deployment.properties), "sources": DataMap(SOURCES)}
+        return respond(self._deps.node, request, fields, "stale")
 
     async def deployment(self, request: DialectRequest) -> ApiResponse:
         """Report where this node runs."""
@@ -122,8 +122,8 @@ class StatusRoutes:
             "zone.id": "zoneId",
         }
         properties = {name: str(place[own]) for name, own in names.items() if place[own] is not None}
-        answer = {**place, "properties": Data(properties), "sources": Data(SOURCES)}
-        return respond(self._deps.node, request, dict(sorted(answer.items())), "stale")
+        fields = {**place, "properties": DataMap(properties), "sources": DataMap(SOURCES)}
+        return respond(self._deps.node, request, dict(sorted(fields.items())), "stale")
 
     async def reload(self, request: DialectRequest) -> ApiResponse:
         """Reread the settings and apply those that need no restart."""
@@ -155,8 +155,8 @@ class StatusRoutes:
             leases = await report(registry, body.service_ids, dialect, offset_ms, legacy=legacy)
             # The two client families use different names for the list.
             name = "leasesStatus" if dialect.strict else "leases"
-            answer = {**safety(registry), "leaseCount": leases.total, name: Data()}
-            head, tail = dialect.reported(answer).split(b"{}")
+            fields = {**safety(registry), "leaseCount": leases.total, name: DataMap()}
+            head, tail = dialect.encode_success(fields).split(b"{}")
             rest = [*leases.pieces, b"}" + tail]
             return ApiResponse(head + b"{", "success", status, revision, "stale", rest=rest)
 

@@ -24,8 +24,8 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.api.protocols.artemis.parsing import DialectRequest
-from artemis.api.protocols.artemis.watch.shared import BatchEncoder, read_asked, read_naming, subscribe
-from artemis.api.service.feed import Batch, Behind, Subscription
+from artemis.api.protocols.artemis.watch.common import BatchEncoder, read_naming, read_params, subscribe
+from artemis.api.service.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.watches import NOW
 
 WAIT_MS = 30_000
@@ -46,28 +46,28 @@ class WatchPoll:
     async def get(self, request: DialectRequest) -> ApiResponse:
         """Respond when something has changed, or after ``wait`` milliseconds."""
         given = read_parameters(request.query, _PARAMETERS)
-        asked = read_asked(given.get("since"), given["services"].split(",") if "services" in given else None)
+        params = read_params(given.get("since"), given["services"].split(",") if "services" in given else None)
         request.dialect = read_naming(given.get("naming"), request.dialects)
         options = self._deps.options.read(request, names_revision=True)
         most = self._deps.settings.watch_wait_ms_max
         wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
-        level: Consistency = "linearizable" if asked.since == NOW else "session"
-        since = await self._watches.wait_for_revision(asked.since, options.timeout_ms)
-        with subscribe(self._deps, request.scope, since, asked.services) as subscription:
-            got = await next_changes(subscription, request, wait_ms)
-        authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have ended meanwhile
-        if isinstance(got, Behind):
-            return self._compacted(request.dialect, got, level)
-        self._watches.check_health(idle=not got.changes)
-        self._watches.counters.sent("poll", got)
-        body = b"".join(self._encoders[request.dialect].pieces(b"{" + request.dialect.success, got))
-        return ApiResponse(body, "success", self._node.status(), got.revision, level)
+        level: Consistency = "linearizable" if params.since == NOW else "session"
+        since = await self._watches.wait_for_revision(params.since, options.timeout_ms)
+        with subscribe(self._deps, request.scope, since, params.services) as subscription:
+            batch = await next_changes(subscription, request, wait_ms)
+        authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have expired during the wait
+        if isinstance(batch, Behind):
+            return self._compacted(request.dialect, batch, level)
+        self._watches.check_health(idle=not batch.changes)
+        self._watches.counters.sent("poll", batch)
+        body = b"".join(self._encoders[request.dialect].pieces(b"{" + request.dialect.success, batch))
+        return ApiResponse(body, "success", self._node.status(), batch.revision, level)
 
     def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> ApiResponse:
         self._watches.counters.compacted += 1
         revision = self._node.registry.revision
         body = b'%b,"compacted":true,"oldest":%d,"revision":%d}' % (
-            dialect.failed("watch", "data-not-found", COMPACTED)[:-1],
+            dialect.encode_error("watch", "data-not-found", COMPACTED)[:-1],
             behind.oldest,
             revision,
         )
@@ -75,19 +75,19 @@ class WatchPoll:
         return ApiResponse(body, "data-not-found", self._node.status(), revision, level, headers)
 
 
-async def next_changes(subscription: Subscription, request: ApiRequest, wait_ms: int) -> Batch | Behind:
+async def next_changes(subscription: Subscription, request: ApiRequest, wait_ms: int) -> ChangeBatch | Behind:
     """Wait up to ``wait_ms`` for changes, or until the client closes its sending side.
 
     Such a client is probably gone. If it has only half-closed the connection, it gets a response at once.
     """
-    got = await subscription.next(wait_s=0)
-    if isinstance(got, Behind) or got.changes or wait_ms == 0:
-        return got
+    batch = await subscription.next(wait_s=0)
+    if isinstance(batch, Behind) or batch.changes or wait_ms == 0:
+        return batch
     waiting = asyncio.ensure_future(subscription.next(wait_ms / 1000))
     gone = asyncio.ensure_future(_gone(request))
     try:
         await asyncio.wait((waiting, gone), return_when=asyncio.FIRST_COMPLETED)
-        return waiting.result() if waiting.done() else Batch((), subscription.revision)
+        return waiting.result() if waiting.done() else ChangeBatch((), subscription.revision)
     finally:
         waiting.cancel()
         gone.cancel()

@@ -34,13 +34,13 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import read_parameters
 from artemis.api.http.requests import query_of
 from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
-from artemis.api.protocols.artemis.dialects import Dialect, Spoken
-from artemis.api.protocols.artemis.watch.shared import (
+from artemis.api.protocols.artemis.dialects import Dialect, DialectPolicy
+from artemis.api.protocols.artemis.watch.common import (
     SERVICES_MAX,
-    Asked,
     BatchEncoder,
-    read_asked,
+    WatchParams,
     read_naming,
+    read_params,
     subscribe,
 )
 from artemis.api.service.feed import Behind, Subscription
@@ -60,36 +60,36 @@ class WatchSocket:
         self._watches = deps.layer.watches
         self._encoders = encoders
 
-    def handler(self, spoken: Spoken) -> SocketHandler:
+    def handler(self, dialects: DialectPolicy) -> SocketHandler:
         """The handler for a path with these dialects."""
-        return partial(self._serve, spoken)
+        return partial(self._serve, dialects)
 
-    async def _serve(self, spoken: Spoken, socket: ApiSocket) -> None:
-        dialect, asked = _read_query(socket.scope, spoken)
+    async def _serve(self, dialects: DialectPolicy, socket: ApiSocket) -> None:
+        dialect, params = _read_query(socket.scope, dialects)
         await socket.accept()
         try:
-            asked = asked or _read_message(await socket.receive_message())
+            params = params or _read_message(await socket.receive_message())
             while True:
-                writer = socket.connection.begin(self._write(socket, dialect, asked))
-                del asked  # its ids are in a budget only as long as the writer runs
+                writer = socket.connection.begin(self._write(socket, dialect, params))
+                del params  # its ids count towards the memory limit only while the writer runs
                 try:
-                    asked = _read_message(await socket.receive_message())
+                    params = _read_message(await socket.receive_message())
                 finally:
                     await _stop(writer)
-        except HTTPException as fault:
-            await socket.send_frame(text_frame(orjson.dumps({"type": "error", "message": fault.detail})))
+        except HTTPException as exc:
+            await socket.send_frame(text_frame(orjson.dumps({"type": "error", "message": exc.detail})))
             await socket.close(CloseCode.POLICY_VIOLATION)
 
-    async def _write(self, socket: ApiSocket, dialect: Dialect, asked: Asked) -> None:
+    async def _write(self, socket: ApiSocket, dialect: Dialect, params: WatchParams) -> None:
         """Stream one subscription until it is compacted or fails. The reading task then waits for the client."""
         try:
-            since = await self._watches.wait_for_revision(asked.since, self._deps.settings.request_timeout_ms)
-            with subscribe(self._deps, socket.scope, since, asked.services) as subscription:
+            since = await self._watches.wait_for_revision(params.since, self._deps.settings.request_timeout_ms)
+            with subscribe(self._deps, socket.scope, since, params.services) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
             socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
         except WebSocketDisconnect:
-            # The reader notices this by itself, and then sees the reason.
+            # The reading task notices the disconnect too, and learns its reason.
             raise
         except Exception:
             socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
@@ -100,23 +100,23 @@ class WatchSocket:
         bookmark_s = self._deps.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
         begun = False
         while not feed.draining:
-            got = await subscription.next(bookmark_s if begun else 0)
-            if isinstance(got, Behind):
+            batch = await subscription.next(bookmark_s if begun else 0)
+            if isinstance(batch, Behind):
                 watches.counters.resyncs += begun
                 watches.counters.compacted += not begun
-                lost = {"type": "resync" if begun else "compacted", "oldest": got.oldest, "revision": feed.revision}
+                lost = {"type": "resync" if begun else "compacted", "oldest": batch.oldest, "revision": feed.revision}
                 await socket.send_frame(text_frame(orjson.dumps(lost)))
                 return
             if not begun:
                 await socket.send_frame(text_frame(b'{"type":"subscribed","revision":%d}' % since))
-            watches.check_health(idle=begun and not got.changes)
-            if got.changes:
+            watches.check_health(idle=begun and not batch.changes)
+            if batch.changes:
                 await socket.wait_writable()
-                socket.connection.write_frame(self._encoders[dialect].message(got))
-                watches.counters.sent("socket", got)
+                socket.connection.write_frame(self._encoders[dialect].message(batch))
+                watches.counters.sent("socket", batch)
             elif begun:
-                await socket.send_frame(text_frame(b'{"type":"bookmark","revision":%d}' % got.revision))
-                watches.counters.sent("socket", got)
+                await socket.send_frame(text_frame(b'{"type":"bookmark","revision":%d}' % batch.revision))
+                watches.counters.sent("socket", batch)
             begun = True
 
 
@@ -128,18 +128,18 @@ async def _stop(writer: asyncio.Task[None]) -> None:
         writer.result()
 
 
-def _read_query(scope: Scope, spoken: Spoken) -> tuple[Dialect, Asked | None]:
+def _read_query(scope: Scope, dialects: DialectPolicy) -> tuple[Dialect, WatchParams | None]:
     """Parse the URL. Raises ``HTTPException`` to reject the handshake."""
     given = read_parameters(query_of(scope), _PARAMETERS)
-    dialect = read_naming(given.get("naming"), spoken)
+    dialect = read_naming(given.get("naming"), dialects)
     if "since" not in given:
         if "services" in given:
             raise bad_request("services: requires since")
         return dialect, None
-    return dialect, read_asked(given["since"], given["services"].split(",") if "services" in given else None)
+    return dialect, read_params(given["since"], given["services"].split(",") if "services" in given else None)
 
 
-def _read_message(message: Message) -> Asked:
+def _read_message(message: Message) -> WatchParams:
     """Parse a ``subscribe`` message. Raises ``HTTPException``."""
     text = message.get("text")
     try:
@@ -156,4 +156,4 @@ def _read_message(message: Message) -> Asked:
     names = document.get("services")
     if names is not None and not isinstance(names, list):
         raise bad_request(f"services: must be an array of service ids, not {shown(names)}")
-    return read_asked(document.get("since"), names)
+    return read_params(document.get("since"), names)

@@ -21,18 +21,18 @@ async def listeners(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
     wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
     revision, count, rows = deps.node.registry.revision, 0, []
-    for reader in deps.layer.feed.readers:
-        if reader.services is not None and (wanted not in reader.services if wanted else not reader.services):
+    for watcher in deps.layer.feed.subscribers:
+        if watcher.services is not None and (wanted not in watcher.services if wanted else not watcher.services):
             continue
         count += 1
         if count <= ROWS_MAX:
-            services = None if reader.services is None else sorted(islice(reader.services, SERVICES_SHOWN))
+            services = None if watcher.services is None else sorted(islice(watcher.services, SERVICES_SHOWN))
             rows.append(
                 {
-                    "address": _address(reader.client),
+                    "address": _address(watcher.client),
                     "services": services,
-                    "serviceCount": None if reader.services is None else len(reader.services),
-                    "behind": max(0, revision - reader.revision),
+                    "serviceCount": None if watcher.services is None else len(watcher.services),
+                    "behind": max(0, revision - watcher.revision),
                 }
             )
     return respond(deps.node, request, {"count": count, "listeners": rows, "truncated": count > len(rows)})

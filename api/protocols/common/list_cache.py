@@ -23,31 +23,31 @@ from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-KEPT_BYTES_MAX = 32 * 1024 * 1024
-LARGE = 5_000
+CACHE_BYTES_MAX = 32 * 1024 * 1024
+LARGE_REGISTRY = 5_000
 """Number of instances above which outdated lists are served. Smaller lists take a few milliseconds to build."""
-AGE = 10
+MAX_AGE_FACTOR = 10
 
 Piece = bytes | memoryview
-Batch = list[tuple[str, bytes]]
+LineBatch = list[tuple[str, bytes]]
 """Service ids with the encoded lines of their instances. A large service appears in several consecutive parts."""
-Frame = Callable[[str], tuple[bytes, bytes] | None]
+ServiceFrame = Callable[[str], tuple[bytes, bytes] | None]
 """Returns the bytes before and after the instances of a service, or None to omit the service."""
 
 
-def bare(_: str) -> tuple[bytes, bytes]:
+def no_frame(_: str) -> tuple[bytes, bytes]:
     """The frame of a flat list, in which the instances of all services follow each other."""
     return b"", b""
 
 
-async def joined(
+async def join_list(
     before: bytes,
-    batches: AsyncIterator[Batch],
-    frame: Frame,
+    batches: AsyncIterator[LineBatch],
+    frame: ServiceFrame,
     after: bytes,
     *,
     separator: bytes = SEPARATOR,
-    nothing: bytes | None = None,
+    empty: bytes | None = None,
 ) -> AsyncIterator[Piece]:
     """Produce a list in pieces, with the lines of each service inside its frame.
 
@@ -69,12 +69,12 @@ async def joined(
                 yield memoryview(lines)[: len(lines) - len(separator)]
                 has_lines = True
     if last is None:
-        yield before + after if nothing is None else nothing
+        yield before + after if empty is None else empty
     else:
         yield between[: len(between) - len(separator)] + after
 
 
-class Found(NamedTuple):
+class EncodedList(NamedTuple):
     """The body of a list response, compressed if the client accepts that."""
 
     body: bytes
@@ -83,31 +83,33 @@ class Found(NamedTuple):
     revision: int
 
 
-class _Kept(NamedTuple):
-    packed: bytes
+class _CacheEntry(NamedTuple):
+    compressed: bytes
     revision: int
     until: float
     """Event-loop time until which reads that accept any age may get this list."""
 
 
-class _Making(NamedTuple):
-    task: asyncio.Task[_Kept]
+class _Inflight(NamedTuple):
+    task: asyncio.Task[_CacheEntry]
     revision: int
     """A lower bound for the revision of the list that is being built."""
 
 
-class Lists:
+class ListCache:
     """The cached lists of one node. Concurrent requests for a list share one build."""
 
     def __init__(self, node: ReplicatedRegistry, filters: DiscoveryFilters | None = None) -> None:
         self._filters = filters
         self._node = node
-        self._kept: BoundedCache[Hashable, _Kept] = BoundedCache(KEPT_BYTES_MAX, lambda _, kept: len(kept.packed) + 500)
-        self._making: dict[Hashable, _Making] = {}
+        self._entries: BoundedCache[Hashable, _CacheEntry] = BoundedCache(
+            CACHE_BYTES_MAX, lambda _, entry: len(entry.compressed) + 500
+        )
+        self._inflight: dict[Hashable, _Inflight] = {}
 
     @property
     def size_bytes(self) -> int:
-        return self._kept.size_bytes
+        return self._entries.size_bytes
 
     async def find(
         self,
@@ -115,9 +117,9 @@ class Lists:
         name: Hashable,
         make: Callable[[], AsyncIterator[Piece]],
         *,
-        of_any_age: bool = False,
+        any_age: bool = False,
         seconds: float | None = None,
-    ) -> Found:
+    ) -> EncodedList:
         """Return a cached list, or build it with ``make``, which must capture the state before its first await.
 
         ``name``: the cache key, or None for a rarely requested list that is not cached. ``seconds``: cache it for this
@@ -125,51 +127,55 @@ class Lists:
         """
         if name is None:
             revision = self._node.registry.revision
-            return Found(b"", [bytes(piece) async for piece in make()], [], revision)
-        kept = await self._of_name(self._key(name), make, of_any_age=of_any_age, seconds=seconds)
+            return EncodedList(b"", [bytes(piece) async for piece in make()], [], revision)
+        entry = await self._get_or_build(self._key(name), make, any_age=any_age, seconds=seconds)
         if accepts_gzip(request.raw_headers.get(b"accept-encoding", b"")):
-            return Found(kept.packed, (), GZIP_HEADERS, kept.revision)
-        return Found(b"", [piece async for piece in decompress_in_slices(kept.packed)], [], kept.revision)
+            return EncodedList(entry.compressed, (), GZIP_HEADERS, entry.revision)
+        return EncodedList(b"", [piece async for piece in decompress_in_slices(entry.compressed)], [], entry.revision)
 
-    async def rest(self, name: Hashable) -> None:
+    async def wait_until_expired(self, name: Hashable) -> None:
         """Wait until a cached list expires. Blocking queries call this: in a large registry, every change would
         otherwise rebuild the list."""
-        kept = self._kept.get(self._key(name))
-        if kept is not None and self._node.registry.instance_count > LARGE:
-            await asyncio.sleep(kept.until - asyncio.get_running_loop().time())
+        entry = self._entries.get(self._key(name))
+        if entry is not None and self._node.registry.instance_count > LARGE_REGISTRY:
+            await asyncio.sleep(entry.until - asyncio.get_running_loop().time())
 
     def _key(self, name: Hashable) -> Hashable:
         return name if self._filters is None else (name, self._filters.generation)
 
-    async def _of_name(
-        self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], *, of_any_age: bool, seconds: float | None
-    ) -> _Kept:
+    async def _get_or_build(
+        self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], *, any_age: bool, seconds: float | None
+    ) -> _CacheEntry:
         registry = self._node.registry
-        shared = of_any_age and (seconds is not None or registry.instance_count > LARGE)
-        kept = self._kept.get(name)
-        if kept is not None:
-            is_present = seconds is None and kept.revision == registry.revision
-            if is_present or (shared and asyncio.get_running_loop().time() < kept.until):
-                return kept
-        making = self._making.get(name)
-        if making is None or not (shared or making.revision == registry.revision):
-            making = _Making(asyncio.ensure_future(self._make(name, make, seconds)), registry.revision)
-            self._making[name] = making
-            making.task.add_done_callback(partial(self._made, name))
-        return await asyncio.shield(making.task)
+        shared = any_age and (seconds is not None or registry.instance_count > LARGE_REGISTRY)
+        entry = self._entries.get(name)
+        if entry is not None:
+            is_current = seconds is None and entry.revision == registry.revision
+            if is_current or (shared and asyncio.get_running_loop().time() < entry.until):
+                return entry
+        inflight = self._inflight.get(name)
+        if inflight is None or not (shared or inflight.revision == registry.revision):
+            inflight = _Inflight(asyncio.ensure_future(self._build(name, make, seconds)), registry.revision)
+            self._inflight[name] = inflight
+            inflight.task.add_done_callback(partial(self._on_built, name))
+        return await asyncio.shield(inflight.task)
 
-    def _made(self, name: Hashable, task: asyncio.Task[_Kept]) -> None:
-        making = self._making.get(name)
-        if making is not None and making.task is task:
-            del self._making[name]
+    def _on_built(self, name: Hashable, task: asyncio.Task[_CacheEntry]) -> None:
+        inflight = self._inflight.get(name)
+        if inflight is not None and inflight.task is task:
+            del self._inflight[name]
 
-    async def _make(self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], seconds: float | None) -> _Kept:
+    async def _build(
+        self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], seconds: float | None
+    ) -> _CacheEntry:
         clock = asyncio.get_running_loop().time
         began, revision = clock(), self._node.registry.revision
-        packer = GzipStream()
+        stream = GzipStream()
         async for piece in make():
-            await packer.add(piece)
+            await stream.add(piece)
         ended = clock()
-        kept = _Kept(packer.end(), revision, ended + (AGE * (ended - began) if seconds is None else seconds))
-        self._kept.put(name, kept)
-        return kept
+        entry = _CacheEntry(
+            stream.end(), revision, ended + (MAX_AGE_FACTOR * (ended - began) if seconds is None else seconds)
+        )
+        self._entries.put(name, entry)
+        return entry

@@ -20,14 +20,15 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
-from artemis.api.protocols.common.lists import Batch
+from artemis.api.protocols.common.list_cache import LineBatch
 from artemis.api.protocols.common.responses import refusal_for
 from artemis.api.service.consistency import ReadOptions, ReadResult
+from artemis.api.service.discovery import instance_filter
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.api.service.text import shown
 from artemis.catalog.services import ServiceView
 from artemis.errors import Unavailable
-from artemis.model import Instance, canonical
+from artemis.model import canonical
 
 _PARAMETERS = ("services", "region", "zone", "metadata", "all")
 
@@ -82,24 +83,14 @@ def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
     services: dict[str, str] = {}
     for name in given["services"]:
         services.setdefault(canonical(name), name)
-    regions, zones = (frozenset(map(canonical, given[name])) for name in ("region", "zone"))
-    entries = frozenset((key, value) for key, _, value in pairs)
-
-    def wanted(instance: Instance) -> bool:
-        return (
-            (not regions or canonical(instance.region_id) in regions)
-            and (not zones or canonical(instance.zone_id) in zones)
-            and entries <= (instance.metadata or {}).items()
-        )
-
-    is_filter = bool(regions or zones or entries)
+    wanted = instance_filter(given["region"], given["zone"], [(key, value) for key, _, value in pairs])
     healthy = None if "true" in given["all"] else True
-    return Selection(tuple(services.values()) or None, wanted if is_filter else None, healthy)
+    return Selection(tuple(services.values()) or None, wanted, healthy)
 
 
-async def encoded(
-    kept: EncodedServices, form: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
-) -> AsyncIterator[Batch]:
+async def encode_lines(
+    cache: EncodedServices, encoder: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
+) -> AsyncIterator[LineBatch]:
     """Encode frozen ``services``, one batch per event-loop iteration and a large service in several.
 
     With ``wanted``, services without a matching instance are omitted.
@@ -107,11 +98,11 @@ async def encoded(
     for is_large, group in groupby(services, lambda service: len(service) > LIGHT_BATCH_SIZE):
         if is_large:
             for service in group:
-                async for part in kept.parts(form, service, wanted):
+                async for part in cache.parts(encoder, service, wanted):
                     yield [(service.service_id, part)]
         else:
-            some = tuple(group)
-            names = (service.service_id for service in some)
-            async for lines in kept.many(form, some, wanted):
-                # In this order, because zip takes one more from the first.
+            small = tuple(group)
+            names = (service.service_id for service in small)
+            async for lines in cache.many(encoder, small, wanted):
+                # ``names`` comes second, because zip would consume one name too many otherwise.
                 yield [(name, each) for each, name in zip(lines, names, strict=False) if each or wanted is None]

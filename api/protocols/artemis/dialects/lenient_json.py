@@ -1,10 +1,10 @@
-"""Lenient reading of JSON, as the Java and Rust servers did it (``java-http.md`` 2).
+"""Parses JSON as leniently as the Java server did (``java-http.md`` 2).
 
 Names match in any case, with or without underscores. If a name occurs in two spellings, the last one wins. Unknown
 names are ignored. Numbers may come as strings, strings as numbers or booleans. A value that cannot be converted (an
 object for a string, ``"abc"`` for a port) raises ``ValidationError``, which names the field.
 
-One difference is deliberate: bytes after a complete JSON value are refused. The earlier servers ignored them, but no
+One difference is deliberate: bytes after a complete JSON value are rejected. The Java server ignored them, but no
 client sends them, and half of a damaged request would be acknowledged.
 """
 
@@ -20,7 +20,7 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.http.errors import ValidationError, bad_request, too_large
 from artemis.api.http.json_bounds import BoundedJson
-from artemis.api.protocols.artemis.dialects import shapes
+from artemis.api.protocols.artemis.dialects import schemas
 from artemis.api.service.text import QUOTED_CHARACTERS_MAX, shown, whole_number
 
 Naming = Literal["camel", "snake"]
@@ -32,7 +32,7 @@ _NAMES = (
     *("service_ids", "app_ids", "type", "strategy"),
 )
 _KNOWN = {name.replace("_", ""): name for name in _NAMES}
-_ALIKE = frozenset(("type", "strategy"))
+_SAME_IN_BOTH = frozenset(("type", "strategy"))
 """Known names that are the same in both spellings."""
 NAME_CHARACTERS_MAX = 64
 """A longer name is unknown, even if it is a known one padded with underscores."""
@@ -41,7 +41,7 @@ FIELDS_MAX = 1_000
 """Maximum number of fields in an object, other than a string map such as the metadata."""
 
 
-class Known(NamedTuple):
+class FieldName(NamedTuple):
     """A recognised field name."""
 
     name: str
@@ -50,42 +50,42 @@ class Known(NamedTuple):
     """The spelling that the client used. None if both are the same, as for ``port``."""
 
 
-def _recognise(sent: str) -> Known | None:
+def _recognise(sent: str) -> FieldName | None:
     name = _KNOWN.get(sent.replace("_", "").lower())
     if name is None:
         return None
-    if name in _ALIKE:
-        return Known(name, None)
+    if name in _SAME_IN_BOTH:
+        return FieldName(name, None)
     if "_" in sent:
-        return Known(name, "snake")
-    return Known(name, None if sent == name else "camel")
+        return FieldName(name, "snake")
+    return FieldName(name, None if sent == name else "camel")
 
 
-_USUAL = {name: _recognise(name) for shape in shapes.ALL for name in shape.__struct_encode_fields__}
+_COMMON_SPELLINGS = {name: _recognise(name) for schema in schemas.ALL for name in schema.__struct_encode_fields__}
 """Precomputed results for the common spellings. Not a cache: names that clients invent must not stay in memory."""
 
 
-def recognise(sent: str) -> Known | None:
+def recognise(sent: str) -> FieldName | None:
     """The known field that ``sent`` names, ignoring case and underscores."""
-    usual = _USUAL.get(sent)
-    return usual if usual is not None or len(sent) > NAME_CHARACTERS_MAX else _recognise(sent)
+    common = _COMMON_SPELLINGS.get(sent)
+    return common if common is not None or len(sent) > NAME_CHARACTERS_MAX else _recognise(sent)
 
 
-class Document:
+class JsonDocument:
     """A body or query being parsed. ``naming`` is the spelling of the first field name that reveals one."""
 
-    def __init__(self, recognise: Callable[[str], Known | None] = recognise) -> None:
+    def __init__(self, recognise: Callable[[str], FieldName | None] = recognise) -> None:
         """``recognise`` maps a name as sent to a known field."""
         self.recognise = recognise
         self.naming: Naming | None = None
 
-    def fields(self, value: object, where: str) -> Fields:
+    def fields(self, value: object, where: str) -> JsonObject:
         """The fields of a JSON object at the path ``where``. Raises ``ValidationError`` for other values."""
         if not isinstance(value, dict):
-            raise mismatch(where or "body", "an object", value)
-        return Fields(self, value, where)
+            raise invalid_value(where or "body", "an object", value)
+        return JsonObject(self, value, where)
 
-    def saw(self, sent: str) -> str | None:
+    def note_name(self, sent: str) -> str | None:
         """Recognise a field name, and record its spelling if it is the first to reveal one."""
         known = self.recognise(sent)
         if known is None:
@@ -95,12 +95,12 @@ class Document:
         return known.name
 
 
-class Fields:
+class JsonObject:
     """The known fields of one JSON object, by their canonical names. The accessors raise ``ValidationError``."""
 
     __slots__ = ("_document", "_source", "_where", "values")
 
-    def __init__(self, document: Document, source: dict[str, object], where: str) -> None:
+    def __init__(self, document: JsonDocument, source: dict[str, object], where: str) -> None:
         """Raises ``HTTPException`` (413) for a source with too many fields."""
         if len(source) > FIELDS_MAX:
             raise too_large(f"{where or 'body'}: must have at most {FIELDS_MAX} fields, not {len(source)}")
@@ -108,7 +108,7 @@ class Fields:
         self._source = source
         self._where = where
         self.values: dict[str, object] = {
-            name: value for sent, value in source.items() if (name := document.saw(sent)) is not None
+            name: value for sent, value in source.items() if (name := document.note_name(sent)) is not None
         }
 
     def path(self, name: str) -> str:
@@ -140,7 +140,7 @@ class Fields:
             return None
         number = _integer(value)
         if number is None or not least <= number <= most:
-            raise mismatch(self.path(name), f"an integer from {least} to {most}", value)
+            raise invalid_value(self.path(name), f"an integer from {least} to {most}", value)
         return number
 
     def integers(self, name: str, least: int, most: int) -> list[int]:
@@ -149,7 +149,7 @@ class Fields:
         for position, item in enumerate(self.items(name) or ()):
             number = _integer(item)
             if item is not None and (number is None or not least <= number <= most):
-                raise mismatch(f"{self.path(name)}[{position}]", f"an integer from {least} to {most}", item)
+                raise invalid_value(f"{self.path(name)}[{position}]", f"an integer from {least} to {most}", item)
             found += () if number is None else (number,)
         return found
 
@@ -160,7 +160,7 @@ class Fields:
             return value
         found = _FLAGS.get(value.strip().lower()) if isinstance(value, str) else None
         if found is None:
-            raise mismatch(self.path(name), "true or false", value)
+            raise invalid_value(self.path(name), "true or false", value)
         return found
 
     def count(self, name: str, most: int) -> int | None:
@@ -169,7 +169,7 @@ class Fields:
         if (isinstance(value, str) and not value.strip()) or (
             isinstance(value, bytes) and not float(value).is_integer()
         ):
-            raise mismatch(self.path(name), f"an integer from 0 to {most}", value)
+            raise invalid_value(self.path(name), f"an integer from 0 to {most}", value)
         return self.integer(name, 0, most)
 
     def texts(self, name: str) -> dict[str, str | None] | None:
@@ -178,13 +178,13 @@ class Fields:
         if value is None:
             return None
         if not isinstance(value, dict):
-            raise mismatch(self.path(name), "an object", value)
+            raise invalid_value(self.path(name), "an object", value)
         return {key: _text(item, self, name, key) for key, item in value.items()}
 
     def items(self, name: str) -> list[object] | None:
         value = self.get(name)
         if value is not None and not isinstance(value, list):
-            raise mismatch(self.path(name), "an array", value)
+            raise invalid_value(self.path(name), "an array", value)
         return value
 
     def plain_texts(self, name: str) -> list[str]:
@@ -192,12 +192,12 @@ class Fields:
         texts = [_text(item, self, name, str(position)) for position, item in enumerate(self.items(name) or ())]
         return [text for text in texts if text is not None]
 
-    def child(self, name: str) -> Fields | None:
+    def child(self, name: str) -> JsonObject | None:
         """A nested object."""
         value = self.get(name)
         return None if value is None else self._document.fields(value, self.path(name))
 
-    def children(self, name: str) -> list[Fields | None] | None:
+    def children(self, name: str) -> list[JsonObject | None] | None:
         """The objects of a list; a null element is None."""
         items = self.items(name)
         if items is None:
@@ -223,10 +223,10 @@ def parse(body: BoundedJson) -> object:
     except RecursionError as exc:
         raise bad_request("body: not valid JSON: nested too deeply") from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-        raise bad_request(f"body: not valid JSON: {_fault(body.content, exc)}") from exc
+        raise bad_request(f"body: not valid JSON: {_syntax_error(body.content, exc)}") from exc
 
 
-def _fault(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
+def _syntax_error(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
     """The syntax error in ``body``, with line and column if orjson finds one too."""
     try:
         orjson.loads(body)
@@ -235,7 +235,7 @@ def _fault(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
     return exc
 
 
-def mismatch(where: str, allowed: str, value: object) -> HTTPException:
+def invalid_value(where: str, allowed: str, value: object) -> HTTPException:
     """The error for a value with the wrong type or outside its range."""
     return ValidationError(f"{where}: must be {allowed}, not {_described(value)}")
 
@@ -266,7 +266,7 @@ def _integer(value: object) -> int | None:
     return -number if number and text[0] == "-" else number
 
 
-def _text(value: object, fields: Fields, name: str, key: str = "") -> str | None:
+def _text(value: object, fields: JsonObject, name: str, key: str = "") -> str | None:
     if value is None or isinstance(value, str):
         return value
     if isinstance(value, bool):
@@ -275,4 +275,4 @@ def _text(value: object, fields: Fields, name: str, key: str = "") -> str | None
         return str(value)
     if isinstance(value, bytes):
         return value.decode()
-    raise mismatch(fields.path(name) + (f".{key[:QUOTED_CHARACTERS_MAX]}" if key else ""), "a string", value)
+    raise invalid_value(fields.path(name) + (f".{key[:QUOTED_CHARACTERS_MAX]}" if key else ""), "a string", value)

@@ -11,10 +11,10 @@ from starlette.types import Scope
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.sockets import text_frame
-from artemis.api.protocols.artemis.dialects import Dialect, Spoken, in_pieces
+from artemis.api.protocols.artemis.dialects import Dialect, DialectPolicy, in_pieces
 from artemis.api.protocols.artemis.dialects.snake import SNAKE
 from artemis.api.service.bounded_cache import BoundedCache
-from artemis.api.service.feed import Batch, Subscription
+from artemis.api.service.feed import ChangeBatch, Subscription
 from artemis.api.service.text import shown, whole_number
 from artemis.api.service.validation import INT64_MAX
 from artemis.api.service.watches import NOW, Since
@@ -34,7 +34,7 @@ RELOADS = (b"x-artemis-reloads", b"true")
 """Sent by clients that understand the change type ``reload``. Older clients would reject it."""
 
 
-class Asked(NamedTuple):
+class WatchParams(NamedTuple):
     """What a client wants to watch."""
 
     since: Since
@@ -42,9 +42,9 @@ class Asked(NamedTuple):
     """Canonical service ids; None for all services."""
 
 
-def read_asked(since: object, services: Iterable[object] | None) -> Asked:
+def read_params(since: object, services: Iterable[object] | None) -> WatchParams:
     """Validate the parameters of a watch. ``services`` is None for all. Raises ``HTTPException``."""
-    return Asked(_since(since), None if services is None else _services(services))
+    return WatchParams(_since(since), None if services is None else _services(services))
 
 
 def _since(value: object) -> Since:
@@ -72,14 +72,14 @@ def _services(names: Iterable[object]) -> frozenset[str]:
     return frozenset(services)
 
 
-def read_naming(value: object, spoken: Spoken) -> Dialect:
+def read_naming(value: object, dialects: DialectPolicy) -> Dialect:
     """The dialect for the parameter ``naming``, or the default of the path. Raises ``HTTPException``."""
     if value is None:
-        return spoken.unhinted
+        return dialects.default
     if value == "snake":
         return SNAKE
     if value == "camel":
-        return spoken.camel
+        return dialects.camel
     raise bad_request(f"naming: must be snake or camel, not {shown(value)}")
 
 
@@ -100,12 +100,12 @@ class BatchEncoder:
         self._messages = BoundedCache[tuple[int, ...], bytes](MESSAGES_BYTES_MAX, lambda _, frame: len(frame))
         self._encode = self._change
 
-    def pieces(self, head: bytes, batch: Batch) -> list[bytes]:
+    def pieces(self, head: bytes, batch: ChangeBatch) -> list[bytes]:
         """The pieces of a JSON object that starts with ``head`` and continues with the batch."""
         changes = [self._deps.change_cache.one(self._encode, change) for change in batch.changes]
         return in_pieces(head + b',"changes":[', changes, b'],"revision":%d}' % batch.revision)
 
-    def message(self, batch: Batch) -> bytes:
+    def message(self, batch: ChangeBatch) -> bytes:
         """The batch as a WebSocket frame."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX:
             return self._message(batch)
@@ -116,8 +116,8 @@ class BatchEncoder:
             self._messages.put(key, message)
         return message
 
-    def _message(self, batch: Batch) -> bytes:
+    def _message(self, batch: ChangeBatch) -> bytes:
         return text_frame(*self.pieces(b'{"type":"changes"', batch))
 
     def _change(self, change: Change) -> bytes:
-        return self._dialect.change(change, self._deps.layer.clock.offset_ms())
+        return self._dialect.encode_change(change, self._deps.layer.clock.offset_ms())

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import NamedTuple, TypeVar
 
-from artemis.api.protocols.artemis.dialects.reading import Fields
+from artemis.api.protocols.artemis.dialects.lenient_json import JsonObject
 from artemis.api.protocols.artemis.management.bodies import (
     children,
     ids,
@@ -52,18 +52,18 @@ WEIGHTED = "weighted-round-robin"
 R = TypeVar("R", Group, RouteRule, LogicalInstance)
 
 
-class Place(NamedTuple):
+class EditScope(NamedTuple):
     """The state in which the ids of a request are resolved, and the region of this node."""
 
     routing: Routing
     region_id: str
 
 
-class Change(NamedTuple):
+class Mutation(NamedTuple):
     """A management path that writes."""
 
     path: str
-    edits: Callable[[Fields, Place], Iterable[Edit]]
+    edits: Callable[[JsonObject, EditScope], Iterable[Edit]]
     """Raises ``Rejected``, and ``HTTPException`` for wrong types."""
     by_id: bool = False
     """Whether it resolves ids, which requires a linearizable read."""
@@ -79,7 +79,7 @@ class Change(NamedTuple):
         return f"{name.replace('-', ' ', 1)} failed. " if plane else ""
 
 
-def operate_instance(body: Fields, _: Place) -> Iterator[Edit]:
+def operate_instance(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     key = body.child("instanceKey")
     if key is None:
         raise Rejected("request.instanceKey is null")
@@ -87,7 +87,7 @@ def operate_instance(body: Fields, _: Place) -> Iterator[Edit]:
     yield from _checked(body, Target("instance", region_id, service_id, name=instance_id))
 
 
-def operate_server(body: Fields, _: Place) -> Iterator[Edit]:
+def operate_server(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     key = body.child("serverKey")
     if key is None:
         raise Rejected("request.serverKey is null")
@@ -95,116 +95,116 @@ def operate_server(body: Fields, _: Place) -> Iterator[Edit]:
     yield from _checked(body, Target("server", region_id, name=server_id))
 
 
-def operate_zones(body: Fields, _: Place) -> Iterator[Edit]:
+def operate_zones(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     for item in children(body, "zoneOperationsList"):
         key = item.child("zoneKey")
         region_id, service_id, zone_id = (part_of(key, name) for name in ("regionId", "serviceId", "zoneId"))
         yield from _operate(body, Target("zone", region_id, service_id, zone_id), texts(item, "operations"))
 
 
-def operate_groups(body: Fields, place: Place) -> Iterator[Edit]:
+def operate_groups(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
     # Unlike other lists, this one may be empty.
     items = [item for item in body.children("groupOperationsList") or () if item is not None]
-    groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
+    groups = _by_id(scope.routing.groups.values(), {required_id(item, "groupId") for item in items})
     for item in items:
         yield from _operate(body, _named(groups, item, "groupId").key.target, texts(item, "operations"))
 
 
-def operate_group(body: Fields, place: Place) -> Iterator[Edit]:
+def operate_group(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
     key = _group_key(body)
-    group = place.routing.groups.get(key.canonical)
+    group = scope.routing.groups.get(key.canonical)
     if group is None or group.deleted:
         yield _put_group(body, create_only=True)
     yield from _operate(body, key.target, [required(body, "operation")])
 
 
-def _checked(body: Fields, target: Target) -> Iterator[Edit]:
+def _checked(body: JsonObject, target: Target) -> Iterator[Edit]:
     operation, _ = part_of(body, "operation"), part_of(body, "operatorId")
     return _operate(body, target, [operation])
 
 
-def _operate(body: Fields, target: Target, operations: Iterable[str]) -> Iterator[Edit]:
+def _operate(body: JsonObject, target: Target, operations: Iterable[str]) -> Iterator[Edit]:
     """Begin the operations, or end them if ``operationComplete`` is set."""
     edit = End if body.flag("operationComplete") else Begin
     return (edit(target, operation) for operation in operations)
 
 
-def put_groups(body: Fields, _: Place) -> Iterator[Edit]:
+def put_groups(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     return (_put_group(item) for item in children(body, "groups"))
 
 
-def _put_group(fields: Fields, *, create_only: bool = False) -> Edit:
+def _put_group(fields: JsonObject, *, create_only: bool = False) -> Edit:
     app_id, status = required(fields, "appId"), required(fields, "status")
     return PutGroup(_group_key(fields), app_id, fields.text("description"), status, create_only)
 
 
-def _group_key(fields: Fields) -> GroupKey:
+def _group_key(fields: JsonObject) -> GroupKey:
     return GroupKey(*(required(fields, name) for name in ("serviceId", "regionId", "zoneId", "name")))
 
 
-def delete_groups(body: Fields, place: Place) -> Iterator[Edit]:
-    groups = _by_id(place.routing.groups.values(), ids(body, "groupIds"))
+def delete_groups(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    groups = _by_id(scope.routing.groups.values(), ids(body, "groupIds"))
     return (DeleteGroup(group.key) for group in groups.values())
 
 
-def put_tags(body: Fields, place: Place) -> Iterator[Edit]:
-    for group, items in _items_of_groups(body, place, "groupTagsList"):
+def put_tags(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    for group, items in _items_of_groups(body, scope, "groupTagsList"):
         yield PutTags(group.key, {name: value for item in items for name, value in tags(item).items()})
 
 
-def delete_tags(body: Fields, place: Place) -> Iterator[Edit]:
+def delete_tags(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
     group_id, tag, value = integer(body, "groupId"), text(body, "tag"), text(body, "value")
     if group_id is None and not tag and not value:
         raise Rejected("groupId, tag and value are null or empty")
-    for group in place.routing.groups.values():
+    for group in scope.routing.groups.values():
         if group_id in (None, group.id):
             names = tuple(name for name, held in group.tags.items() if tag in ("", name) and value in ("", held))
             if names:
                 yield DeleteTags(group.key, names)
 
 
-def put_members(body: Fields, place: Place) -> Iterator[Edit]:
-    for group, items in _items_of_groups(body, place, "groupInstances"):
+def put_members(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    for group, items in _items_of_groups(body, scope, "groupInstances"):
         yield PutMembers(group.key, tuple(required(item, "instanceId") for item in items))
 
 
-def delete_members(body: Fields, place: Place) -> Iterator[Edit]:
+def delete_members(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
     wanted = ids(body, "groupInstanceIds")
-    for group in place.routing.groups.values():
+    for group in scope.routing.groups.values():
         named = tuple(member.instance_id for member in group.members if member.id in wanted)
         if named:
             yield DeleteMembers(group.key, named)
 
 
-def put_rules(body: Fields, _: Place) -> Iterator[Edit]:
+def put_rules(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     return (_put_rule(item) for item in children(body, "routeRules"))
 
 
-def _put_rule(fields: Fields, *, create_only: bool = False) -> PutRule:
+def _put_rule(fields: JsonObject, *, create_only: bool = False) -> PutRule:
     service_id, name, status, strategy = (
         required(fields, name) for name in ("serviceId", "name", "status", "strategy")
     )
     return PutRule(service_id, name, fields.text("description"), status, strategy, create_only)
 
 
-def delete_rules(body: Fields, place: Place) -> Iterator[Edit]:
-    rules = _by_id(place.routing.rules.values(), ids(body, "routeRuleIds"))
+def delete_rules(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    rules = _by_id(scope.routing.rules.values(), ids(body, "routeRuleIds"))
     return (DeleteRule(rule.service_id, rule.name) for rule in rules.values())
 
 
-def put_links(body: Fields, place: Place) -> Iterator[Edit]:
-    for item, rule, group in _links(body, place):
+def put_links(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    for item, rule, group in _links(body, scope):
         yield PutLink(rule.name, group.key, integer(item, "unreleasedWeight"))
 
 
-def release_links(body: Fields, place: Place) -> Iterator[Edit]:
-    return (ReleaseLink(rule.name, group.key) for _, rule, group in _links(body, place))
+def release_links(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    return (ReleaseLink(rule.name, group.key) for _, rule, group in _links(body, scope))
 
 
-def _links(body: Fields, place: Place) -> Iterator[tuple[Fields, RouteRule, Group]]:
+def _links(body: JsonObject, scope: EditScope) -> Iterator[tuple[JsonObject, RouteRule, Group]]:
     items = children(body, "routeRuleGroups")
-    rules = _by_id(place.routing.rules.values(), {required_id(item, "routeRuleId") for item in items})
-    groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
+    rules = _by_id(scope.routing.rules.values(), {required_id(item, "routeRuleId") for item in items})
+    groups = _by_id(scope.routing.groups.values(), {required_id(item, "groupId") for item in items})
     for item in items:
         rule, group = _named(rules, item, "routeRuleId"), _named(groups, item, "groupId")
         if canonical(group.key.service_id) != canonical(rule.service_id):
@@ -212,15 +212,15 @@ def _links(body: Fields, place: Place) -> Iterator[tuple[Fields, RouteRule, Grou
         yield item, rule, group
 
 
-def delete_links(body: Fields, place: Place) -> Iterator[Edit]:
+def delete_links(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
     wanted = ids(body, "routeRuleGroupIds")
-    for rule in place.routing.rules.values():
+    for rule in scope.routing.rules.values():
         for link in rule.links:
             if link.id in wanted:
                 yield DeleteLink(rule.name, link.group)
 
 
-def create_rule(body: Fields, _: Place) -> Iterator[Edit]:
+def create_rule(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     """Create a rule, its groups and the links between them. Existing ones keep their fields."""
     sent = body.child("routeRule")
     if sent is None:
@@ -237,7 +237,7 @@ def create_rule(body: Fields, _: Place) -> Iterator[Edit]:
         yield PutLink(rule.name, group, weight)
 
 
-def put_logical(body: Fields, _: Place) -> Iterator[Edit]:
+def put_logical(body: JsonObject, _: EditScope) -> Iterator[Edit]:
     for item in children(body, "serviceInstances"):
         for name in ("serviceId", "instanceId", "url", "ip", "machineName", "protocol", "regionId", "zoneId"):
             required(item, name)
@@ -248,27 +248,27 @@ def put_logical(body: Fields, _: Place) -> Iterator[Edit]:
         yield PutLogical(instance(item), item.text("description"))
 
 
-def delete_logical(body: Fields, place: Place) -> Iterator[Edit]:
-    rows = _by_id(place.routing.logical.values(), ids(body, "serviceInstanceIds"))
+def delete_logical(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
+    rows = _by_id(scope.routing.logical.values(), ids(body, "serviceInstanceIds"))
     return (DeleteLogical(row.instance.service_id, row.instance.instance_id) for row in rows.values())
 
 
-def update_canary_ips(body: Fields, place: Place) -> Iterator[Edit]:
+def update_canary_ips(body: JsonObject, scope: EditScope) -> Iterator[Edit]:
     """Set the members of a canary group, creating the group and its rule if necessary."""
     service_id, app_id = required(body, "serviceId"), required(body, "appId")
     if body.get("canaryIps") is None:
         raise Rejected("canaryIps is null")
-    group = GroupKey(service_id, place.region_id, CANARY_ZONE, app_id)
+    group = GroupKey(service_id, scope.region_id, CANARY_ZONE, app_id)
     yield PutRule(service_id, CANARY_RULE, None, ACTIVE, WEIGHTED, create_only=True)
     yield PutGroup(group, app_id, None, ACTIVE, create_only=True)
     yield PutLink(CANARY_RULE, group, WEIGHT_UNSET, create_only=True)
     yield PutMembers(group, tuple(texts(body, "canaryIps")), exact=True)
 
 
-def _items_of_groups(body: Fields, place: Place, name: str) -> Iterator[tuple[Group, Iterable[Fields]]]:
+def _items_of_groups(body: JsonObject, scope: EditScope, name: str) -> Iterator[tuple[Group, Iterable[JsonObject]]]:
     """Group consecutive list items by their group id, because each edit copies its whole group."""
     items = children(body, name)
-    groups = _by_id(place.routing.groups.values(), {required_id(item, "groupId") for item in items})
+    groups = _by_id(scope.routing.groups.values(), {required_id(item, "groupId") for item in items})
     for group_id, of_group in groupby(items, lambda item: _named(groups, item, "groupId").id):
         yield groups[group_id], of_group
 
@@ -277,7 +277,7 @@ def _by_id(rows: Iterable[R], wanted: Collection[int]) -> dict[int, R]:
     return {row.id: row for row in rows if row.id in wanted}
 
 
-def _named(found: Mapping[int, R], item: Fields, name: str) -> R:
+def _named(found: Mapping[int, R], item: JsonObject, name: str) -> R:
     """The row whose id ``item`` has in the field ``name``. Raises ``Rejected`` if that id never existed."""
     number = required_id(item, name)
     if number not in found:
@@ -285,29 +285,29 @@ def _named(found: Mapping[int, R], item: Fields, name: str) -> R:
     return found[number]
 
 
-CHANGES = (
-    Change("operate-instance", operate_instance, audited=False),
-    Change("operate-server", operate_server, audited=False),
-    Change("group/insert-groups", put_groups),
-    Change("group/update-groups", put_groups),
-    Change("group/delete-groups", delete_groups, by_id=True),
-    Change("group/insert-group-tags", put_tags, by_id=True, audited=False),
-    Change("group/update-group-tags", put_tags, by_id=True, audited=False),
-    Change("group/delete-group-tags", delete_tags, by_id=True, audited=False),
-    Change("group/insert-group-instances", put_members, by_id=True),
-    Change("group/delete-group-instances", delete_members, by_id=True),
-    Change("group/operate-group-operations", operate_groups, by_id=True),
-    Change("group/operate-group-operation", operate_group, by_id=True),
-    Change("group/insert-route-rules", put_rules),
-    Change("group/update-route-rules", put_rules),
-    Change("group/delete-route-rules", delete_rules, by_id=True),
-    Change("group/insert-route-rule-groups", put_links, by_id=True),
-    Change("group/update-route-rule-groups", put_links, by_id=True),
-    Change("group/release-route-rule-groups", release_links, by_id=True),
-    Change("group/delete-route-rule-groups", delete_links, by_id=True),
-    Change("group/create-route-rule", create_rule),
-    Change("group/insert-service-instances", put_logical),
-    Change("group/delete-service-instances", delete_logical, by_id=True),
-    Change("zone/operate-zone-operations", operate_zones, audited=False),
-    Change("canary/update-canary-ips", update_canary_ips),
+MUTATIONS = (
+    Mutation("operate-instance", operate_instance, audited=False),
+    Mutation("operate-server", operate_server, audited=False),
+    Mutation("group/insert-groups", put_groups),
+    Mutation("group/update-groups", put_groups),
+    Mutation("group/delete-groups", delete_groups, by_id=True),
+    Mutation("group/insert-group-tags", put_tags, by_id=True, audited=False),
+    Mutation("group/update-group-tags", put_tags, by_id=True, audited=False),
+    Mutation("group/delete-group-tags", delete_tags, by_id=True, audited=False),
+    Mutation("group/insert-group-instances", put_members, by_id=True),
+    Mutation("group/delete-group-instances", delete_members, by_id=True),
+    Mutation("group/operate-group-operations", operate_groups, by_id=True),
+    Mutation("group/operate-group-operation", operate_group, by_id=True),
+    Mutation("group/insert-route-rules", put_rules),
+    Mutation("group/update-route-rules", put_rules),
+    Mutation("group/delete-route-rules", delete_rules, by_id=True),
+    Mutation("group/insert-route-rule-groups", put_links, by_id=True),
+    Mutation("group/update-route-rule-groups", put_links, by_id=True),
+    Mutation("group/release-route-rule-groups", release_links, by_id=True),
+    Mutation("group/delete-route-rule-groups", delete_links, by_id=True),
+    Mutation("group/create-route-rule", create_rule),
+    Mutation("group/insert-service-instances", put_logical),
+    Mutation("group/delete-service-instances", delete_logical, by_id=True),
+    Mutation("zone/operate-zone-operations", operate_zones, audited=False),
+    Mutation("canary/update-canary-ips", update_canary_ips),
 )

@@ -1,0 +1,65 @@
+"""The exact request schemas of well-formed clients.
+
+Decoding a closed schema is several times faster than lenient parsing, and success proves the spelling. So every schema
+needs a field whose name differs between the two spellings. Other requests (different case, unknown fields, numbers as
+strings) are parsed again by ``lenient_json``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+
+from artemis.api.service.validation import InstanceRef, InstanceSpec
+
+Text = str | None
+TextMap = dict[str, str | None] | None
+
+
+class DiscoveryConfig(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
+    service_id: Text
+    region_id: Text = None
+    zone_id: Text = None
+    discovery_data: TextMap = None
+
+
+class WriteRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    instances: list[InstanceSpec] | None = None
+    instance_keys: list[InstanceRef] | None = None
+
+
+class LookupRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
+    discovery_configs: list[DiscoveryConfig]
+    region_id: Text = None
+    zone_id: Text = None
+
+
+class ServiceRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
+    discovery_config: DiscoveryConfig
+    region_id: Text = None
+    zone_id: Text = None
+
+
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+def _in_camel(schema: type[S], **types: Any) -> type[S]:
+    """Derive the camelCase variant of a schema. ``types`` overrides the types of some fields."""
+    fields = [
+        (field.name, types.get(field.name, field.type), msgspec.field(default=field.default))
+        for field in msgspec.structs.fields(schema)
+    ]
+    return msgspec.defstruct(schema.__name__, fields, bases=(schema,), rename="camel", kw_only=True)  # type: ignore[return-value]
+
+
+CamelInstance, CamelKey, CamelConfig = _in_camel(InstanceSpec), _in_camel(InstanceRef), _in_camel(DiscoveryConfig)
+CamelWriteRequest = _in_camel(WriteRequest, instances=list[CamelInstance] | None, instance_keys=list[CamelKey] | None)  # type: ignore[valid-type]
+CamelLookupRequest = _in_camel(LookupRequest, discovery_configs=list[CamelConfig])  # type: ignore[valid-type]
+CamelServiceRequest = _in_camel(ServiceRequest, discovery_config=CamelConfig)
+
+ALL = (
+    *(InstanceSpec, InstanceRef, DiscoveryConfig, WriteRequest, LookupRequest, ServiceRequest),
+    *(CamelInstance, CamelKey, CamelConfig, CamelWriteRequest, CamelLookupRequest, CamelServiceRequest),
+)
+"""Every schema. ``lenient_json`` takes the common spellings of field names from them."""
