@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from typing import NamedTuple
+from typing import Literal, NamedTuple, cast
 
 from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
@@ -20,10 +20,26 @@ NAME_CHARACTERS_MAX = 100
 """Longer names are not compared for similarity, which takes quadratic time."""
 
 
+FindingCode = Literal[
+    "listed",
+    "never-seen",
+    "other-spelling",
+    "other-region",
+    "other-zone",
+    "pulled-out",
+    "held",
+    "not-up",
+    "expired",
+    "unregistered",
+    "removed",
+    "replaced",
+]
+
+
 class Finding(NamedTuple):
     """One explanation. ``code`` is for programs, ``text`` for people."""
 
-    code: str
+    code: FindingCode
     text: str
     key: InstanceKey | None = None
 
@@ -124,14 +140,14 @@ class Diagnosis:
             found.append(("listed", f"It is listed at {_address(instance)}, and last renewed its lease at {renewed}."))
         yield from (Finding(code, text, key) for code, text in found)
 
-    def _elsewhere(self, instance: Instance) -> Iterator[tuple[str, str]]:
+    def _elsewhere(self, instance: Instance) -> Iterator[tuple[FindingCode, str]]:
         region_id, zone_id = self._location
         if region_id and canonical(instance.region_id) != region_id:
             yield "other-region", f"It is in region {instance.region_id!r}, not {region_id!r}."
         elif zone_id and canonical(instance.zone_id) != zone_id:
             yield "other-zone", f"It is in zone {instance.zone_id!r}, not {zone_id!r}."
 
-    def _pull_outs(self, instance: Instance, key: InstanceKey) -> Iterator[tuple[str, str]]:
+    def _pull_outs(self, instance: Instance, key: InstanceKey) -> Iterator[tuple[FindingCode, str]]:
         for held in self._registry.management.hiding(instance, key):
             for operation in held.operations:
                 yield "pulled-out", self._operation(held.target, operation)
@@ -217,7 +233,7 @@ class Diagnosis:
                 text = f"Its lease ended at {ended}, because it was last renewed at {renewed}."
             else:
                 text = f"It was unregistered at {ended} by {row.address or 'its owner'}."
-            findings[key] = Finding(row.because, text, key)
+            findings[key] = Finding(cast(FindingCode, row.because), text, key)
         return list(findings.values())
 
     def _time(self, clock_ms: int) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -21,12 +21,13 @@ from artemis.api.service.traffic import PULL_OUT
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import Change
 from artemis.management.model import GroupOperation, LogRow, Target
-from artemis.model import InstanceKey, canonical
+from artemis.model import Cause, InstanceKey, canonical
 from artemis.registry import Registry
 
-_WITHOUT_CAUSE = {"new": "registered", "change": "changed", "delete": "removed"}
+_WITHOUT_CAUSE: dict[str, EventName] = {"new": "registered", "change": "changed", "delete": "removed"}
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
 
+EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back", Cause]
 R = TypeVar("R")
 
 
@@ -49,7 +50,7 @@ class InstanceEvent(NamedTuple):
     """A registration, change or removal. ``at`` is in milliseconds since 1970, ``address`` is the client's."""
 
     at: int
-    event: str
+    event: EventName
     region_id: str | None
     zone_id: str | UnsetType | None
     """Unset if only the record of the removal is left, which has no zone."""
@@ -64,7 +65,7 @@ class OperatorEvent(NamedTuple):
     """A pull-out or bring-back. ``operation`` is its name, if that is not the default."""
 
     at: int
-    event: str
+    event: EventName
     target: Target
     operation: str | None
     by: str
@@ -164,7 +165,8 @@ def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> Event | None:
                 return None
         elif not query.matches(target.service_id, target.name if target.kind == "instance" else query.instance_id):
             return None
-    event, by = "bring-back" if row.complete else "pull-out", row.by
+    by = row.by
+    event: EventName = "bring-back" if row.complete else "pull-out"
     operation = None if row.operation == PULL_OUT else row.operation
     return OperatorEvent(by.at_ms, event, target, operation, by.operator_id, by.reason, by.address or None)
 

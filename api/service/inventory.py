@@ -10,6 +10,8 @@ from heapq import merge
 from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
+from msgspec import Struct
+
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.clock import WallClock
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -47,7 +49,7 @@ class InventoryQuery(NamedTuple):
     unhealthy_only: bool = False
 
 
-class ServiceSummary(NamedTuple):
+class ServiceCounts(Struct, frozen=True):
     """The instance counts of a service."""
 
     service_id: str
@@ -78,7 +80,7 @@ class InstanceState(NamedTuple):
 class _CacheEntry(NamedTuple):
     revision: int
     held: Set[int]
-    summary: ServiceSummary
+    summary: ServiceCounts
 
 
 class InventoryService:
@@ -89,7 +91,7 @@ class InventoryService:
         self._clock = clock
         self._summaries: BoundedCache[str, _CacheEntry] = BoundedCache(SUMMARY_CACHE_BYTES_MAX, _size_of)
 
-    async def services(self, query: InventoryQuery) -> tuple[list[ServiceSummary], Cursor | None]:
+    async def services(self, query: InventoryQuery) -> tuple[list[ServiceCounts], Cursor | None]:
         """The services whose id contains ``query.text``."""
 
         def cursor_of(view: ServiceView) -> Cursor | None:
@@ -125,8 +127,8 @@ class InventoryService:
         summaries = zip(views, await self._summarize(views), strict=True)
         return [view for view, summary in summaries if not summary.is_healthy]
 
-    async def _summarize(self, views: Iterable[ServiceView]) -> list[ServiceSummary]:
-        summaries: list[ServiceSummary] = []
+    async def _summarize(self, views: Iterable[ServiceView]) -> list[ServiceCounts]:
+        summaries: list[ServiceCounts] = []
         slicer = Slicer()
         for view in views:
             held, work = self._held(view.service_id), 1
@@ -169,7 +171,7 @@ class InventoryService:
         return NONE_HELD if view is None else view.held
 
 
-async def _count(view: ServiceView, held: Set[int]) -> ServiceSummary:
+async def _count(view: ServiceView, held: Set[int]) -> ServiceCounts:
     zones: set[str] = set()
     in_traffic = up = 0
     hidden = frozenset(view.hidden)
@@ -179,7 +181,7 @@ async def _count(view: ServiceView, held: Set[int]) -> ServiceSummary:
             zones.add(instance.zone_id or "")
             in_traffic += not pulled_out
             up += is_available(instance, pulled_out=pulled_out, silent=record.lease_id in held)
-    return ServiceSummary(view.service_id, len(view), in_traffic, up, sorted(zones - {""}))
+    return ServiceCounts(view.service_id, len(view), in_traffic, up, sorted(zones - {""}))
 
 
 def _size_of(service_id: str, entry: _CacheEntry) -> int:

@@ -12,7 +12,9 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from time import monotonic
-from typing import NamedTuple
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from artemis.api.service.clock import WallClock
 from artemis.api.service.consistency import ReadConsistency, ReadOptions
@@ -36,27 +38,24 @@ UNTIL_MS_MAX = 366 * 86_400_000
 SWEEP_POLL_S = 0.005
 
 
-class Impact(NamedTuple):
+class CoveredService(Struct, frozen=True):
     """The effect of a pull-out or bring-back on one service."""
 
     service_id: str
-    instances: int
-    """Registered instances that the target covers."""
+    instances: Annotated[int, Meta(description="Registered instances that the target covers.")]
     registered: int
-    in_traffic: int
-    """Instances that lookups list afterwards."""
+    in_traffic: Annotated[int, Meta(description="Instances that lookups list afterwards.")]
 
 
-class GroupShare(NamedTuple):
+class RoutedGroup(Struct, frozen=True, kw_only=True):
     """The part of the requests that a route rule sends to one group."""
 
-    region_id: str | None
-    zone_id: str | None
+    region_id: str | None = None
+    zone_id: str | None = None
     group_id: str
-    share: float
-    weight: int | None
-    new_weight: int | None
-    """A changed weight that has not been released yet."""
+    share: Annotated[float, Meta(ge=0, le=1)]
+    weight: int | None = None
+    new_weight: Annotated[int | None, Meta(description="A changed weight that takes effect after `release`.")] = None
 
 
 class TrafficService:
@@ -137,7 +136,7 @@ class TrafficService:
         finally:
             self._editing.release()
 
-    async def impact(self, target: Target, *, pulled_out: bool) -> list[Impact]:
+    async def impact(self, target: Target, *, pulled_out: bool) -> list[CoveredService]:
         """The effect of pulling ``target`` out or bringing it back. The result is the same before and afterwards."""
         registry, target = self._node.registry, target.canonical
         views: dict[str, ServiceView] = {}
@@ -157,7 +156,7 @@ class TrafficService:
                     covering = registry.management.hiding(instance, key)
                     gained[key.service_id] += all(each.target.canonical == target for each in covering)
         return [
-            Impact(view.service_id, instances[name], len(view), len(view) - len(view.hidden) + gained[name])
+            CoveredService(view.service_id, instances[name], len(view), len(view) - len(view.hidden) + gained[name])
             for name, view in sorted(views.items())
         ]
 
@@ -171,7 +170,7 @@ class TrafficService:
         rules = self._node.registry.management.routing.rules
         return [rule for rule in (rules.of_service(service_id) if service_id else rules.values()) if not rule.deleted]
 
-    def shares(self, rule: RouteRule) -> list[GroupShare]:
+    def shares(self, rule: RouteRule) -> list[RoutedGroup]:
         """How a rule divides requests among its groups. Inactive rules and groups get none."""
         groups = self._node.registry.management.routing.groups
         linked = [(link, group) for link in rule.links if (group := groups.get(link.group)) and not group.deleted]
@@ -181,13 +180,13 @@ class TrafficService:
         ]
         total = sum(weights) or 1
         return [
-            GroupShare(
-                group.key.region_id or None,
-                group.key.zone_id or None,
-                group.key.name,
-                weight / total,
-                link.weight,
-                link.unreleased_weight if _is_unreleased(link) else None,
+            RoutedGroup(
+                region_id=group.key.region_id or None,
+                zone_id=group.key.zone_id or None,
+                group_id=group.key.name,
+                share=weight / total,
+                weight=link.weight,
+                new_weight=link.unreleased_weight if _is_unreleased(link) else None,
             )
             for (link, group), weight in zip(linked, weights, strict=True)
         ]

@@ -40,9 +40,16 @@ async def parse_body(request: DialectRequest, settings: HttpSettings, schema: ty
         raise bad_request(f"body: must be a JSON object ({exc})") from exc
 
 
-def to_fields(values: Mapping[str, object]) -> Fields:
-    """Convert the attributes of a result of the service layer to JSON fields."""
-    return {camel(name): value for name, value in values.items()}
+def to_fields(values: msgspec.Struct | Mapping[str, object]) -> Fields:
+    """Convert a struct, or attributes by name, to JSON fields. Nested structs are converted too."""
+    named = values if isinstance(values, Mapping) else msgspec.structs.asdict(values)
+    return {camel(name): _to_json(value) for name, value in named.items() if value is not msgspec.UNSET}
+
+
+def _to_json(value: object) -> object:
+    if isinstance(value, list):
+        return list(map(_to_json, value))
+    return to_fields(value) if isinstance(value, msgspec.Struct) else value
 
 
 async def report(deps: Dependencies, request: DialectRequest, query: Callable[[], Awaitable[Fields]]) -> ApiResponse:

@@ -15,7 +15,8 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.bodies import parse_body
+from artemis.api.protocols.admin.bodies import parse_body, to_fields
+from artemis.api.protocols.admin.schemas import ClusterMember, Members
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -32,7 +33,6 @@ class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Meta(
             description="`add` it without a vote, `promote` it to one with a vote, `move` it to another address, "
             "`remove` it, or let it `lead`.",
-            extra_json_schema={"type": "string"},
         ),
     ]
     address: Annotated[str, Meta(max_length=300, description="host:port at which the others reach it.")] | UnsetType = (
@@ -47,20 +47,20 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
     for member in found.members:
         place = announced.get(member.node_id)
         rows.append(
-            {
-                "nodeId": member.node_id,
-                "incarnation": member.incarnation,
-                "votes": member.votes,
-                "leads": status.known_leader and member.node_id == status.leader_id,
-                "connected": member.connected,
-                "behind": member.behind,
-                "address": member.address,
-                "url": place.url if place else "",
-                "regionId": place.region_id if place else "",
-                "zoneId": place.zone_id if place else "",
-            }
+            ClusterMember(
+                node_id=member.node_id,
+                incarnation=member.incarnation,
+                votes=member.votes,
+                leads=status.known_leader and member.node_id == status.leader_id,
+                connected=member.connected,
+                behind=member.behind,
+                address=member.address,
+                url=place.url if place else "",
+                region_id=place.region_id if place else "",
+                zone_id=place.zone_id if place else "",
+            )
         )
-    return {"members": rows, "removed": list(found.removed)}
+    return to_fields(Members(members=rows, removed=list(found.removed)))
 
 
 async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResponse:

@@ -32,7 +32,7 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
     async def query() -> Fields:
         page, cursor = await deps.layer.inventory.services(wanted)
-        return {"services": [to_fields(summary._asdict()) for summary in page], "next": _encode_cursor(cursor)}
+        return {"services": list(map(to_fields, page)), "next": _encode_cursor(cursor)}
 
     return await report(deps, request, query)
 
@@ -85,7 +85,7 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
             else diagnosis.of_instance(given["service"], given["instance"])
         )
         reasons = [
-            {"code": code, "text": text, **(to_fields(asdict(key)) if key else {})}
+            {"code": code, "text": text, **(to_fields(key) if key else {})}
             for code, text, key in findings[:FINDINGS_MAX]
         ]
         return {"reasons": reasons, "truncated": len(findings) > FINDINGS_MAX}
@@ -117,5 +117,5 @@ def _instance_fields(instance: Instance, state: InstanceState) -> Fields:
 
 
 def _event_fields(event: InstanceEvent | OperatorEvent) -> Fields:
-    fields = to_fields({name: value for name, value in event._asdict().items() if value is not msgspec.UNSET})
-    return fields | target_fields(event.target) if isinstance(event, OperatorEvent) else fields
+    fields = to_fields(event._asdict())
+    return fields | to_fields(target_fields(event.target)) if isinstance(event, OperatorEvent) else fields

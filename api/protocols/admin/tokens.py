@@ -11,7 +11,8 @@ from artemis.api.config.addresses import NAME
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.admin.bodies import parse_body
+from artemis.api.protocols.admin.bodies import parse_body, to_fields
+from artemis.api.protocols.admin.schemas import AccessToken, CreatedToken, Tokens
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.context import CallContext
@@ -24,7 +25,7 @@ class TokenName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
-    right: Annotated[Permission, Meta(extra_json_schema={"type": "string"})]
+    right: Permission
     services: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=1024)], ...],
         Meta(
@@ -47,17 +48,17 @@ class TokenRoutes:
     async def tokens(self, request: DialectRequest) -> ApiResponse:
         """List all tokens, without their secrets."""
         found = [
-            {
-                "id": token.id,
-                "right": token.right,
-                "services": list(token.services),
-                "endsAt": token.ends_at_ms,
-                "usedAt": token.used_at_ms or None,
-                "certificate": not token.digest,
-            }
+            AccessToken(
+                id=token.id,
+                right=token.right,
+                services=list(token.services),
+                ends_at=token.ends_at_ms,
+                used_at=token.used_at_ms or None,
+                certificate=not token.digest,
+            )
             for token in self._deps.node.registry.tokens
         ]
-        return respond(self._deps.node, request, {"tokens": found})
+        return respond(self._deps.node, request, to_fields(Tokens(found)))
 
     async def create(self, request: DialectRequest) -> ApiResponse:
         """Create a token, or replace the one with the same id."""
@@ -74,7 +75,7 @@ class TokenRoutes:
             )
         except ArtemisError as exc:
             raise http_error(exc) from exc
-        return respond(self._deps.node, request, {"id": body.id, "token": secret})
+        return respond(self._deps.node, request, to_fields(CreatedToken(body.id, secret)))
 
     async def delete(self, request: DialectRequest) -> ApiResponse:
         """Delete a token. It is not an error if the token does not exist."""

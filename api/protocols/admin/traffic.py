@@ -12,16 +12,18 @@ from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import asdict
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
 from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.protocols.admin import schemas
 from artemis.api.protocols.admin.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.context import CallContext
-from artemis.api.service.traffic import PULL_OUT, Impact
+from artemis.api.service.traffic import PULL_OUT, CoveredService
 from artemis.errors import InvalidInput
 from artemis.management.model import Operations, RouteRule, Target
 from artemis.management.routing import Name as RuleName
@@ -179,7 +181,7 @@ class TrafficRoutes:
         if body.dry_run:  # no write has brought this node up to date
             await self._deps.layer.consistency.wait(self._deps.options.read(request))
         services = await self._traffic.impact(target, pulled_out=pulled_out)
-        fields = {"summary": _summary(services), "services": [to_fields(each._asdict()) for each in services]}
+        fields = {"summary": _summary(services), "services": list(map(to_fields, services))}
         return respond(self._deps.node, request, fields, "linearizable")
 
     def _target(self, body: BringBack) -> Target:
@@ -201,28 +203,23 @@ class TrafficRoutes:
     def _pull_out_fields(self, held: Operations) -> Fields:
         offset_ms = self._deps.layer.clock.offset_ms()
         orders = [
-            {
-                "operation": None if each.name == PULL_OUT else each.name,
-                "by": each.by.operator_id or None,
-                "reason": each.by.reason,
-                "at": each.by.at_ms,
-                "until": None if each.until_ms is None else each.until_ms + offset_ms,
-            }
+            schemas.Order(
+                operation=None if each.name == PULL_OUT else each.name,
+                by=each.by.operator_id or None,
+                reason=each.by.reason,
+                at=each.by.at_ms,
+                until=None if each.until_ms is None else each.until_ms + offset_ms,
+            )
             for each in held.operations
         ]
-        return {**target_fields(held.target), "orders": orders}
+        return to_fields(schemas.OutOfTraffic(**asdict(target_fields(held.target)), orders=orders))
 
     def _rule_fields(self, rule: RouteRule) -> Fields:
-        return {
-            "serviceId": rule.service_id,
-            "name": rule.name,
-            "status": canonical(rule.status),
-            "strategy": rule.strategy,
-            "groups": [to_fields(group._asdict()) for group in self._traffic.shares(rule)],
-        }
+        groups = self._traffic.shares(rule)
+        return to_fields(schemas.RouteRule(rule.service_id, rule.name, canonical(rule.status), rule.strategy, groups))
 
 
-def _summary(services: list[Impact]) -> str:
+def _summary(services: list[CoveredService]) -> str:
     """A sentence such as "3 of 5 instances of orders"."""
     parts = [f"{each.instances} of {each.registered} instances of {each.service_id}" for each in services]
     if len(parts) > SUMMARY_SERVICES_MAX:
@@ -230,17 +227,12 @@ def _summary(services: list[Impact]) -> str:
     return ", ".join(parts) or "no registered instance"
 
 
-def target_fields(target: Target) -> Fields:
-    """The JSON fields of a target, named as in a pull-out request."""
-    kind = "machine" if target.kind == "server" else target.kind
-    own = {"instance": "instanceId", "machine": "ip", "group": "groupId"}.get(kind)
-    return {
-        "target": kind,
-        "regionId": target.region_id,
-        "zoneId": target.zone_id or None,
-        "serviceId": target.service_id or None,
-        **({} if own is None else {own: target.name}),
-    }
+def target_fields(target: Target) -> schemas.TargetFields:
+    """Describe a target in the terms of a ``pull-out`` request."""
+    kind: schemas.TargetKind = "machine" if target.kind == "server" else target.kind
+    name_field = {"instance": "instance_id", "machine": "ip", "group": "group_id"}.get(kind)
+    name = {} if name_field is None else {name_field: target.name}
+    return schemas.TargetFields(kind, target.region_id, target.zone_id or None, target.service_id or None, **name)
 
 
 def _first_page(rows: Iterable[T]) -> Iterator[T]:

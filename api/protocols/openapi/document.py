@@ -1,8 +1,7 @@
-"""The API document for new clients: OpenAPI 3.0, which all generators read.
+"""The OpenAPI document for new clients. It uses version 3.0, which all code generators read.
 
-It has each operation once, in snake_case below ``/api/``. What else a node serves is for clients that exist already
-(``docs/contracts``), for probes and for operators. Rules that only refuse more than a node does are left out, as are
-WebSockets, which OpenAPI does not know.
+It has each operation once, in snake_case below ``/api/``. The other routes are for existing clients
+(``docs/contracts``), probes and operators. WebSockets are left out, because OpenAPI cannot describe them.
 
 ``/openapi.html`` shows it as a page without scripts and external files.
 """
@@ -24,8 +23,8 @@ from starlette.responses import Response
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
-from artemis.api.protocols.openapi import types
 from artemis.api.protocols.openapi.operations import OPERATIONS, Example, Operation
+from artemis.api.protocols.openapi.schemas import Fault
 from artemis.api.service.inventory import ROWS_MAX
 from artemis.api.service.validation import INT64_MAX
 
@@ -38,6 +37,7 @@ _DESCRIPTION = (
     "Java servers, for earlier clients. `docs/contracts/` in the source describes these."
 )
 _TEXT: Json = {"type": "string"}
+_NULL: Json = {"type": "null"}
 _COUNT: Json = {"type": "integer", "format": "int64", "minimum": 0, "maximum": INT64_MAX}
 
 PARAMETERS: dict[str, tuple[str, Json]] = {
@@ -55,17 +55,17 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "ip": ("The IP address of a machine.", _TEXT),
     "region": ("The region of the client.", _TEXT),
     "zone": ("The zone of the client.", _TEXT),
-    "wait": ("Milliseconds until an answer without changes.", {**_COUNT, "example": 30_000}),
+    "wait": ("Milliseconds until a response without changes.", {**_COUNT, "example": 30_000}),
     "services": ("Watch only these services.", {"type": "array", "items": _TEXT}),
     "x-artemis-consistency": (
         "`linearizable`: every write acknowledged before the request. `session`: at least `x-artemis-min-revision`. "
         "`stale`: any committed state.",
         {**_TEXT, "enum": list(CONSISTENCIES)},
     ),
-    "x-artemis-min-revision": ("Minimum revision of the answer. Required with `session`.", _COUNT),
-    "x-artemis-max-stale-ms": ("Maximum age of the answer, with `stale` and `session`.", _COUNT),
+    "x-artemis-min-revision": ("Minimum revision of the response. Required with `session`.", _COUNT),
+    "x-artemis-max-stale-ms": ("Maximum age of the response, with `stale` and `session`.", _COUNT),
     "x-artemis-instance-revisions": ("Show revision and lease epoch of each instance.", {"type": "boolean"}),
-    "x-artemis-timeout-ms": ("Time budget of the request.", {**_COUNT, "minimum": 1}),
+    "x-artemis-timeout-ms": ("Timeout of the request.", {**_COUNT, "minimum": 1}),
     "x-artemis-request-id": (
         "Names the write. A retry with the same id, at any node, gets the outcome of the first attempt.",
         {**_TEXT, "minLength": 1, "maxLength": REQUEST_ID_CHARACTERS_MAX, "pattern": "^[!-~]+$"},
@@ -74,7 +74,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
 """Description and schema by name. Headers begin with ``x-``; the others are in the query. ``history:since`` is the
 ``since`` of another operation."""
 
-_REVISION: Json = {"x-artemis-revision": {"description": "The revision of the answer.", "schema": _COUNT}}
+_REVISION: Json = {"x-artemis-revision": {"description": "The revision of the response.", "schema": _COUNT}}
 _OUTCOME: Json = {
     "x-artemis-outcome": {
         "description": "Of a write that was not acknowledged: whether it may still be applied.",
@@ -97,13 +97,13 @@ _SCHEMAS = "#/components/schemas/"
 @cache
 def document() -> bytes:
     """``/openapi.json``, in UTF-8. It is the same on every node."""
-    kinds: set[type] = {types.Fault}
+    kinds: set[type] = {Fault}
     paths: dict[str, Json] = {}
     for tag, operations in OPERATIONS.items():
         for one in operations:
             method, path = one.route.split(" ")
             paths[path] = {method.lower(): _operation(one, tag, writes=method == "POST" and tag != "discovery")}
-            kinds |= {one.answer} | ({one.body} if one.body else set())
+            kinds |= {one.response} | ({one.body} if one.body else set())
     ordered = sorted(kinds, key=lambda one: one.__name__)
     _, schemas = msgspec.json.schema_components(ordered, ref_template=_SCHEMAS + "{name}")
     info = {"title": "Artemis", "version": version("artemis-registry"), "description": _DESCRIPTION}
@@ -114,11 +114,27 @@ def document() -> bytes:
             "servers": [{"url": "/"}],
             "tags": [{"name": name} for name in OPERATIONS],
             "paths": paths,
-            "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+            "components": {
+                "schemas": _for_openapi_3_0(schemas),
+                "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            },
             "security": [{}, {"token": []}],
         }
     )
     return written.replace(rb'\\Z"', b'$"')  # the end of a text, as JavaScript spells it
+
+
+def _for_openapi_3_0(value: Any) -> Any:
+    """Adapt msgspec's JSON Schema. The snake_case dialect omits nulls, and code generators need typed enumerations."""
+    if isinstance(value, list):
+        return list(map(_for_openapi_3_0, value))
+    if not isinstance(value, dict):
+        return value
+    schema = {key: _for_openapi_3_0(each) for key, each in value.items() if (key, each) != ("default", None)}
+    if _NULL in schema.get("anyOf", ()):
+        (not_null,) = (each for each in schema.pop("anyOf") if each != _NULL)
+        schema |= not_null
+    return schema | _TEXT if "enum" in schema else schema
 
 
 def _operation(one: Operation, tag: str, *, writes: bool) -> Json:
@@ -132,12 +148,12 @@ def _operation(one: Operation, tag: str, *, writes: bool) -> Json:
         "parameters": [_parameter(name) for name in one.parameters],
         "responses": {
             "200": {
-                "description": "The answer of the registry.",
+                "description": "The response of the registry.",
                 "headers": headers,
-                "content": _json(one.answer, example),
+                "content": _json(one.response, example),
             },
-            "429": {"description": "Too many requests.", "headers": headers, "content": _json(one.answer)},
-            "default": {"description": "The request was not understood.", "content": _json(types.Fault)},
+            "429": {"description": "Too many requests.", "headers": headers, "content": _json(one.response)},
+            "default": {"description": "The request was not understood.", "content": _json(Fault)},
         },
     }
     if one.body is not None:
@@ -160,7 +176,7 @@ def _json(schema: type, example: Example | None = None) -> Json:
 
 
 def openapi_routes() -> list[ProtectedRoute]:
-    """``/openapi.json`` and ``/openapi.html``. A thread makes them at the first request: most nodes are never asked."""
+    """``/openapi.json`` and ``/openapi.html``. A thread builds them on first use, which most nodes never see."""
 
     async def json(_request: Request) -> Response:
         return Response(await to_thread(document), media_type="application/json")
@@ -206,8 +222,8 @@ def _section(title: str, operation: dict[str, Any]) -> Iterator[str]:
     yield f"<table>{''.join(rows)}</table>"
     if "requestBody" in operation:
         yield f"<p><b>Request</b> {_body(operation['requestBody'])}"
-    for status, answer in operation["responses"].items():
-        yield f"<p><b>{status}</b> {_text(answer['description'])} {_body(answer)}"
+    for status, response in operation["responses"].items():
+        yield f"<p><b>{status}</b> {_text(response['description'])} {_body(response)}"
     yield "</details>"
 
 

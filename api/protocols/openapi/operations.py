@@ -1,15 +1,20 @@
-"""The operations of the API document, each once, as new clients use it."""
+"""The operations of the OpenAPI document, each in the one spelling that new clients should use."""
+
+# mypy: disable-error-code="valid-type"
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.members import ChangeMember
 from artemis.api.protocols.admin.tokens import NewToken, TokenName
 from artemis.api.protocols.admin.traffic import BringBack, PullOut, Release
-from artemis.api.protocols.openapi import types
-from artemis.api.protocols.openapi.types import answer
+from artemis.api.protocols.openapi import schemas
+from artemis.api.protocols.openapi.schemas import described, response, response_of
+from artemis.api.service.inventory import ServiceCounts
+from artemis.api.service.traffic import CoveredService
 
 Example = Mapping[str, object]
 
@@ -22,9 +27,9 @@ class Operation(NamedTuple):
     """Method and path."""
     summary: str
     description: str
-    answer: type
+    response: type
     example: Example
-    """An answer, without its status."""
+    """An example of the response, without its status."""
     parameters: tuple[str, ...] = ()
     body: type | None = None
     sent: Example | None = None
@@ -45,8 +50,10 @@ _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
 
-_RENEWED = answer("Renewed", failed_instance_keys=list[types.FailedKey])
-_OPERATED = answer("Operated", summary=str, services=list[types.CoveredService])
+_VERSION = described(int, "The revision of the response.", extra_json_schema=admin.INT64)
+_OLDEST = described(int, "The oldest revision that can still be watched.", extra_json_schema=admin.INT64)
+_RENEWED = response("Renewed", failed_instance_keys=list[schemas.FailedKey])
+_OPERATED = response("Operated", summary=str, services=list[CoveredService])
 
 OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
     "registry": (
@@ -55,10 +62,10 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "POST /api/registry/register",
             "Register instances",
             "Registers or replaces each instance and starts its lease. All of them appear together.",
-            answer("Registered", failed_instances=list[types.FailedInstance]),
+            response("Registered", failed_instances=list[schemas.FailedInstance]),
             {},
             _WRITE,
-            types.Instances,
+            schemas.Instances,
             {"instances": [{**_NAMED, "lease_ttl_ms": 20_000}]},
         ),
         Operation(
@@ -66,22 +73,22 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "POST /api/registry/heartbeat",
             "Renew leases",
             "Restarts the lease of each instance. If the status is `partial_fail`, register the listed instances again:"
-            " their leases have ended.",
+            " their leases have expired.",
             _RENEWED,
             {},
             _WRITE,
-            types.InstanceKeys,
+            schemas.InstanceKeys,
             {"instance_keys": [_KEY]},
         ),
         Operation(
             "unregisterInstances",
             "POST /api/registry/unregister",
             "Remove instances",
-            "Removes each instance. It is a success if there is none.",
+            "Removes each instance. It is not an error if there is none.",
             _RENEWED,
             {},
             _WRITE,
-            types.InstanceKeys,
+            schemas.InstanceKeys,
             {"instance_keys": [_KEY]},
         ),
     ),
@@ -91,7 +98,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "GET /api/discovery/service",
             "Look up one service",
             "Shows the instances that are `up`. An unknown service is `bad-request`.",
-            answer("FoundService", service=types.Service),
+            response("FoundService", service=schemas.Service),
             {"service": _SERVICE},
             ("service_id!", "region_id", "zone_id", *_READ_INSTANCES),
         ),
@@ -101,10 +108,10 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "Look up several services",
             "Shows the instances that are `up`, at one revision and in the order of the request. An unknown service is "
             "empty.",
-            answer("FoundServices", services=list[types.Service]),
+            response("FoundServices", services=list[schemas.Service]),
             {"services": [_SERVICE]},
             _READ_INSTANCES,
-            types.ServiceNames,
+            schemas.ServiceNames,
             {"discovery_configs": [{"service_id": "orders"}]},
         ),
         Operation(
@@ -112,7 +119,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "GET /api/discovery/services",
             "List all services",
             "Shows all instances of all services, at one revision.",
-            answer("AllServices", services=list[types.Service], version=types.Version),
+            response("AllServices", services=list[schemas.Service], version=_VERSION),
             {"services": [_SERVICE], "version": 1},
             ("region_id", "zone_id", *_READ_INSTANCES),
         ),
@@ -120,16 +127,16 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "watchChanges",
             "GET /api/watch",
             "Wait for changes",
-            "Answers when something changes after `since`, or after `wait` milliseconds. Ask again, at any node, with "
-            "the `revision` of the answer.",
-            answer(
+            "Responds when something changes after `since`, or after `wait` milliseconds. Repeat at any node with "
+            "the `revision` of the response.",
+            response(
                 "Changes",
-                "`changes` and the `revision` to go on from. Or `compacted`: read the services again, and go on from"
+                "`changes` and the `revision` to continue from. Or `compacted`: reread the services, and continue from"
                 " there.",
-                changes=list[types.Change],
-                revision=types.Revision,
+                changes=list[schemas.Change],
+                revision=admin.Revision,
                 compacted=bool,
-                oldest=types.Oldest,
+                oldest=_OLDEST,
             ),
             {
                 "changes": [
@@ -144,7 +151,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "GET /api/cluster/up-registry-nodes",
             "List the nodes that can serve now",
             "The nodes in the zone of this node come first.",
-            answer("Nodes", nodes=list[types.Node]),
+            response("Nodes", nodes=list[schemas.Node]),
             {"nodes": [_NODE]},
         ),
     ),
@@ -176,13 +183,13 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "getHistory",
             "GET /api/history",
             "What happened to instances",
-            "The newest events first, with the orders of operators.",
-            answer(
+            "The newest events first, with the actions of operators.",
+            response(
                 "History",
                 "The newest events first. All changes since `complete_since` are known.",
-                complete_since=types.Millis,
-                events=list[types.Event],
-                truncated=types.Truncated,
+                complete_since=admin.Millis,
+                events=list[schemas.Event],
+                truncated=admin.Truncated,
             ),
             {
                 "complete_since": 0,
@@ -206,7 +213,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "Why is an instance not there?",
             "Needs `service` and `instance`, or `ip`. `region` and `zone` are those of the client that does not find"
             " it.",
-            answer("Reasons", reasons=list[types.Reason], truncated=types.Truncated),
+            response("Reasons", reasons=list[schemas.Reason], truncated=admin.Truncated),
             {
                 "reasons": [
                     {
@@ -225,7 +232,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "GET /api/services",
             "List services with the number of their instances",
             "Those whose name contains `text`, by name and in pages.",
-            answer("ServiceList", services=list[types.ServiceCounts], next=types.Next),
+            response("ServiceList", services=list[ServiceCounts], next=schemas.Next),
             {"services": [{"service_id": "orders", "registered": 1, "in_traffic": 1, "up": 1, "zones": ["zone1"]}]},
             ("text", "trouble", "after", "limit", *_READ),
         ),
@@ -233,8 +240,8 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "listInstances",
             "GET /api/instances",
             "List instances with their leases",
-            "Also those that look-ups do not show. Those whose id, address, machine or URL contains `text`, in pages.",
-            answer("InstanceList", instances=list[types.RegisteredInstance], next=types.Next),
+            "Also those that lookups do not show. Those whose id, address, machine or URL contains `text`, in pages.",
+            response("InstanceList", instances=list[schemas.RegisteredInstance], next=schemas.Next),
             {
                 "instances": [
                     {
@@ -258,14 +265,14 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "GET /api/traffic",
             "What is out of traffic, and how do route rules divide requests?",
             "With `service`: what concerns this service, and all machines.",
-            answer(
+            response(
                 "Traffic",
                 "At most 1,000 targets, the newest first, and 1,000 rules. The totals count all.",
-                out=list[types.OutOfTraffic],
+                out=list[admin.OutOfTraffic],
                 out_total=int,
-                rules=list[types.RouteRule],
+                rules=list[admin.RouteRule],
                 rules_total=int,
-                truncated=types.Truncated,
+                truncated=admin.Truncated,
             ),
             {
                 "out": [
@@ -285,9 +292,9 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         Operation(
             "release",
             "POST /api/release",
-            "Let new weights of a route rule count",
-            "Answers the rule after it. Tools of the earlier Java servers make the rules.",
-            answer("Released", rule=types.RouteRule),
+            "Activate the new weights of a route rule",
+            "Responds with the updated rule. Tools of the Java server create the rules.",
+            response("Released", rule=admin.RouteRule),
             {
                 "rule": {
                     "service_id": "orders",
@@ -308,9 +315,9 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         Operation(
             "changeMembers",
             "POST /api/members/change",
-            "Add, promote, move or remove a member, or let it lead",
-            "Answers when the change is committed. To ask for it again changes nothing more.",
-            types.Members,
+            "Add, promote, move or remove a member, or transfer leadership to it",
+            "Responds when the change is committed. The request is idempotent.",
+            response_of(admin.Members),
             _MEMBERS,
             ("x-artemis-timeout-ms",),
             ChangeMember,
@@ -319,9 +326,9 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         Operation(
             "getReport",
             "GET /api/status/report",
-            "Is the cluster well, and who are its members?",
-            "What the node that answers knows. It needs no leader.",
-            types.Report,
+            "Is the cluster healthy, and who are its members?",
+            "What the responding node knows. It needs no leader.",
+            response_of(admin.Report, admin.Members),
             {
                 "node_id": "n1",
                 "version": "0.2.0",
@@ -345,9 +352,9 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         Operation(
             "listListeners",
             "GET /api/status/listeners",
-            "Who listens to changes?",
-            "Watches, long polls and WebSockets at the node that answers: those of `service`, or all.",
-            types.Listeners,
+            "List watchers",
+            "Watches, long polls and WebSockets at the responding node: those of `service`, or all.",
+            response_of(admin.Listeners),
             {"count": 0, "listeners": [], "truncated": False},
             ("service",),
         ),
@@ -356,7 +363,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "GET /api/tokens",
             "List tokens",
             "Without their secrets.",
-            types.Tokens,
+            response_of(admin.Tokens),
             {"tokens": [{"id": "ci", "right": "register", "services": ["orders"], "certificate": False}]},
         ),
         Operation(
@@ -364,7 +371,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "POST /api/tokens/create",
             "Create a token",
             "Replaces the token with this id.",
-            types.CreatedToken,
+            response_of(admin.CreatedToken),
             {"id": "ci", "token": "…"},
             ("x-artemis-timeout-ms",),
             NewToken,
@@ -374,8 +381,8 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "deleteToken",
             "POST /api/tokens/delete",
             "Delete a token",
-            "It is a success if there is none.",
-            types.Done,
+            "It is not an error if there is none.",
+            response("Done"),
             {},
             ("x-artemis-timeout-ms",),
             TokenName,

@@ -25,7 +25,9 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.json_bounds import SERVICES_MAX, VALUES_PER_SERVICE
 from artemis.api.http.responses import ApiResponse
 from artemis.api.http.sockets import OpenSockets
+from artemis.api.protocols.admin.bodies import to_fields
 from artemis.api.protocols.admin.members import members_of
+from artemis.api.protocols.admin.schemas import Report
 from artemis.api.protocols.artemis.dialects import DataMap, Dialect
 from artemis.api.protocols.artemis.dialects.bodies import LeasesBody, read_leases, read_leases_query
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, select_dialect
@@ -77,28 +79,27 @@ class StatusRoutes:
         """The machine-readable form of ``/readyz?verbose``, for ``artemis status``."""
         registry, status = self._deps.node.registry, self._deps.node.status()
         insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
-        fields: dict[str, object] = {
-            "nodeId": status.node_id,
-            "clusterId": status.cluster_id or None,
-            "version": self._version,
-            "ready": is_ready(status, self._deps.settings.request_timeout_ms),
-            "reasons": status.reasons,
-            "warnings": [*status.warnings, *nearly_full(registry), *insecure],
-            "role": status.role,
-            "leaderId": status.leader_id if status.known_leader else None,
-            "term": status.term,
-            "stateAgeMs": None if status.apply_lag_ms >= UNKNOWN_MS else status.apply_lag_ms,
-            "appliedIndex": status.applied_index,
-            "committedIndex": status.commit_index,
-            "revision": registry.revision,
-            "logFormat": registry.log_format,
-            "services": registry.service_count,
-            "instances": registry.instance_count,
-            "differing": status.differing,
-            "protection": registry.protected_scope,
-            **members_of(self._deps.node),
-        }
-        return respond(self._deps.node, request, fields, "stale")
+        report = Report(
+            node_id=status.node_id,
+            cluster_id=status.cluster_id or None,
+            version=self._version,
+            ready=is_ready(status, self._deps.settings.request_timeout_ms),
+            reasons=status.reasons,
+            warnings=[*status.warnings, *nearly_full(registry), *insecure],
+            role=status.role,
+            leader_id=status.leader_id if status.known_leader else None,
+            term=status.term,
+            state_age_ms=None if status.apply_lag_ms >= UNKNOWN_MS else status.apply_lag_ms,
+            applied_index=status.applied_index,
+            committed_index=status.commit_index,
+            revision=registry.revision,
+            log_format=registry.log_format,
+            services=registry.service_count,
+            instances=registry.instance_count,
+            differing=status.differing,
+            protection=registry.protected_scope,
+        )
+        return respond(self._deps.node, request, to_fields(report) | members_of(self._deps.node), "stale")
 
     async def debug(self, request: DialectRequest) -> ApiResponse:
         """Report the latest log lines of this node and the stacks of its tasks."""

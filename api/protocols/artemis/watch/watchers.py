@@ -8,6 +8,8 @@ from itertools import islice
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import read_parameters
 from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.bodies import to_fields
+from artemis.api.protocols.admin.schemas import Listener, Listeners
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.limits import Client
@@ -28,14 +30,14 @@ async def listeners(deps: Dependencies, request: DialectRequest) -> ApiResponse:
         if count <= ROWS_MAX:
             services = None if watcher.services is None else sorted(islice(watcher.services, SERVICES_SHOWN))
             rows.append(
-                {
-                    "address": _address(watcher.client),
-                    "services": services,
-                    "serviceCount": None if watcher.services is None else len(watcher.services),
-                    "behind": max(0, revision - watcher.revision),
-                }
+                Listener(
+                    address=_address(watcher.client),
+                    services=services,
+                    service_count=None if watcher.services is None else len(watcher.services),
+                    behind=max(0, revision - watcher.revision),
+                )
             )
-    return respond(deps.node, request, {"count": count, "listeners": rows, "truncated": count > len(rows)})
+    return respond(deps.node, request, to_fields(Listeners(count, rows, truncated=count > len(rows))))
 
 
 def _address(client: Client) -> str | None:

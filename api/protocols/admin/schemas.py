@@ -1,0 +1,135 @@
+"""The objects in responses to operators. Handlers build them, and the OpenAPI document is generated from them.
+
+Fields are sent in this order. None is omitted in snake_case and null in camelCase; ``UNSET`` is always omitted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from artemis.api.service.traffic import RoutedGroup
+from artemis.auth.tokens import Permission
+
+INT64 = {"format": "int64"}
+"""Without this format, code generators may choose 32 bits."""
+
+Revision = Annotated[int, Meta(ge=0, extra_json_schema=INT64)]
+Millis = Annotated[int, Meta(description="Milliseconds since 1970-01-01 UTC.", extra_json_schema=INT64)]
+Truncated = Annotated[bool, Meta(description="There are more than the response lists.")]
+OperationName = Annotated[str, Meta(description="Its name, if it came from a tool of the Java server.")]
+TargetKind = Literal["instance", "machine", "zone", "group"]
+
+
+class Order(Struct, kw_only=True):
+    """Who took a target out of traffic, and why."""
+
+    operation: OperationName | None = None
+    by: str | None = None
+    reason: str | None = None
+    at: Millis
+    until: Millis | None = None
+
+
+class TargetFields(Struct):
+    """The target of a pull-out."""
+
+    target: TargetKind
+    region_id: str
+    zone_id: str | None = None
+    service_id: str | None = None
+    instance_id: str | UnsetType = UNSET
+    group_id: str | UnsetType = UNSET
+    ip: str | UnsetType = UNSET
+
+
+class OutOfTraffic(TargetFields, kw_only=True):
+    """An instance, a machine, or a zone or group of a service that is out of traffic."""
+
+    orders: list[Order]
+
+
+class RouteRule(Struct):
+    service_id: str
+    name: str
+    status: str
+    strategy: str
+    groups: list[RoutedGroup]
+
+
+class Listener(Struct, kw_only=True):
+    """A watcher, and the number of changes that it has not received yet."""
+
+    address: Annotated[str | None, Meta(description="Absent behind a proxy.")] = None
+    services: Annotated[list[str] | None, Meta(description="At most 20. Absent: all.")] = None
+    service_count: int | None = None
+    behind: int
+
+
+class Listeners(Struct):
+    """At most 1,000 watchers. `count` is the number of all."""
+
+    count: int
+    listeners: list[Listener]
+    truncated: Truncated
+
+
+class ClusterMember(Struct, kw_only=True):
+    node_id: str
+    incarnation: Annotated[int, Meta(description="How many earlier members had this name.")]
+    votes: Annotated[bool, Meta(description="A new member is a learner until it is promoted.")]
+    leads: bool
+    connected: Annotated[bool, Meta(description="Whether the responding node reaches it.")]
+    behind: Annotated[int | None, Meta(description="Log entries that it lacks. Known only to the leader.")] = None
+    address: Annotated[str | None, Meta(description="For the other members.")] = None
+    url: Annotated[str, Meta(description="For clients. Empty until it has started.")]
+    region_id: str
+    zone_id: str
+
+
+class Members(Struct, kw_only=True):
+    members: list[ClusterMember]
+    removed: Annotated[list[str], Meta(description="Names of former members that were not added again.")]
+
+
+class Report(Struct, kw_only=True):
+    """What a node knows of itself and of the cluster."""
+
+    node_id: str
+    cluster_id: Annotated[str | None, Meta(description="Absent until all members run 0.3.0 or later.")] = None
+    version: str
+    ready: bool
+    reasons: Annotated[Sequence[str], Meta(description="Why it is not ready.")]
+    warnings: list[str]
+    role: str
+    leader_id: Annotated[str | None, Meta(description="Absent without a leader.")] = None
+    term: int
+    state_age_ms: Annotated[int | None, Meta(description="How old its state may be. Absent: unknown.")] = None
+    applied_index: int
+    committed_index: int
+    revision: Revision
+    log_format: int
+    services: int
+    instances: int
+    differing: Annotated[Sequence[str], Meta(description="Members whose state differs.")]
+    protection: Annotated[str | None, Meta(description="`registry` or `services`, while protection is on.")] = None
+
+
+class AccessToken(Struct, kw_only=True):
+    id: str
+    right: Permission
+    services: Annotated[list[str], Meta(description="Prefixes of the services that it may register. Empty: all.")]
+    ends_at: Millis | None = None
+    used_at: Millis | None = None
+    certificate: Annotated[bool, Meta(description="It has no secret: clients present a certificate with its name.")]
+
+
+class Tokens(Struct):
+    tokens: list[AccessToken]
+
+
+class CreatedToken(Struct):
+    id: str
+    token: Annotated[str | None, Meta(description="The secret. No other response contains it.")] = None

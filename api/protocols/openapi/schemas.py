@@ -1,0 +1,221 @@
+"""The named schemas of the OpenAPI document, derived from the types that handlers decode and build.
+
+``derive`` takes the fields from such a type and adds what it cannot say: the public name, and the stricter rules for
+new clients. Lookups and watches are joined from cached bytes and have no such type for their containers, so those are
+declared here. ``tests/contract/test_openapi.py`` validates real responses against all schemas.
+"""
+
+# mypy: disable-error-code="valid-type"
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, get_type_hints
+
+from msgspec import Meta, Struct, defstruct, structs
+
+from artemis import model
+from artemis.api.protocols.admin.schemas import INT64, Millis, OperationName, Revision, TargetFields
+from artemis.api.service.diagnosis import FindingCode
+from artemis.api.service.endpoints import PORT_MAX
+from artemis.api.service.history import EventName, InstanceEvent, OperatorEvent
+from artemis.api.service.inventory import InstanceState
+from artemis.api.service.validation import InstanceRef, InstanceSpec
+
+
+def derive(name: str, about: str | None, *sources: type, required: str = "", omit: str = "", **refined: Any) -> type:
+    """A struct with the fields of ``sources``. ``refined`` adds fields or replaces their types.
+
+    ``required`` and ``omit`` are field names, separated by spaces. All other fields are optional.
+    """
+    types = {field: kind for source in sources for field, kind in get_type_hints(source, include_extras=True).items()}
+    fields = [
+        (field, kind) if field in required.split() else (field, kind, None)
+        for field, kind in (types | refined).items()
+        if field not in omit.split()
+    ]
+    return defstruct(name, fields, kw_only=True, namespace={"__doc__": about})
+
+
+def described(kind: type, description: str, **constraints: Any) -> Any:
+    """``kind`` with a description."""
+    return Annotated[kind, Meta(description=description, **constraints)]
+
+
+class ResponseStatus(Struct):
+    """Whether the registry did what was asked. `partial_fail`: the response lists what failed; the rest was done."""
+
+    status: Literal["success", "partial_fail", "fail"]
+    error_code: Literal["success", "bad-request", "service-unavailable", "rate-limited", "internal-error"]
+    error_message: str | None = None
+
+
+def response(name: str, about: str | None = None, **fields: Any) -> type:
+    """A response that has ``fields``, unless the registry refused the request."""
+    return derive(name, about, required="response_status", response_status=ResponseStatus, **fields)
+
+
+def response_of(*bodies: type[Struct]) -> type:
+    """A response that always has the fields of ``bodies``. The first one gives its name and description."""
+    required = [field.name for body in bodies for field in structs.fields(body) if field.required]
+    name, about = bodies[0].__name__, bodies[0].__doc__
+    return derive(
+        name, about, *bodies, required=" ".join(("response_status", *required)), response_status=ResponseStatus
+    )
+
+
+Name = described(str, "Compared without case.", pattern=r"\S")
+Port = Annotated[int, Meta(ge=0, le=PORT_MAX)]
+Duration = described(int, "Milliseconds.", ge=0, extra_json_schema=INT64)
+Held = described(bool, "The instance has stopped renewing, but protection keeps it registered.")
+Next = described(str, "The `after` of the next page. Absent on the last one.")
+Expected = described(
+    int,
+    "Write only if the current registration has this value. 0: only if there is none.",
+    ge=0,
+    extra_json_schema=INT64,
+)
+_KEY = "region_id service_id instance_id"
+_LISTED = f"{_KEY} zone_id ip port url status"
+_CONDITIONAL: dict[str, Any] = {
+    "service_id": Name,
+    "instance_id": Name,
+    "expected_revision": Expected,
+    "expected_epoch": Expected,
+}
+_FAILURE = {"error_code": str, "error_message": str, "current_revision": Revision, "current_epoch": Revision}
+
+NewInstance = derive(
+    "NewInstance",
+    "An instance to register. Region, service and instance id identify it.",
+    InstanceSpec,
+    required=f"{_KEY} url",
+    port=Port,
+    status=described(str, "`up` if absent. Lookups of a service show only instances that are up."),
+    lease_ttl_ms=described(int, "Renew every third of this time.", ge=1, le=31_622_400_000, extra_json_schema=INT64),
+    **_CONDITIONAL,
+)
+InstanceKey = derive(
+    "InstanceKey", "The identity of an instance.", InstanceRef, required=_KEY, omit="zone_id group_id", **_CONDITIONAL
+)
+Instance = derive(
+    "Instance",
+    "A registered instance.",
+    model.Instance,
+    required=_LISTED,
+    port=Port,
+    status=Literal["starting", "up", "down", "unhealthy", "unknown"],
+    held=Held,
+    revision=Revision,
+    lease_epoch=Revision,
+)
+FailedInstance = derive(
+    "FailedInstance",
+    "An instance that was not registered, and why. After a failed condition also the current values; 0: none.",
+    Instance,
+    required=f"{_LISTED} error_code error_message",
+    **_FAILURE,
+)
+FailedKey = derive("FailedKey", "A key that was refused or is unknown.", model.InstanceKey, required=_KEY, **_FAILURE)
+RegisteredInstance = derive(
+    "RegisteredInstance",
+    "An instance as it was registered, whether clients see it, and its lease.",
+    model.Instance,
+    InstanceState,
+    required=" ".join(("service_id instance_id port", *InstanceState._fields)),
+    port=Port,
+    in_traffic=described(bool, "No operator has pulled it out."),
+    held=Held,
+    revision=Revision,
+    lease_epoch=Revision,
+    lease_ttl_ms=Duration,
+    lease_left_ms=Duration,
+    registered_at=Millis,
+    renewed_at=Millis,
+)
+Event = derive(
+    "Event",
+    "What happened to an instance. Or the action of an operator, with its target: then it has `by` and `reason`.",
+    InstanceEvent,
+    OperatorEvent,
+    TargetFields,
+    required="at event",
+    at=Millis,
+    event=EventName,
+    address=described(str, "IP address of the client that requested it."),
+    in_traffic=described(bool, "Whether lookups list the instance since then."),
+    operation=OperationName,
+)
+Reason = derive(
+    "Reason",
+    "A reason why an instance is missing, or not as expected.",
+    model.InstanceKey,
+    required="code text",
+    code=FindingCode,
+    text=str,
+)
+
+
+class Instances(Struct):
+    instances: list[NewInstance]
+
+
+class InstanceKeys(Struct):
+    instance_keys: list[InstanceKey]
+
+
+class ServiceName(Struct):
+    service_id: Name
+
+
+class ServiceNames(Struct):
+    discovery_configs: list[ServiceName]
+
+
+class ServiceRouteGroup(Struct):
+    group_key: str
+    weight: int
+    instance_ids: list[str]
+    metadata: dict[str, str]
+
+
+class ServiceRoute(Struct):
+    """How callers should divide their requests between groups of instances."""
+
+    route_id: str
+    strategy: str
+    groups: list[ServiceRouteGroup]
+
+
+class Service(Struct):
+    service_id: str
+    instances: list[Instance]
+    route_rules: list[ServiceRoute] | None = None
+    logic_instances: list[Instance] | None = None
+
+
+class Change(Struct):
+    revision: Revision
+    change_type: model.ChangeType
+    change_time: Millis
+    instance: Instance
+    because: model.Cause | None = None
+
+
+class Zone(Struct):
+    region_id: str
+    zone_id: str
+
+
+class Node(Struct):
+    url: str
+    zone: Zone
+
+
+class Fault(Struct):
+    """A request that is invalid or not allowed. The message names the invalid part and what is allowed."""
+
+    timestamp: Millis
+    status: int
+    error: str
+    message: str
+    path: str
