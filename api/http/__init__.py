@@ -1,1 +1,1 @@
-"""The HTTP application: routing, middleware and the response cache."""
+"""The Starlette application: route types, middleware, the dispatcher, the fast path and the response cache."""
