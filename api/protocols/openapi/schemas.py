@@ -82,7 +82,12 @@ _CONDITIONAL: dict[str, Any] = {
     "expected_revision": Expected,
     "expected_epoch": Expected,
 }
-_FAILURE = {"error_code": str, "error_message": str, "current_revision": Revision, "current_epoch": Revision}
+_FAILURE: dict[str, Any] = {
+    "error_code": str,
+    "error_message": str,
+    "current_revision": Revision,
+    "current_epoch": Revision,
+}
 
 NewInstance = derive(
     "NewInstance",
