@@ -1,23 +1,26 @@
-"""How a node without data becomes a member: it bootstraps a cluster, joins one, or rejoins after a loss (hazard J4).
+"""How a node without data becomes a member: it bootstraps a cluster, joins one, or rejoins after data loss (hazard J4).
 
 A member with an empty data directory has forgotten its votes and acknowledgements. If it simply took part, committed
 entries could be lost: n1 and n2 acknowledged them, n1's disk is replaced, and n1 and n3 (which lacks them) elect n3. So
-a node takes part only after its journal was *admitted*, and the admission is durable.
+a node takes part in Raft only after it has been *admitted*, which it records durably in its journal.
 
-- **Bootstrap.** Empty nodes introduce themselves to all their peers. Once all have answered that they are empty too,
-  each stores the journal ids of all (``founders``). A founder that missed this is recognised by its journal id.
-- **Restored nodes** bootstrap in the same way if their logs begin in the same term, which depends on the backup. The
-  bootstrap adds a generation to the term, which tells two such clusters apart until they have their ids.
+- **Bootstrap.** Empty nodes introduce themselves to all their peers. Once every peer has replied that it is empty too,
+  each node stores all their journal ids (``founders``). A founder that missed this step is later recognised by its
+  journal id.
+- **Restore.** Nodes restored from a backup bootstrap in the same way if their logs begin in the same term, which is
+  derived from the backup. Bootstrapping adds a generation to the term, which distinguishes two clusters restored from
+  one backup until they have cluster ids.
 - **Join.** A node that an operator has added installs a snapshot from the leader (``joins``).
 - **Rejoin.** Any other empty node that the cluster knows has lost its data. With ``--rejoin`` or ``auto_rejoin`` it
   joins as the next incarnation of its name. Otherwise it stops, because its disk may only be unmounted.
 
-A cluster without an id cannot record incarnations, so there a rejoining member keeps its vote. It may have voted for a
-candidate that is cut off: n1 holds n3's lost vote of term 3, n3 rejoins in term 2 and votes for n5 in term 3, and both
-n1 and n5 lead term 3. Therefore it first learns the term of every other member, and gives up its vote in the highest.
+A cluster without an id cannot record incarnations, so a member that rejoins it remains a voter. It may have voted for a
+partitioned candidate: n1 holds n3's forgotten vote for term 3, n3 rejoins in term 2 and votes for n5 in term 3, and
+both n1 and n5 lead term 3. To prevent this, it first learns the term of every other member and abstains in the highest.
 
-An empty node cannot know which cluster is its own. It follows the one that has added it, takes the state from one
-cluster only, and stops only on the word of a peer in its settings that no other cluster contradicts.
+An empty node cannot know which cluster it belongs to. It joins the cluster that has added it, and accepts state from
+one cluster only. It stops for data loss only if a configured peer reports it and all reachable peers are in one
+cluster.
 """
 
 from __future__ import annotations
@@ -42,18 +45,18 @@ log = logging.getLogger("artemis.consensus")
 RETRY_SECONDS: Final = 0.1
 
 DISCOVERY_SECONDS: Final = 2.5
-"""How long an empty node waits for members that have not answered. They redial at least once per second."""
+"""How long an empty node waits for members that have not replied. Members redial at least once per second."""
 
 GENERATIONS: Final = 1 << 20
-"""Keeps terms below 2**53, the largest integer that JavaScript reads exactly."""
+"""Number of distinct generations. Keeps terms below 2**53, the largest integer that JavaScript reads exactly."""
 
 REJOIN_ADVICE: Final = "empty data_dir, and start this member once with --rejoin to copy the others' state"
 
 
 def warn_if_peers_changed(journal: Journal, node_id: str, members: tuple[str, ...]) -> None:
-    """Log a warning if ``peers`` was edited in an attempt to change the members.
+    """Log a warning if the ``peers`` setting was edited in an attempt to change the membership.
 
-    After the first membership change, ``peers`` only says how to find the cluster, and may be older or newer.
+    After the first membership change, ``peers`` only serves to find the cluster and may differ from the configuration.
     """
     founders, newest = set(journal.founders), journal.configurations.newest
     is_unchanged = newest is None or (not newest.removed and {member.node_id for member in newest.members} == founders)
@@ -64,7 +67,7 @@ def warn_if_peers_changed(journal: Journal, node_id: str, members: tuple[str, ..
 
 @dataclass(frozen=True, slots=True)
 class _ClusterReply:
-    """What a member of a running cluster says about this node."""
+    """What a member of a running cluster has reported about this node."""
 
     status: JoinStatus
     founders: dict[str, bytes]
@@ -73,34 +76,34 @@ class _ClusterReply:
 
 @dataclass(eq=False, repr=False)
 class Bootstrap:
-    """The admission of this node. Until it is ``done``, the Raft core receives no messages."""
+    """Gets this node admitted to a cluster. Until it is ``done``, the Raft core receives no messages."""
 
     core: RaftCore
     outbox: Outbox
     clock: Clock
     identities: Identities
     configured: tuple[str, ...]
-    """The other members in this node's settings."""
+    """The other members named in this node's settings."""
     policy: StartPolicy
     stop: Callable[[str], None]
-    """Stops the node with a reason."""
+    """Stops the node with the given reason."""
     rejoined: bool = False
-    """This process replaced a member that had lost its data."""
+    """True if this process replaced a member that had lost its data."""
     rejoin_from: int | None = None
-    """The lowest index at which a snapshot may end to admit this node."""
+    """The lowest index at which a snapshot may end to admit this node. None until a leader has announced it."""
     _source: bytes | None = None
-    """The id of the cluster whose state this node takes."""
+    """Id of the cluster from which this node accepts a snapshot."""
     _has_state: bool = False
     _empty: dict[str, bytes] = field(default_factory=dict)
-    """The journal id of each peer that is not admitted either."""
+    """Journal id of each peer that has not been admitted either."""
     _replies: dict[str, _ClusterReply] = field(default_factory=dict)
     _terms: dict[str, int] = field(default_factory=dict)
     _introduced_at: float = float("-inf")
     _stop_at: float = float("inf")
     foreign: set[str] = field(default_factory=set)
-    """Peers of another restored cluster, while neither has an id."""
+    """Peers that belong to another restored cluster, detected by generation while neither cluster has an id."""
     _stored_index: dict[str, int] = field(default_factory=dict)
-    """The last entry that each peer knows to have been stored on this member."""
+    """For each peer, the last entry that it knows this member to have stored."""
 
     def __post_init__(self) -> None:
         # A running cluster that ``peers`` does not name can reach a lone node only by dialing it.
@@ -109,7 +112,7 @@ class Bootstrap:
 
     @property
     def done(self) -> bool:
-        """True if this node takes part."""
+        """True once this node is admitted and takes part in Raft."""
         return bool(self.core.journal.founders)
 
     @property
@@ -129,7 +132,7 @@ class Bootstrap:
         return sorted(peer for peer, reply in self._replies.items() if reply.status == status)
 
     def reason(self) -> str | None:
-        """Return why this node does not take part yet, or None."""
+        """Return why this node has not been admitted yet, or None."""
         if self.done:
             return None
         lost = self._peers_saying("lost")
@@ -159,17 +162,17 @@ class Bootstrap:
         return "bootstrapping the cluster"
 
     def _cluster_ids(self) -> set[bytes]:
-        """The ids of the clusters to which this node is connected."""
+        """Return the ids of the clusters to which this node is connected."""
         listeners = (self.identities.transport.listener(peer) for peer in self.outbox.links_up)
         return {each.cluster_id for each in (*listeners, *self._replies.values())} - {b""}
 
     @property
     def due_at(self) -> float:
-        """When ``tick`` repeats the introduction, in monotonic seconds."""
+        """When ``tick`` next repeats the introduction, in monotonic seconds."""
         return self._introduced_at + RETRY_SECONDS
 
     def tick(self) -> None:
-        """Introduce this node to its peers again. A lone node bootstraps its cluster at once."""
+        """Repeat the introduction to all peers. A single node bootstraps its cluster without waiting for replies."""
         if self.done or self.clock() - self._introduced_at < RETRY_SECONDS:
             return
         self._introduced_at = self.clock()
@@ -193,7 +196,7 @@ class Bootstrap:
         # An empty id belongs to a cluster that is being upgraded, which may get its id at any moment.
         return not self._source or self._source == self.identities.of(peer).cluster_id
 
-    # -- replies -----------------------------------------------------------------------------------------------------
+    # -- replies -------------------------------------------------------------------------------------------------------
 
     def on_introduction_reply(self, peer: str, reply: IntroductionReply) -> None:
         """Handle the reply of a peer that is empty too, or whose cluster has no id yet."""
@@ -231,14 +234,14 @@ class Bootstrap:
             self._admit(message.founders)
 
     def on_disconnected(self, peer: str) -> None:
-        """Forget the reply of ``peer``, unless the state that it has sent still needs it."""
+        """Forget the reply of ``peer``, unless a snapshot transfer has begun: completing the join needs the reply."""
         if self.rejoin_from is None:
             self._replies.pop(peer, None)
 
-    # -- stopping ----------------------------------------------------------------------------------------------------
+    # -- stopping ------------------------------------------------------------------------------------------------------
 
     def _stop_if_unwanted(self) -> None:
-        """Stop if a running cluster knows this node with other data, and nothing but an operator can change that."""
+        """Stop if a running cluster knows this node with other data and only an operator can resolve that."""
         if self._is_restored:
             witnesses = sorted(self._replies)
         elif self._may_rejoin or self._peers_saying("added"):
@@ -250,6 +253,7 @@ class Bootstrap:
             self._stop_at = float("inf")
             return
         self._stop_at = min(self._stop_at, self.clock() + DISCOVERY_SECONDS)
+        # Wait briefly for the remaining peers: one of them may know that this node was added again.
         if self.clock() >= self._stop_at or all(peer in self._terms for peer in self.configured):
             self.stop(self._data_loss(witnesses[0]))
 
@@ -268,7 +272,7 @@ class Bootstrap:
         )
 
     def on_rejoin_index(self, peer: str, message: RejoinIndex) -> None:
-        """Learn how far this node's log must reach: from a confirmed leader, or from a member that remembers it."""
+        """Record the index that this node's log must reach, sent by a confirmed leader or by rollback detection."""
         if not message.journal_id:
             if not self._is_of_another_generation(peer, message.term):
                 self._stored_index[peer] = message.index
@@ -281,7 +285,7 @@ class Bootstrap:
             self.rejoin_from, self._source = message.index, self.identities.of(peer).cluster_id
 
     def _stop_if_older_copy(self, peer: str) -> bool:
-        """Stop if the log ends before an entry that ``peer`` knows to have been stored here. Returns True then."""
+        """Stop and return True if the log ends before an entry that ``peer`` knows this member to have stored."""
         index, last = self._stored_index.pop(peer, 0), self.core.journal.last_index
         if last < index:
             self.stop(
@@ -298,10 +302,10 @@ class Bootstrap:
         self.foreign.add(peer)
         return True
 
-    # -- joining -----------------------------------------------------------------------------------------------------
+    # -- joining -------------------------------------------------------------------------------------------------------
 
     def accepts_snapshot(self, peer: str, index: int) -> bool:
-        """Whether a snapshot of ``peer`` that ends at ``index`` would admit this node."""
+        """Whether a snapshot from ``peer`` that ends at ``index`` would admit this node."""
         return self.rejoin_from is not None and index >= self.rejoin_from and self._is_source(peer)
 
     def on_installed(self, index: int) -> None:
@@ -320,6 +324,7 @@ class Bootstrap:
         if not cluster_id:
             if not all(peer in self._terms for peer in core.peers()):
                 return
+            # Use up the vote of the highest term, in which the lost data may already have voted.
             core.elections.adopt_term(max(self._terms.values()), core.node_id)
             if member is not None and member.journal_id:
                 founders.pop(member.node_id, None)  # it was added after the bootstrap
@@ -332,7 +337,7 @@ class Bootstrap:
         log.info("joined the cluster")
         self._admit(founders)
 
-    # -- bootstrapping -----------------------------------------------------------------------------------------------
+    # -- bootstrapping -------------------------------------------------------------------------------------------------
 
     def _bootstrap_if_complete(self) -> None:
         core = self.core
@@ -344,6 +349,7 @@ class Bootstrap:
             log.info("cluster bootstrapped")
             founders = {peer: self._empty[peer] for peer in core.peers()} | {core.node_id: core.journal.journal_id}
             began = core.term % GENERATION
+            # Derived from the journal ids, so that all founders compute the same generation without another round.
             generation = 1 + sum(map(int.from_bytes, founders.values())) % GENERATIONS if began else 0
             self._admit(founders, generation * GENERATION + began)
 
@@ -355,4 +361,4 @@ class Bootstrap:
         if term >= GENERATION:
             self.core.elections.adopt_term(term, self.core.node_id)
         self.core.journal.admit(founders)
-        self.core.journal.configurations.on_changed()  # links compare the founders from now on, not the settings
+        self.core.journal.configurations.on_changed()  # handshakes now compare the founders, not the settings

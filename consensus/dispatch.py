@@ -1,7 +1,7 @@
-"""Which part handles which message.
+"""Routes each incoming message to the component that handles it.
 
-A message of another term is void. Handlers that learn from a newer term check the term themselves; for all others it is
-checked here.
+Messages from another term are ignored. Handlers that must react to a newer term check the term themselves; for all
+others it is checked here.
 """
 
 from __future__ import annotations
@@ -60,16 +60,16 @@ BEFORE_ADMISSION = (
     SnapshotChunk,
     StateDigest,
 )
-"""Messages that a member accepts before it is admitted. The first digest on a link tells the log format of the other
-side, and the next one may be seconds away."""
+"""Messages that a node accepts before it is admitted. ``StateDigest`` is included because the first one on a connection
+carries the peer's log format, and the next may be seconds away."""
 
 FROM_UNADMITTED = (Introduction, IntroductionReply, Contact, SnapshotReply, StateDigest)
-"""Messages that count from a node that is not admitted. Its data may be that of any backup."""
+"""Messages accepted from a node that is not admitted. Nothing else counts, since its data may come from any backup."""
 
 
 @dataclass(eq=False, repr=False)
 class Dispatcher:
-    """Gives each message to the part that handles it."""
+    """Filters incoming messages and passes each to its handler."""
 
     core: RaftCore
     outbox: Outbox
@@ -85,8 +85,11 @@ class Dispatcher:
     joins: Joins
 
     def receive(self, peer: str, message: Message) -> None:
-        """Handle one message. The link has proven who ``peer`` is. It may be no member, or none that this node's log
-        names: then it may lead, but is no follower."""
+        """Handle one message from an authenticated peer.
+
+        ``peer`` may be missing from this node's configuration. It can then act as a leader, but does not count as a
+        follower.
+        """
         if isinstance(message, Credentials):
             self.identities.on_credentials(peer, message)
             return
@@ -130,6 +133,7 @@ class Dispatcher:
             case SnapshotChunk():
                 self._snapshot_chunk(peer, message)
             case Introduction():
+                # Only a node that is not admitted introduces itself, so the peer has left its former cluster.
                 self.bootstrap.foreign.discard(peer)
                 self.joins.on_introduction(peer, message)
             case JoinReply():
@@ -173,6 +177,7 @@ class Dispatcher:
             if chunk.term == self.core.term:
                 self.snapshots.on_chunk(peer, chunk)
             return
+        # A joining node abstains in the sender's term, in which its lost data may already have voted.
         if self.bootstrap.accepts_snapshot(peer, chunk.index) and chunk.term >= self.core.term:
             self.core.elections.adopt_term(chunk.term, peer)
             self.snapshots.on_chunk(peer, chunk)

@@ -1,10 +1,10 @@
-"""One member of the cluster, without IO.
+"""One cluster member as a state machine without IO.
 
 Messages, timers and disk completions come in; messages, disk jobs and outcomes go out. Everything runs on one thread.
 
-``Engine`` builds the parts and decides who acts when. A step runs once per event-loop turn in which something happened,
-however many messages arrived: the core checks elections and commitment, waiting proposals become one log entry, waiting
-reads share one round, and the journal starts one sync. So batching needs no timer.
+``Engine`` builds the components and schedules them. One step runs per event-loop iteration in which something happened,
+however many messages arrived. In a step the Raft core checks elections and commitment, queued proposals become one log
+entry, waiting reads share one ReadIndex round, and the journal starts one sync. Batching therefore needs no timer.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ log = logging.getLogger("artemis.consensus")
 
 
 class Engine:
-    """One member. Construct it, call ``start``, and ``close`` it once."""
+    """Wires the consensus components together and drives them. Construct it, then call ``start`` and ``close`` once."""
 
     def __init__(
         self,
@@ -63,9 +63,9 @@ class Engine:
         on_fatal: Callable[[str], None],
         policy: StartPolicy = StartPolicy(),  # noqa: B008 (immutable)
     ) -> None:
-        """Recover from ``env.disk``. ``on_fatal`` gets the reason when the node stops itself; the process should end.
+        """Recover from ``env.disk``. Raises ``DataDamaged``, ``InvalidInput`` or ``OSError`` with an operator message.
 
-        Raises ``DataDamaged``, ``InvalidInput`` or ``OSError`` with a message for the operator.
+        ``on_fatal`` receives the reason when the node stops itself; the process should then exit.
         """
         timing.validate()
         limits.validate()
@@ -176,10 +176,10 @@ class Engine:
             joins,
         )
 
-    # -- life --------------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Connect to the other members and take part."""
+        """Connect to the other members and start the timer."""
         self._env.transport.start(self)
         if self.core.alone:
             self.core.elections.campaign_now()
@@ -188,13 +188,13 @@ class Engine:
         self._tick()
 
     def close(self) -> None:
-        """Stop taking part. Open requests fail; writes that were already sent to a leader may still be applied."""
+        """Stop the engine. Pending requests fail, but writes already sent to a leader may still be applied."""
         self._stop("this node is stopping")
         self.rollback_detector.close()
         self.journal.close()
 
     def fail(self, reason: str) -> None:
-        """Stop because continuing could corrupt or lose data. The process is expected to end."""
+        """Stop because continuing could corrupt or lose data. The process is expected to exit."""
         if self.readiness.stopped is None:
             log.critical("this node stops: %s", reason)
             self._stop(f"this node has stopped: {reason}")
@@ -207,7 +207,7 @@ class Engine:
         self._env.transport.close()
 
     def _refuse_if_stopped(self) -> None:
-        """Raise ``Unavailable`` if this node must not answer requests."""
+        """Raise ``Unavailable`` if this node is stopped or quarantined."""
         reason, differs = self.readiness.stopped, self.digests.reason()
         if reason is None and differs is not None:
             reason = f"this node is quarantined: {differs}"
@@ -215,22 +215,23 @@ class Engine:
             raise Unavailable(reason, definite=True)
 
     def _fail_requests(self, reason: str) -> None:
-        """Fail all open proposals and reads."""
+        """Fail all pending proposals, reads and membership changes."""
         self.readiness.invalidate()
         self.proposals.session.fail_all(reason)
         self.reads.fail_all(reason)
         self.changes.fail_all(reason)
 
     def _on_quarantined(self, reason: str) -> None:
-        """The state is wrong, so no outcome and no read from it may be answered."""
+        """Fail all pending requests: the state has diverged, so no outcome or read from it can be trusted."""
         self._fail_requests(reason)
         self.timer.wake()
 
-    # -- the turn ----------------------------------------------------------------------------------------------------
+    # -- stepping ------------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Check deadlines, and step even if no message arrived."""
+        """Check deadlines and run periodic work, then request a step even if no message has arrived."""
         if self.timer.after_stall():
+            # After a stall, read the messages that piled up before treating any timeout as real.
             self.timer.set(self.timer.grace_until)
             return
         now = self._clock()
@@ -252,7 +253,7 @@ class Engine:
             self.timer.set(self._due_at())
 
     def _due_at(self) -> float:
-        """The next time at which a part must act although nothing arrives, in monotonic seconds."""
+        """Return when a component must next act without any incoming message, in monotonic seconds."""
         requests = min(self.proposals.session.due_at, self.reads.due_at, self.changes.due_at)
         if not self.bootstrap.done:
             return min(requests, self.bootstrap.due_at)
@@ -260,7 +261,7 @@ class Engine:
 
     @property
     def _settled(self) -> bool:
-        """True if another step would do nothing: no work is open, and nothing changed since the last step."""
+        """True if another step would do nothing: no work is pending, and nothing has changed since the last step."""
         core, now = self.core, self._clock()
         return (
             self.journal.in_step
@@ -283,7 +284,7 @@ class Engine:
 
     def _participate(self) -> None:
         core, stalled = self.core, self.timer.after_stall()
-        # A lone node is its own majority: its core would commit entries that are not on disk yet.
+        # A single voter is its own quorum: without the sync check, its core would commit entries that are not on disk yet.
         may_commit = self.journal.synced_lsn == self.journal.lsn if core.alone else not stalled
         if may_commit:
             applied = core.applied_index
@@ -309,13 +310,14 @@ class Engine:
         self._seen_leadership = term, leader = self.core.term, self.core.leader_id
         if leader is not None:
             log.info("term %d: leader is %s", term, leader)
+        # A ReadIndex request may have been lost with the previous connection.
         self.reads.barriers.restart()
 
     def _guarded(self, call: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call into the core on this engine's clock. Any exception stops the node.
+        """Run ``call`` with PySyncObj bound to this engine's clock. Any exception stops the node.
 
-        The library would retry a failing entry for ever or apply it twice (hazards F1, F2), and the state may be half
-        changed.
+        After an exception the state may be half changed, and the library would retry the failing entry for ever or
+        apply it twice (hazards F1, F2).
         """
         if self.timer.stopped:
             return
@@ -327,11 +329,12 @@ class Engine:
             log.exception("unexpected error in the engine")
             self.fail(f"{type(exc).__name__}: {exc}")
 
-    # -- transport and disk events -----------------------------------------------------------------------------------
+    # -- transport and disk events -------------------------------------------------------------------------------------
 
     def on_connected(self, peer: str) -> None:
-        """See ``environment.TransportEvents``."""
+        """Tell the components that the connection to ``peer`` is up."""
         self.outbox.on_connected(peer)
+        # Order matters: the peer must get the credentials, then the rollback index, before any Raft message.
         self.identities.on_connected(peer)
         self.rollback_detector.on_connected(peer)
         self.membership.on_connected(peer)
@@ -342,7 +345,7 @@ class Engine:
         self.timer.wake()
 
     def on_disconnected(self, peer: str) -> None:
-        """See ``environment.TransportEvents``."""
+        """Tell the components that the connection to ``peer`` is down."""
         self.outbox.on_disconnected(peer)
         self._guarded(self.core.on_disconnected, peer)
         self.digests.on_disconnected(peer)
@@ -350,7 +353,7 @@ class Engine:
         self.bootstrap.on_disconnected(peer)
 
     def on_removed(self, peer: str) -> None:
-        """See ``environment.TransportEvents``."""
+        """Stop, because ``peer`` reports that this node was removed from the cluster."""
         self.changes.on_removed()
         log.warning(
             "%s says that this node was removed, or replaced by one that rejoined. To make it a member again, empty"
@@ -360,15 +363,15 @@ class Engine:
         self.fail(REMOVED)
 
     def on_credentials(self, peer: str, credentials: Credentials) -> None:
-        """See ``environment.TransportEvents``."""
+        """Record the credentials presented on a new connection from ``peer``."""
         self._guarded(self.identities.on_credentials, peer, credentials)
 
     def on_foreign(self, peer: str) -> None:
-        """See ``environment.TransportEvents``."""
+        """Record that the node at the address of ``peer`` belongs to another cluster."""
         self.identities.on_foreign(peer)
 
     def on_message(self, peer: str, message: Message) -> None:
-        """See ``environment.TransportEvents``."""
+        """Dispatch a message, and request a step if it left work to do."""
         self._guarded(self._dispatcher.receive, peer, message)
         if not self._settled:
             self.timer.wake()
@@ -376,13 +379,13 @@ class Engine:
     def _on_synced(self) -> None:
         self._guarded(self.core.replication.on_synced)
 
-    # -- callbacks of the core ---------------------------------------------------------------------------------------
+    # -- Raft core callbacks -------------------------------------------------------------------------------------------
 
     def _may_campaign(self) -> bool:
         return self.durability.healthy and self.digests.quarantined is None
 
     def _on_role(self, role: Role) -> None:
-        """The role changed. Nothing carries over from one leadership to the next."""
+        """Drop all leader state at a role change. Nothing carries over from one leadership to the next."""
         log.info("term %d: this node is now %s", self.core.term, role)
         self.leadership.reset()
         self.snapshots.stop_sending()

@@ -1,7 +1,7 @@
-"""What the engine needs from outside: clock, randomness, scheduler, links and disks.
+"""The interfaces through which the engine reaches the outside: clock, randomness, scheduler, transport and disks.
 
-Production and simulation have their own implementations. One rule binds both: every callback runs on the engine's
-thread, and never inside the call that requested it. Else it would re-enter the engine in the middle of a change.
+Production and the simulator each implement them. Both must follow one rule: every callback runs on the engine's thread,
+and never inside the call that requested it, where it would re-enter the engine in the middle of a change.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Clock(Protocol):
-    """Returns monotonic seconds. Only differences have a meaning; each node has its own origin."""
+    """Returns monotonic seconds. Only differences are meaningful, because each node has its own origin."""
 
     def __call__(self) -> float: ...
 
@@ -27,65 +27,65 @@ class TimerHandle(Protocol):
     """A scheduled call."""
 
     def cancel(self) -> None:
-        """Do not make the call."""
+        """Cancel the scheduled call."""
 
 
 class Scheduler(Protocol):
-    """An event loop. ``asyncio.AbstractEventLoop`` has this shape."""
+    """The part of an event loop that the engine uses. ``asyncio.AbstractEventLoop`` satisfies it."""
 
     def call_soon(self, callback: Callable[[], None], /) -> object:
-        """Call ``callback`` after the current turn, in the order of the requests."""
+        """Call ``callback`` after the current event-loop iteration, in FIFO order."""
 
     def call_later(self, delay: float, callback: Callable[[], None], /) -> TimerHandle:
         """Call ``callback`` in ``delay`` seconds."""
 
 
 class TransportEvents(Protocol):
-    """The callbacks of the links."""
+    """The callbacks through which a ``PeerTransport`` reports to the engine."""
 
     def on_message(self, peer: str, message: Message) -> None:
-        """A message of ``peer`` arrived. The link has proven who sent it."""
+        """Handle a message from the authenticated node ``peer``."""
 
     def on_connected(self, peer: str) -> None:
-        """The link to ``peer`` is up. Messages sent before may be lost."""
+        """The outbound connection to ``peer`` is up. Messages sent earlier may have been lost."""
 
     def on_disconnected(self, peer: str) -> None:
-        """The link to ``peer`` is down."""
+        """The outbound connection to ``peer`` is down."""
 
     def on_removed(self, peer: str) -> None:
-        """``peer`` has proven who it is, and says that this node was removed from the cluster."""
+        """The authenticated node ``peer`` reports that this node was removed from the cluster."""
 
     def on_credentials(self, peer: str, credentials: Credentials) -> None:
         """A new connection from ``peer`` has presented these credentials. Its messages follow."""
 
     def on_foreign(self, peer: str) -> None:
-        """The address of ``peer`` leads to a node of another cluster, so there is no link."""
+        """The node at the address of ``peer`` belongs to another cluster, so no connection was made."""
 
 
 class PeerTransport(Protocol):
-    """Authenticated, ordered message links to the other members, one per direction.
+    """Authenticated, ordered connections to the other members, one per direction.
 
-    While a link is up it delivers in order and without gaps. A link that cannot (slow peer, full queue, damaged bytes)
-    is closed and opened again. Bytes of the old link may still arrive after the new one is up, as with TCP.
+    A connection delivers messages in order and without gaps. One that cannot (slow peer, full queue, corrupt bytes) is
+    closed and reopened. As with TCP, bytes of the old connection may still arrive after the new one is up.
     """
 
     def start(self, events: TransportEvents) -> None:
         """Connect to the other members."""
 
     def set_peers(self, peer_set: PeerSet) -> None:
-        """Have links to exactly these peers. No callback follows for a link that is closed here."""
+        """Maintain connections to exactly these peers. Connections closed by this call produce no callback."""
 
     def send(self, peer: str, message: Message) -> None:
-        """Send without blocking. The message is dropped if the link is down."""
+        """Send without blocking. The message is dropped if the connection is down."""
 
     def listener(self, peer: str) -> Credentials:
-        """The credentials presented by the node that this node's link to ``peer`` leads to. ``LEGACY`` if none."""
+        """Return the credentials of the node that accepted this node's connection to ``peer``, or ``LEGACY``."""
 
     def disconnect(self, peer: str) -> None:
-        """Close the connections to and from ``peer``, so that new handshakes decide whether they return."""
+        """Close both connections with ``peer``, so that new handshakes decide whether it may reconnect."""
 
     def close(self) -> None:
-        """Close all links. No callback follows."""
+        """Close all connections. No callback follows."""
 
 
 class AppendFile(Protocol):
@@ -102,9 +102,9 @@ class AppendFile(Protocol):
 
 
 class Disk(Protocol):
-    """The files of one node's data directory, by plain name. Calls block and raise ``OSError``.
+    """The files in one node's data directory, addressed by name. Calls block and raise ``OSError``.
 
-    After its start the engine calls them only from jobs of a ``DiskQueue``.
+    Once started, the engine calls these methods only from ``DiskQueue`` jobs.
     """
 
     def names(self) -> list[str]:
@@ -117,13 +117,13 @@ class Disk(Protocol):
         """Read ``size`` bytes from ``offset``, or fewer at the end of the file."""
 
     def size(self, name: str) -> int:
-        """Size of the file in bytes."""
+        """Return the size of the file in bytes."""
 
     def append(self, name: str) -> AppendFile:
         """Open the file for appending. Create it if necessary."""
 
     def truncate(self, name: str, size: int) -> None:
-        """Cut the file to ``size`` bytes, durably."""
+        """Durably truncate the file to ``size`` bytes."""
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file. Replaces ``new`` if it exists."""
@@ -138,44 +138,44 @@ class Disk(Protocol):
         """Lock the directory for this process. Raises ``OSError`` if another process holds the lock."""
 
     def unlock(self) -> None:
-        """Release the lock. The end of the process releases it too."""
+        """Release the lock. It is also released when the process exits."""
 
 
 class DiskQueue(Protocol):
-    """Runs jobs one after the other outside the engine's thread."""
+    """Runs blocking jobs sequentially, off the engine's thread."""
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
         """Run ``job``, then call ``done`` on the engine's thread with its result or exception."""
 
     def close(self) -> None:
-        """Finish the queued jobs, then stop. No ``done`` is called any more, and later jobs do not run."""
+        """Finish the queued jobs and stop. No further ``done`` callback is called, and later jobs do not run."""
 
 
 class Random(Protocol):
-    """A source of randomness. ``random.Random`` has this shape."""
+    """A source of randomness. ``random.Random`` satisfies it."""
 
     def random(self) -> float:
-        """A number from 0 to 1, 1 excluded."""
+        """Return a number in [0, 1)."""
 
     def getrandbits(self, k: int, /) -> int:
-        """An integer of ``k`` random bits."""
+        """Return an integer of ``k`` random bits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Environment:
-    """Everything that one engine needs from outside."""
+    """All external dependencies of one engine."""
 
     clock: Clock
     rng: Random
     scheduler: Scheduler
     disk: Disk
     disk_queue: DiskQueue
-    """For the journal. Its jobs are short: one write and one fsync each."""
+    """Runs the journal's jobs, which are short: one write and one fsync each."""
     snapshot_queue: DiskQueue
-    """For snapshots. Their long jobs must not delay those of the journal."""
+    """Runs snapshot jobs, which are long and must not delay the journal."""
     transport: PeerTransport
     addresses: Mapping[str, Address] = field(default_factory=dict)
-    """Where each member listens for links, by the settings of this node."""
+    """The Raft address of each member, from this node's settings."""
     wall_ms: Callable[[], int]
-    """The wall clock, in milliseconds since 1970. It dates log entries for people, and makes the incarnation grow even
-    if the data directory was lost."""
+    """Returns Unix time in milliseconds. Used to timestamp log entries for people, and to keep the session incarnation
+    increasing even if the data directory was lost."""

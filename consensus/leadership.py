@@ -1,6 +1,6 @@
-"""What this node does as leader: it appends entries, tells the followers, and hands over its leadership on request.
+"""The leader's duties: appending entries, announcing the commit index, and transferring leadership on request.
 
-Queued proposals, the lease clock and read confirmations belong to one leadership and end with it.
+Queued proposals, the lease clock and pending ReadIndex requests belong to one term as leader and are dropped with it.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from artemis.consensus.settings import Limits, Timing
 from artemis.consensus.timer import Timer
 
 ANNOUNCE_SECONDS = 0.005
-"""Shortest time between messages that only tell the commit index, unless a follower waits for it. While writes keep
-coming, the next entry tells it sooner."""
+"""Minimum interval between messages that only announce the commit index, unless a follower is waiting for it. Under
+steady writes the next entry carries the commit index sooner."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipTransfer:
-    """A requested hand-over. ``deadline`` is in monotonic seconds; ``done`` is called when it is over."""
+    """A leadership transfer in progress. ``done`` is called when it ends. ``deadline`` is in monotonic seconds."""
 
     deadline: float
     done: Callable[[], None]
     successor: str | None = None
-    """None: any follower that has the whole log."""
+    """The requested successor, or None for any voter that has the whole log."""
 
 
 @dataclass(eq=False, repr=False)
 class Leadership:
-    """The state of one leadership. It is empty while this node does not lead."""
+    """The state of this node's current term as leader. Empty while the node is not the leader."""
 
     core: RaftCore
     state: AppliedState
@@ -54,11 +54,11 @@ class Leadership:
     _announced_commit: int = 0
     """The last commit index sent to the followers."""
     _quiet_until: float = float("-inf")
-    """Before this time a new commit index gets no message of its own."""
+    """Until this time, a new commit index is not announced in a message of its own."""
     _awaited: int = 0
-    """The last entry that a request on a follower waits for."""
+    """The highest entry for which a request on a follower is waiting."""
     _forwarded: bool = False
-    """The orderer may hold a proposal of a follower."""
+    """True while the batcher may hold a follower's proposal."""
     _transfer: LeadershipTransfer | None = None
     """While set, nothing is appended, so that a follower can catch up completely (Raft dissertation 3.10)."""
     _successor: str | None = None
@@ -67,11 +67,12 @@ class Leadership:
 
     @property
     def _in_flight_max(self) -> int:
-        """A lone node commits only when everything is on disk, so a second entry would delay the first."""
+        """The pipeline depth. A single voter commits only when fully synced, so a second entry would delay the
+        first."""
         return 1 if self.core.alone else self.limits.entries_in_flight
 
     def reset(self) -> None:
-        """Forget the last leadership: this node's role changed."""
+        """Drop all leader state, at a role change."""
         self._end_transfer()
         self.batcher.clear()
         self.read_index.clear()
@@ -82,32 +83,32 @@ class Leadership:
 
     @property
     def was_stalled(self) -> bool:
-        """True if this leader stood still for long, and must step down even if nobody took its place.
+        """True if this leader's process stalled, in which case it must step down even if no one has replaced it.
 
-        Forwarded proposals in its sockets may be as old as the stall. The lease clock stood still too, so it would not
-        refuse them. In a new term they are void, and their nodes send again only those with time left.
+        Forwarded proposals in its socket buffers may be as old as the stall. The lease clock was paused too, so their
+        deadlines would not reject them. A new term voids them, and their origins resend only those that have time left.
         """
         return self.timer.stalls.count > self._stalls_before and bool(self.core.peers())
 
     def on_forward(self, peer: str, message: Forward) -> None:
-        """Queue the proposals of a follower."""
+        """Queue the proposals forwarded by a follower."""
         self.batcher.add(peer, message.incarnation, message.proposals)
         self._forwarded = True
 
     def on_awaited(self, index: int) -> None:
-        """A request on a follower waits until entry ``index`` is applied there."""
+        """Record that a request on a follower waits for entry ``index``, so that its commit is announced promptly."""
         self._awaited = max(self._awaited, index)
         if index > self._announced_commit:
             self.timer.wake()
 
     @property
     def is_transferring(self) -> bool:
-        """True while this node hands over."""
+        """True while a leadership transfer is in progress."""
         return self._transfer is not None
 
     @property
     def idle(self) -> bool:
-        """True if nothing waits, and every appended entry is applied."""
+        """True if no work is queued and every appended entry is applied."""
         batcher = self.batcher
         return (
             not len(batcher)
@@ -119,12 +120,12 @@ class Leadership:
 
     @property
     def _new_format(self) -> bool:
-        """Whether all members read a newer log format than the log has."""
+        """Whether all members support a newer log format than the log currently uses."""
         return self.digests.log_format > self.state.registry.log_format
 
     @property
     def due_at(self) -> float:
-        """When the leader must act although nothing arrives, in monotonic seconds."""
+        """When the leader must next act without any incoming message, in monotonic seconds."""
         due = min(self.read_index.due_at(), self._step_at)
         if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
             due = min(due, self._quiet_until)
@@ -132,7 +133,8 @@ class Leadership:
 
     @property
     def _step_at(self) -> float:
-        """When the next step of the lease clock is due, in monotonic seconds: soon only if something may end."""
+        """When the next lease clock step is due, in monotonic seconds. Steps are frequent only if something may
+        expire."""
         clock, registry, step_ms = self._lease_clock, self.state.registry, self.timing.lease_step_ms
         if clock is None:
             return float("inf")
@@ -140,12 +142,12 @@ class Leadership:
             step_ms = max(step_ms, IDLE_STEP_MS)
         since = clock.counted_to
         if not registry.clock_needed:
-            # Only the time budget of a forwarded write can end. So the clock rests while no follower's link is late.
+            # Only a forwarded write's deadline can expire, so the clock may idle while all followers reply promptly.
             since = max(since, self._began_at, self.core.replication.staleness.heard_until(self.core.peers()))
         return since + step_ms / 1000
 
     def advance(self) -> None:
-        """Act once per turn as leader: hand over if requested, append waiting proposals, tell the followers."""
+        """Run the leader's part of a step: advance a transfer, append queued proposals, and inform the followers."""
         core, appended = self.core, False
         if core.leader_ready and self._lease_clock is None:
             # Everything that earlier leaders committed is applied, so this node may stamp entries.
@@ -158,13 +160,14 @@ class Leadership:
         while core.leader_ready and (entry := self._next_entry()) is not None:
             index, appended = core.append(entry), True
             if self._forwarded:
+                # A follower responds to its client only after applying this entry, so announce its commit promptly.
                 self._awaited, self._forwarded = index, bool(self.batcher)
         if appended or self._must_announce():
             self._announced_commit = core.commit_index
             core.replication.broadcast()
 
     def _must_announce(self) -> bool:
-        """Whether the commit index needs a message of its own now."""
+        """Whether the commit index must be announced now, in a message of its own."""
         if self.core.commit_index <= self._announced_commit:
             return False
         now = self.clock()
@@ -175,8 +178,11 @@ class Leadership:
         return True
 
     def _next_entry(self) -> bytes | None:
-        """Encode the entry to append now, or return None. Reasons for one: waiting proposals, a due step of the lease
-        clock, work that was too much for the last entry, or a new log format that all members read by now."""
+        """Encode the entry to append now, or return None.
+
+        An entry is needed for queued proposals, a due lease clock step, work left over from the previous entry, or a
+        new log format that all members now support.
+        """
         clock, batcher, registry, now = self._lease_clock, self.batcher, self.state.registry, self.clock()
         if clock is None or self._transfer is not None or batcher.in_flight >= self._in_flight_max:
             return None
@@ -190,13 +196,13 @@ class Leadership:
         log_format = max(registry.log_format, self.digests.log_format)
         return batcher.next_entry(clock.stamp(now, index), log_format, self.wall_ms())
 
-    # -- handing over ------------------------------------------------------------------------------------------------
+    # -- leadership transfer -------------------------------------------------------------------------------------------
 
     def transfer_leadership(self, timeout_ms: int, done: Callable[[], None], successor: str | None = None) -> None:
-        """Hand the leadership to a follower that has the whole log (Raft dissertation 3.10).
+        """Transfer leadership to a voter that has the whole log (Raft dissertation 3.10).
 
-        ``done`` is called when this node no longer leads, or after ``timeout_ms``. Until then writes wait; they go to
-        the next leader.
+        ``done`` is called when this node is no longer the leader, or after ``timeout_ms``. Writes wait in the meantime
+        and then go to the next leader.
         """
         if self.core.role != "leader" or self.core.alone or self.timer.stopped:
             done()

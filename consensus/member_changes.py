@@ -1,11 +1,11 @@
-"""Changes of the members: asked for on any node, done by the leader, one at a time.
+"""Membership changes: requested on any node and carried out by the leader, one at a time.
 
-The node that was asked repeats its question to the present leader until that is done or refused. The leader remembers
-no questions: each change is a state that it compares with the configuration in force. So a repeated question, another
-leader or a lost answer do no harm.
+The requesting node retries against the current leader until the change is committed or refused. The leader keeps no
+record of requests: each change is a desired state that it compares with the active configuration. Duplicate requests,
+leader changes and lost replies are therefore harmless.
 
-A new member joins without a vote, and asks for one when it has kept up for a while. Else a mistyped address would count
-for the majority at once, and the mistake could not be taken back. A read replica never asks.
+A new member joins as a learner, and requests promotion once it has kept up for a while. Otherwise a mistyped address
+would count toward the quorum at once, and the mistake could not be undone. A read replica never requests promotion.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from artemis.consensus.timer import Timer
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 ChangeCallback = Callable[[ArtemisError | None], None]
-"""Called once, with None when the change is committed, or with an error. Must not raise."""
+"""Called once, with None when the change is committed or with an error. Must not raise."""
 
 PROMOTION_LAG_MAX: Final = 250
-"""Most entries that a member may lack to get a vote."""
+"""Maximum number of entries by which a learner may lag and still be promoted."""
 PROMOTION_STALENESS_MAX_US: Final = 1_000_000
-"""Greatest age of its state while it keeps up."""
+"""Maximum staleness at which a learner counts as keeping up."""
 
 RETRY_SECONDS: Final = 0.2
 PROMOTION_TIMEOUT_MS: Final = 500
@@ -42,7 +42,7 @@ TRANSFER_TIMEOUT_MS: Final = 500
 
 
 class _RetryLater(Exception):
-    """The change is not possible now, and may be soon."""
+    """The change is not possible now, but may be soon."""
 
 
 @dataclass(slots=True)
@@ -51,14 +51,14 @@ class _PendingChange:
     deadline: float
     done: ChangeCallback
     sent: bool = False
-    """It has left this node, so it may happen even if the caller gets an error."""
+    """True once the request was given to a leader. From then on it may take effect even if the caller gets an error."""
     reason: str = "no leader could be reached in time"
-    """Why it has not happened yet."""
+    """Why the change has not happened yet. Becomes the error message at the deadline."""
 
 
 @dataclass(eq=False, repr=False)
 class MemberChanges:
-    """The open questions of this node, and the decisions of a leader."""
+    """Tracks this node's pending membership changes and, on the leader, decides on those of all nodes."""
 
     core: RaftCore
     membership: Membership
@@ -68,17 +68,17 @@ class MemberChanges:
     timer: Timer
     timing: Timing
     last_number: int
-    """Numbers of questions start above it. It is random: an answer to an earlier process must not count."""
+    """The last request number used. It starts at a random value, so that replies to an earlier process do not match."""
     refuse_if_stopped: Callable[[], None]
     _pending: dict[int, _PendingChange] = field(default_factory=dict)
     _sent_at: float = float("-inf")
     _promotion_at: float = float("inf")
-    """When this member asks for a vote, if it keeps up until then."""
+    """When this learner will request promotion, provided that it keeps up until then."""
 
-    # -- as the node that is asked -----------------------------------------------------------------------------------
+    # -- as the requesting node ----------------------------------------------------------------------------------------
 
     def submit(self, change: ConfigChange, timeout_ms: int, done: ChangeCallback) -> None:
-        """Change the members. Raises ``Unavailable`` if this node must not answer or too many questions are open."""
+        """Request a membership change. Raises ``Unavailable`` if this node is not serving or too many are pending."""
         self.refuse_if_stopped()
         if len(self._pending) >= PENDING_MAX:
             raise Unavailable("too many changes of the members are waiting on this node", definite=True)
@@ -89,7 +89,7 @@ class MemberChanges:
 
     @property
     def due_at(self) -> float:
-        """When to ask the leader or to give up, in monotonic seconds."""
+        """When the next retry, deadline or promotion request is due, in monotonic seconds."""
         if not self._pending:
             return self._promotion_at
         return min(
@@ -98,7 +98,7 @@ class MemberChanges:
 
     @property
     def idle(self) -> bool:
-        """True if no change is waiting."""
+        """True if no change is pending."""
         return not self._pending
 
     @property
@@ -109,7 +109,7 @@ class MemberChanges:
         return self.core.node_id not in self.core.possible_configurations()[0].voters
 
     def advance(self) -> None:
-        """Ask the leader about all open questions, and give up late ones."""
+        """Send or resend all pending requests to the leader, and fail those past their deadline."""
         core = self.core
         if core.node_id in core.voters or self.timing.promotion_ms is None:
             self._promotion_at = float("inf")
@@ -127,30 +127,30 @@ class MemberChanges:
                 request.sent = True
                 self.on_reply(self.handle_request(number, request.change))
             elif core.leader_id is not None and (request.sent or core.elections.has_live_leader):
-                # While the leader is silent, a new question stays here, so that it can fail as not applied.
+                # While the leader is silent, hold a new request back, so that it can still fail as not applied.
                 request.sent = True
                 self.membership.outbox.send(core.leader_id, ChangeMembers(core.term, number, request.change))
 
     def expire(self, now: float) -> None:
-        """Give up questions whose deadline has passed."""
+        """Fail the requests whose deadline has passed."""
         for number, request in list(self._pending.items()):
             if request.deadline <= now:
                 del self._pending[number]
                 request.done(Unavailable(request.reason, definite=not request.sent))
 
     def _request_promotion(self, wait_ms: int) -> None:
-        """Ask for a vote when this member has kept up for ``wait_ms``."""
+        """Request promotion to voter once this learner has kept up for ``wait_ms``."""
         now, is_due = self.clock(), self.clock() >= self._promotion_at
         if is_due or self._promotion_at == float("inf") or self.core.age_us() > PROMOTION_STALENESS_MAX_US:
             self._promotion_at = now + wait_ms / 1000
         if is_due and self.core.age_us() <= PROMOTION_STALENESS_MAX_US and not self._pending:
-            with suppress(Unavailable):  # in quarantine it must not vote, and asks again later
+            with suppress(Unavailable):  # a quarantined node must not be promoted, and retries later
                 self.submit(
                     ConfigChange("promote", self.core.node_id), max(wait_ms, PROMOTION_TIMEOUT_MS), lambda _error: None
                 )
 
     def on_reply(self, reply: MembersReply) -> None:
-        """The leader has answered question ``reply.number``."""
+        """Handle the leader's reply to request ``reply.number``."""
         request = self._pending.get(reply.number)
         if request is None:
             return
@@ -161,19 +161,19 @@ class MemberChanges:
         request.done(None if reply.result == "done" else InvalidInput(reply.field, reply.reason))
 
     def on_removed(self) -> None:
-        """This node is no member any more. Who asked it for that gets an answer before it stops."""
+        """Complete any request to remove this node, so that its caller gets a response before the node stops."""
         for number, request in list(self._pending.items()):
             if request.change == ConfigChange("remove", self.core.node_id):
                 self.on_reply(MembersReply(number, "done"))
 
     def fail_all(self, reason: str) -> None:
-        """Fail all open questions with ``reason``."""
+        """Fail all pending requests with ``reason``."""
         requests, self._pending = self._pending, {}
         for request in requests.values():
             request.done(Unavailable(reason, definite=not request.sent))
 
     def describe(self) -> MemberList:
-        """The members, in order of their ids."""
+        """Return the status of all members, sorted by id."""
         core, links_up = self.core, self.membership.outbox.links_up
         leads, found = core.role == "leader", []
         for member in sorted(core.configuration.members, key=lambda member: member.node_id):
@@ -194,10 +194,10 @@ class MemberChanges:
             )
         return MemberList(tuple(found), core.configuration.removed)
 
-    # -- as leader ---------------------------------------------------------------------------------------------------
+    # -- as leader -----------------------------------------------------------------------------------------------------
 
     def handle_request(self, number: int, change: ConfigChange) -> MembersReply:
-        """Begin the change, or say what has become of it."""
+        """As leader, start ``change`` or report its progress."""
         config = self.core.configuration
         try:
             if change.verb == "lead":
@@ -215,7 +215,7 @@ class MemberChanges:
         return MembersReply(number, "done") if reason is None else MembersReply(number, "later", reason)
 
     def _begin(self, config: Configuration, wanted: Configuration, change: ConfigChange) -> None:
-        """Put the configuration in force. Raises ``InvalidInput`` or ``_Later``."""
+        """Append the configuration ``wanted``. Raises ``InvalidInput`` or ``_RetryLater``."""
         core = self.core
         if change.verb == "promote" and not self._is_caught_up(change.node_id, self.clock()):
             raise _RetryLater(f"{change.node_id} has not caught up yet, or does not answer")
@@ -224,17 +224,22 @@ class MemberChanges:
         if change.node_id == core.node_id and change.verb == "remove":
             if core.alone:
                 raise InvalidInput("id", f"{change.node_id} is the last member with a vote")
+            # PySyncObj counts the leader in every quorum, so the next leader has to remove this node.
             self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None)
             raise _RetryLater(f"{change.node_id} leads and hands over first")
         responsive = {core.node_id, *(peer for peer in core.peers() if self._is_responsive(peer, self.clock()))}
         voters = wanted.voters
+        # Without a responsive quorum in the new configuration, the cluster could commit nothing, not even an undo.
         if voters != config.voters and len(voters & responsive) <= len(voters) // 2:
             silent = ", ".join(sorted(voters - responsive))
             raise InvalidInput("id", f"without an answer from {silent}, the members that are left would be no majority")
         self.membership.append(wanted)
 
     def _transfer_leadership_to(self, node_id: str) -> None:
-        """Return if ``node_id`` leads. Else raise ``InvalidInput`` or ``_Later``."""
+        """Start a leadership transfer and raise ``_RetryLater``, or return if ``node_id`` is already the leader.
+
+        Raises ``InvalidInput`` if ``node_id`` is not a voter.
+        """
         core = self.core
         if node_id == core.node_id:
             return

@@ -1,8 +1,9 @@
-"""Who belongs to the cluster, as an entry of the log says it.
+"""The cluster configuration: who the members are, as recorded in the log.
 
-The configuration in force is that of the *newest* entry in a member's log, committed or not (Raft paper, section 6). So
-a member counts votes and acknowledgements in the same way as the leader that sent it the entry. If the entry is
-truncated, the one before is in force again. ``Configurations`` keeps them beside the log, also after a restart.
+The active configuration is the *newest* one in a member's log, committed or not (Raft paper, section 6). A member
+therefore counts votes and acknowledgements in the same way as the leader that sent it the entry. If the entry is
+truncated, the previous configuration becomes active again. ``Configurations`` tracks them alongside the log, including
+across restarts.
 """
 
 from __future__ import annotations
@@ -17,64 +18,65 @@ from artemis.consensus.credentials import Credentials
 from artemis.errors import DataDamaged, InvalidInput
 
 MEMBERS: Final = b"\x10"
-"""The first byte of such an entry. PySyncObj uses 0 to 3, and executes none of this kind."""
+"""Type byte of a configuration entry. PySyncObj uses 0 to 3 and never executes this type."""
 
 Address: TypeAlias = tuple[str, int]
-"""Host and port for links."""
+"""Host and port on which a member accepts Raft connections."""
 
 
 class ClusterMember(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One member."""
+    """One member of a Raft configuration."""
 
     node_id: str
     voter: bool
-    """A member without a vote gets all entries. It counts for no majority, and starts no election."""
+    """False for a learner, which receives all entries but counts for no quorum and never starts an election."""
     address: Address | None = None
-    """None: as in the settings of each member, which may name it differently."""
+    """None means that each node takes the address from its own settings, which may differ between nodes."""
     journal_id: bytes = b""
-    """The data with which a member takes part that was added later. Empty for a founder, or until it has started."""
+    """Journal id of a member that joined after the bootstrap. Empty for a founder, and until the member has started."""
 
 
 class ClusterIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What distinguishes a cluster and its members from others with the same names (``credentials``)."""
+    """Distinguishes a cluster and its members from others with the same names (``credentials``)."""
 
     cluster_id: bytes
     journals: tuple[tuple[str, bytes], ...]
     """The journal id of each member when the cluster got its id."""
     incarnations: tuple[tuple[str, int], ...] = ()
-    """For each name, how often its member was removed or has rejoined. Names with 0 are omitted."""
+    """For each name, how many times its member was removed or has rejoined. Names with 0 are omitted."""
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A configuration of the cluster."""
+    """The voters and learners of the cluster at one point in the log."""
 
     members: tuple[ClusterMember, ...]
     removed: tuple[str, ...] = ()
-    """Names of former members that were not added again."""
+    """Names of former members that have not been added again."""
     identity: ClusterIdentity | None = None
-    """None until all members read log format 6."""
+    """None until all members support log format 6."""
 
     def incarnation(self, node_id: str) -> int:
-        """The incarnation of the member with this name, or of the next one if the name is free."""
+        """Return the incarnation of the member with this name, or of its next holder if the name is free."""
         counted = {} if self.identity is None else dict(self.identity.incarnations)
         return counted.get(node_id, int(node_id in self.removed))
 
     def stored_form(self) -> object:
-        """The value to encode. Without an identity it has the two fields that versions up to 0.2.0 expect."""
+        """Return the value to encode. Without an identity it has only the two fields that versions up to 0.2.0
+        expect."""
         return self if self.identity is not None else (self.members, self.removed)
 
     @property
     def voters(self) -> frozenset[str]:
-        """Ids of the members with a vote."""
+        """Ids of the voting members."""
         return frozenset(member.node_id for member in self.members if member.voter)
 
     def find(self, node_id: str) -> ClusterMember | None:
-        """The seat of this member, or None."""
+        """Return the member with this id, or None."""
         return next((member for member in self.members if member.node_id == node_id), None)
 
 
 def initial_configuration(node_ids: Iterable[str]) -> Configuration:
-    """The configuration of a cluster whose log names no members yet: all founders vote."""
+    """Return the configuration of a cluster whose log has no configuration entry yet: all founders are voters."""
     return Configuration(tuple(ClusterMember(node_id, voter=True) for node_id in sorted(node_ids)))
 
 
@@ -82,21 +84,21 @@ ChangeVerb = Literal["add", "promote", "remove", "move", "lead"]
 
 
 class ConfigChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A wanted change by one member. It is a state: asking for it again changes nothing more."""
+    """A requested change to one member. It describes a desired state, so repeating it has no further effect."""
 
     verb: ChangeVerb
-    """``add``: without a vote. ``promote``: with one. ``move``: to another address. ``lead``: as the leader."""
+    """``add`` a learner, ``promote`` it to voter, ``remove`` a member, ``move`` its address, or let it ``lead``."""
     node_id: str
     address: Address | None = None
-    """Of ``add`` and ``move``."""
+    """The new address, for ``add`` and ``move``."""
 
 
 def apply_change(
     config: Configuration, change: ConfigChange, address_of: Callable[[str], Address | None]
 ) -> Configuration:
-    """The configuration after ``change``. Raises ``InvalidInput`` if it can never be made.
+    """Return the configuration after ``change``. Raises ``InvalidInput`` if the change can never be made.
 
-    ``address_of``: where a member listens, if the log does not say it.
+    ``address_of`` returns the address of a member for which the configuration has none.
     """
     member, node_id, members = config.find(change.node_id), change.node_id, config.members
     if node_id in config.removed:
@@ -151,7 +153,7 @@ def _with_incarnation(config: Configuration, node_id: str, incarnation: int) -> 
 
 
 def format_address(address: Address) -> str:
-    """``host:port``."""
+    """Format an address as ``host:port``, with brackets around an IPv6 host."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -160,19 +162,19 @@ ClusterStage = Literal["empty", "rejoining", "founded", "grown"]
 
 
 class PeerSet(NamedTuple):
-    """What the links of a node need to know about the members."""
+    """What the transport needs to know about the membership."""
 
     peers: Mapping[str, Address]
-    """Those to be connected with."""
+    """The nodes to dial, with their addresses."""
     founders: frozenset[str]
-    """The same on all members of a cluster for ever. Without data: those in the settings."""
+    """Ids of the founders, which never change. On a node without data: the members in its settings."""
     state: ClusterStage
-    """``empty``: no data yet. ``grown``: the members are named by the log, and no longer by the settings.
-    ``rejoining``: it has taken such a state, and is not admitted yet."""
+    """``empty``: no data yet. ``founded``: the members are still the founders. ``grown``: the log defines the members.
+    ``rejoining``: the node has installed a configuration from a snapshot but is not admitted yet."""
     removed: frozenset[str] = frozenset()
-    """Former members. Their certificates still open a handshake, so that they learn of their removal."""
+    """Former members. Their certificates are still accepted for a handshake, so that they learn of their removal."""
     named: frozenset[str] = frozenset()
-    """Members by the settings, or by the word of another member. Their certificates open a link too."""
+    """Members named in the settings or reported by another member. Their certificates are accepted too."""
     credentials: Callable[[str], Credentials] | None = None
     """Returns the credentials that this node presents to a peer."""
 
@@ -182,12 +184,12 @@ _decoder = msgspec.msgpack.Decoder(Configuration)
 
 
 def encode(config: Configuration) -> bytes:
-    """The command of a log entry, after its first byte."""
+    """Encode a configuration as the payload of a log entry, without the type byte."""
     return _encoder.encode(config.stored_form())
 
 
 def decode(command: bytes) -> Configuration:
-    """The configuration in a whole command. Raises ``DataDamaged``."""
+    """Decode the configuration in a log command, including its type byte. Raises ``DataDamaged``."""
     try:
         return _decoder.decode(memoryview(command)[1:])
     except (msgspec.DecodeError, ValueError) as exc:
@@ -195,43 +197,43 @@ def decode(command: bytes) -> Configuration:
 
 
 class Configurations:
-    """The configurations of one log, by the index of their entry. Empty while the log has named no members."""
+    """The configurations in one log, by entry index. Empty until the log has a configuration entry."""
 
     def __init__(self) -> None:
         self._known: list[tuple[int, Configuration]] = []
         self.on_changed: Callable[[], None] = lambda: None
-        """Called when another configuration is in force."""
+        """Called when the active configuration changes."""
 
     @property
     def newest(self) -> Configuration | None:
-        """The configuration in force, or None if the founders are it."""
+        """The active configuration, or None if the members are still the founders."""
         return self._known[-1][1] if self._known else None
 
     @property
     def newest_index(self) -> int:
-        """Index of its entry, or of the snapshot that has it. 0 if there is none."""
+        """Index of the entry or snapshot that holds the active configuration, or 0."""
         return self._known[-1][0] if self._known else 0
 
     def since(self, index: int) -> list[Configuration | None]:
-        """The configuration as of entry ``index``, and all later ones."""
+        """Return the configuration as of entry ``index``, followed by all later ones."""
         earlier = [config for at, config in self._known if at <= index]
         return [earlier[-1] if earlier else None, *(config for at, config in self._known if at > index)]
 
     def append(self, index: int, command: bytes) -> None:
-        """Entry ``index`` was appended, and names the members."""
+        """Record the configuration entry that was appended at ``index``."""
         self._known.append((index, decode(command)))
         self.on_changed()
 
     def truncate(self, index: int) -> None:
-        """The entries from ``index`` on are gone."""
+        """Drop the configurations at ``index`` and later."""
         if self.newest_index >= index:
             self._known = [each for each in self._known if each[0] < index]
             self.on_changed()
 
     def restart(self, index: int, config: Configuration | None, *, keep_later: bool) -> None:
-        """A snapshot holds the state after entry ``index``, and these members.
+        """Start over from a snapshot that ends at entry ``index`` and holds ``config``.
 
-        ``keep_later``: the log continues after it, so later configurations of the log stay.
+        With ``keep_later`` the log continues after the snapshot, so its later configurations are kept.
         """
         before = self.newest
         later = [each for each in self._known if each[0] > index] if keep_later else []

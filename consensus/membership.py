@@ -1,11 +1,12 @@
-"""What follows when the members change: who is counted, asked, informed and connected.
+"""Applies the active configuration to quorums, replication and connections.
 
-``members.Configurations`` knows the configuration in force, and calls ``follow`` when it is another one.
+``members.Configurations`` tracks the active configuration and calls ``apply_configuration`` when it changes.
 
-Links lead to the members of every configuration that may still count: the last committed one and all later ones. The
-newest entry may be truncated, and only a member that it removed may be able to lead then. A node that is in none of
-them may lead as well, if this node's log is too short to name it. So each member tells on a new link where it listens.
-It also tells who the members are: with TLS, nothing else tells the certificate of such a leader from that of a client.
+A node connects to the members of every configuration that may still take effect: the last committed one and all later
+ones. The newest entry may be truncated, and a member that it removes may then be the only possible leader. A node that
+is in none of these configurations may also be the leader, if this node's log is too short to name it. So each member
+advertises its address on every new connection. It also lists the members, because with TLS nothing else distinguishes
+such a leader's certificate from a client's.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.timer import Timer
 
 MEMBERS_FORMAT: Final = 4
-"""Log format since which the log may name the members. Older versions close a link on which they are asked for it."""
+"""First log format with configuration entries. Older versions close a connection that carries a change request."""
 
 IDENTITY_FORMAT: Final = 6
-"""Log format since which a configuration may have a ``ClusterIdentity``."""
+"""First log format in which a configuration may have a ``ClusterIdentity``."""
 
 CONTACTS_MAX: Final = 32
-"""Most members whose address was heard and not read in the log or in the settings."""
+"""Maximum number of advertised peer addresses to remember."""
 
 
 @dataclass(eq=False, repr=False)
 class Membership:
-    """Lets all parts follow the configuration in force."""
+    """Keeps the engine's components and connections in line with the active configuration."""
 
     core: RaftCore
     state: AppliedState
@@ -51,15 +52,15 @@ class Membership:
     digests: StateDigests
     read_index: ReadIndexQueue
     addresses: Mapping[str, Address]
-    """As in the settings of this node."""
+    """Member addresses from this node's settings."""
     on_dropped: Callable[[str], None]
-    """Gets each connected peer whose link was closed here."""
+    """Called with each connected peer that this class disconnects, because the transport reports no event for it."""
     _advertised: dict[str, Address] = field(default_factory=dict)
     _named_by: dict[str, tuple[str, ...]] = field(default_factory=dict)
     _connected_to: dict[str, Address] = field(default_factory=dict)
 
     def apply_configuration(self) -> None:
-        """Another configuration is in force."""
+        """Propagate the active configuration to the Raft core, reads, digests and the transport."""
         core = self.core
         core.apply_configuration()
         self.read_index.set_members(core.voters, core.quorum - 1)
@@ -69,7 +70,7 @@ class Membership:
             self.on_connected(peer)
 
     def update_connections(self) -> None:
-        """Have a link to each member that may count, and to no other. Call it when a configuration is committed."""
+        """Connect to exactly the members that may still count. Also call this when a configuration is committed."""
         known = self.core.possible_configurations()
         removed = frozenset(known[0].removed)
         wanted = {node_id: address for node_id, address in self._advertised.items() if node_id not in removed}
@@ -80,7 +81,8 @@ class Membership:
         # This node's log may still have the address, or the removal, of an earlier member with the same name.
         wanted |= {peer: address for peer, address in self._advertised.items() if self.identities.is_successor(peer)}
         if self.core.configuration.find(self.core.node_id) is None:
-            # It was removed, or it was added and its log does not say so yet. Maybe all whom that names are gone.
+            # This node was removed, or was added and its log does not show that yet. All members in its log may be
+            # gone, so dial the configured peers too.
             wanted = {node_id: at for node_id, at in self.addresses.items() if node_id not in removed} | wanted
         wanted.pop(self.core.node_id, None)
         founding = self.core.founding
@@ -96,22 +98,22 @@ class Membership:
         self.identities.refresh()
 
     def address_of(self, node_id: str) -> Address | None:
-        """Where a member listens, if the log does not say it: by the settings of this node, or by its own word."""
+        """Return a member's address from this node's settings, or else the one that the member advertised."""
         return self.addresses.get(node_id) or self._advertised.get(node_id)
 
     @property
     def changes_supported(self) -> bool:
-        """True if all members know that the log may name them."""
+        """True if all members support configuration entries."""
         return self.state.registry.log_format >= MEMBERS_FORMAT
 
-    # -- as leader ---------------------------------------------------------------------------------------------------
+    # -- as leader -----------------------------------------------------------------------------------------------------
 
     def change_blocker(self) -> str | None:
-        """Why the members cannot change now, or None.
+        """Return why this node cannot append a configuration now, or None.
 
-        Majorities of two configurations share a member if they differ by one. So at most one may be in doubt: neither a
-        second one of this leader, nor one of an earlier leader that this one lacks. The latter needs an entry of this
-        leader's own term to be committed first (``MEMBERS.md``).
+        The quorums of two configurations intersect only if they differ by at most one member. So at most one change may
+        be uncommitted. That includes a change by an earlier leader that is missing from this log, which is ruled out
+        once this leader has committed an entry of its own term (``MEMBERS.md``).
         """
         core = self.core
         if core.role != "leader":
@@ -123,13 +125,13 @@ class Membership:
         return None
 
     def append(self, config: Configuration) -> None:
-        """Put this configuration in force. It must differ by one member, and ``refusal`` must be None."""
+        """Append and activate ``config``. It may differ by one member at most, and ``change_blocker`` must be None."""
         self.core.append(encode(config), MEMBERS)
         self.core.replication.broadcast()
         self.timer.wake()
 
     def assign_cluster_id(self) -> None:
-        """Give the cluster a random id, as soon as all members can read it and have shown their journals."""
+        """Give the cluster a random id, once all members support it and have presented their journal ids."""
         core = self.core
         if (
             self.identities.cluster_id
@@ -144,22 +146,22 @@ class Membership:
             identity = ClusterIdentity(self.rng.getrandbits(128).to_bytes(16), tuple(sorted(journals.items())))
             self.append(replace(core.configuration, identity=identity))
 
-    # -- where members listen ----------------------------------------------------------------------------------------
+    # -- advertised addresses ------------------------------------------------------------------------------------------
 
     def on_connected(self, peer: str) -> None:
-        """The link to ``peer`` is up. Its log may be too short to say where this member listens."""
+        """Advertise this node's address and the members to ``peer``, whose log may be too short to have them."""
         address = self.addresses.get(self.core.node_id)
         if address is not None and self.core.journal.configurations.newest is not None:
             self.outbox.send(peer, Contact(*address, tuple(self.core.peers())))
 
     def forget(self, peer: str) -> None:
-        """Discard what ``peer`` has said about addresses and members: it was rejected."""
+        """Discard the address and members advertised by ``peer``, which was rejected."""
         self._named_by.pop(peer, None)
         if self._advertised.pop(peer, None) is not None:
             self.update_connections()
 
     def on_contact(self, peer: str, message: Contact) -> None:
-        """``peer`` says where it listens, and who the members are."""
+        """Record the address and the members that ``peer`` advertises."""
         if peer in self._advertised or len(self._advertised) < CONTACTS_MAX:
             self._advertised[peer] = (message.host, message.port)
         self._named_by[peer] = message.members

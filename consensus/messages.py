@@ -1,8 +1,8 @@
 """Messages between members, encoded as msgpack.
 
-Most messages carry the sender's term. Raft's own ones have the meaning of the Raft paper (figure 2: ``RequestVote``,
-``AppendEntries``; figure 13: ``InstallSnapshot``) and of the dissertation (leadership transfer 3.10, ReadIndex 6.4,
-pre-vote 9.6). A link that delivers a message which does not decode is closed.
+Most messages carry the sender's term. The Raft messages have the meaning given in the Raft paper (figure 2:
+``RequestVote``, ``AppendEntries``; figure 13: ``InstallSnapshot``) and the dissertation (3.10 leadership transfer, 6.4
+ReadIndex, 9.6 pre-vote). A connection that delivers an undecodable message is closed.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from artemis.errors import DataDamaged
 
 
 class TimeProof(NamedTuple):
-    """Proof of the time at which a message was sent (``raft.staleness``). Times are microseconds."""
+    """Timestamps that bound how long ago a message was sent (``raft.staleness``), in microseconds."""
 
     stamp: int
     echo: int
-    """The last stamp received from the receiver of this message. 0 if there is none."""
+    """The last stamp that the sender received from the receiver, or 0."""
     age_us: int
-    """On a leader's message: the greatest possible age of the leader's own state. 0 on a reply."""
+    """In a leader's message, the staleness bound of the leader's own state. 0 in a reply."""
 
 
 LogEntry = tuple[bytes, int, int]
@@ -40,14 +40,14 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
     entries: tuple[LogEntry, ...]
     proof: TimeProof
     quiet: bool = False
-    """Announces only a commit index. A follower whose log matches does not answer."""
+    """The message only announces a commit index. A follower whose log matches does not reply."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer to ``AppendEntries``.
+    """A follower's reply to ``AppendEntries``.
 
-    ``success``: everything below ``next_index`` is on the sender's disk and equals the leader's log of ``term``.
-    ``reset``: the logs do not match there, and the leader should send from ``next_index``.
+    With ``success``, every entry below ``next_index`` is on the follower's disk and matches the log of the leader of
+    ``term``. With ``reset``, the logs do not match and the leader should resend from ``next_index``.
     """
 
     term: int
@@ -58,13 +58,13 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A candidate asks for a vote in ``term``."""
+    """A candidate's request for a vote in ``term``."""
 
     term: int
     last_index: int
     last_term: int
     transfer: bool
-    """The leader requested this election, so voters do not ignore it."""
+    """The election is part of a leadership transfer, so voters take part even though they have a live leader."""
 
 
 class VoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -74,7 +74,7 @@ class VoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Would the receiver vote for the sender?"""
+    """Asks whether the receiver would vote for the sender, without changing any term."""
 
     term: int
     """The sender's current term. Its election would be in ``term + 1``."""
@@ -84,33 +84,33 @@ class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class PreVoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The sender would vote for the receiver."""
+    """The sender would vote for the receiver in the next term."""
 
     term: int
     round: int
 
 
 class TermHint(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """The receiver's term is old. The sender is in ``term``."""
+    """Tells a node with a stale term that the sender is in ``term``."""
 
     term: int
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """The leader of ``term`` hands over: the receiver should start an election at once."""
+    """Leadership transfer: the leader of ``term`` asks the receiver to start an election immediately."""
 
     term: int
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Keeps a follower from starting an election while it receives a snapshot. Says nothing about logs."""
+    """Keeps a follower from starting an election while it receives a snapshot. Carries no log position."""
 
     term: int
     proof: TimeProof
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Bytes of the snapshot that ends with entry (``index``, ``index_term``) and has ``total`` bytes in all."""
+    """Part of a snapshot of ``total`` bytes that ends with the entry (``index``, ``index_term``)."""
 
     term: int
     index: int
@@ -121,7 +121,8 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """The offset of the next wanted chunk. It equals the total size only when the snapshot is installed and on disk."""
+    """Requests the chunk at ``next_offset``, which equals the total size only once the snapshot is durably
+    installed."""
 
     term: int
     index: int
@@ -129,7 +130,7 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Proposals of the sender's session for the leader of ``term``, as (number, encoded proposal) in order."""
+    """A follower's proposals for the leader of ``term``, as (sequence number, encoded proposal) in order."""
 
     term: int
     incarnation: int
@@ -137,14 +138,14 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """A follower asks the leader for an index at which the reads of ``round`` may be answered."""
+    """A follower's request for the log index at which it may serve the reads of ``round``."""
 
     term: int
     round: int
 
 
 class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """The reads of ``round`` may be answered once ``index`` is applied."""
+    """The reads of ``round`` may be served once entry ``index`` is applied."""
 
     term: int
     round: int
@@ -152,42 +153,42 @@ class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=14):
 
 
 class ReadProbe(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """The leader asks whether the receiver still follows it. Sent after the reads of ``round`` arrived."""
+    """The leader's check that the receiver still follows it. Sent after the reads of ``round`` have arrived."""
 
     term: int
     round: int
 
 
 class ReadProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """The sender still follows the leader of ``term``."""
+    """Confirms that the sender still follows the leader of ``term``."""
 
     term: int
     round: int
 
 
 class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """A member without data asks whether it may take part (``bootstrap``)."""
+    """A node without data asks to be admitted (``bootstrap``)."""
 
     journal_id: bytes
     rejoin: bool
-    """The sender asks for the state, and agrees to replace a member that is known with other data."""
+    """The sender requests a snapshot, and agrees to replace a member of its name that is known with other data."""
 
 
 class IntroductionReply(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """Who founded the cluster, as far as the sender knows."""
+    """Reply to an ``Introduction`` from a node that is empty too, or whose cluster has no id."""
 
     term: int
     journal_id: bytes
     founders: dict[str, bytes]
-    """The journal id of each member at the founding. Empty if the sender has no data itself."""
+    """The journal id of each member at the bootstrap. Empty if the sender has no data either."""
 
 
 class RejoinIndex(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """The receiver takes part only with a log that reaches entry ``index`` (``bootstrap``).
+    """The receiver may take part only with a log that reaches entry ``index`` (``bootstrap``).
 
-    With a ``journal_id``, a confirmed leader announces a snapshot for the rejoining member that has this journal. If
-    its data was lost again since, the confirmation proves nothing. Without one, the sender remembers that the receiver
-    had stored the log up to there (``rollback_detection``).
+    With a ``journal_id``, a confirmed leader announces a snapshot for the joining node that has this journal. The id
+    matters because the confirmation is void if the node has lost its data again since. With an empty ``journal_id``,
+    the sender reports how much of the log the receiver had stored (``rollback_detection``).
     """
 
     term: int
@@ -196,33 +197,34 @@ class RejoinIndex(msgspec.Struct, frozen=True, array_like=True, tag=19):
 
 
 class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """A digest of the sender's state after entry ``index``, and the newest log format that it reads (``digests``)."""
+    """A digest of the sender's state after entry ``index``, and the newest log format that it supports
+    (``digests``)."""
 
     index: int
     digest: int
     format: int
-    """Digests are compared between members with the same format only. Version 0.1.0 sends 1."""
+    """Digests are compared only between members with the same format. Version 0.1.0 sends 1."""
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """The receiver was added to the cluster and may take part with this journal. Since log format 4."""
+    """Admits an added node with this journal to a cluster that has no id. Since log format 4."""
 
     journal_id: bytes
     founders: dict[str, bytes]
-    """As in ``IntroductionReply``."""
+    """The journal id of each member at the bootstrap."""
 
 
 class Contact(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Where the sender listens for links. Since log format 4."""
+    """Advertises the sender's Raft address. Since log format 4."""
 
     host: str
     port: int
     members: tuple[str, ...] = ()
-    """As the sender knows them. The receiver accepts their certificates. A version without this field skips it."""
+    """The members known to the sender, whose certificates the receiver then accepts. Older versions skip this field."""
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """A node asks the leader of ``term`` to change the members (``member_changes``). Since log format 4."""
+    """Asks the leader of ``term`` for a membership change (``member_changes``). Since log format 4."""
 
     term: int
     number: int
@@ -230,21 +232,21 @@ class ChangeMembers(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class MembersReply(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """What has become of question ``number``. Since log format 4."""
+    """The leader's reply to the ``ChangeMembers`` request with this ``number``. Since log format 4."""
 
     number: int
     result: Literal["done", "later", "refused"]
     reason: str = ""
     field: str = ""
-    """The invalid part of a refused change."""
+    """The invalid field of a refused change."""
 
 
 JoinStatus = Literal["unknown", "added", "lost"]
-"""``unknown``: not a member. ``added``: a learner that may take the state. ``lost``: a member known with other data."""
+"""``unknown``: not a member. ``added``: a learner that may get a snapshot. ``lost``: a member with other data."""
 
 
 class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """Answers an ``Introduction`` in a cluster that has an id (``joins``). Since log format 6."""
+    """Reply to an ``Introduction`` in a cluster that has an id (``joins``). Since log format 6."""
 
     term: int
     founders: dict[str, bytes]

@@ -1,4 +1,4 @@
-"""The engine on asyncio, TCP and files, as ``artemis-node`` runs it. The HTTP side uses it as a replicated registry."""
+"""Runs the engine on asyncio, TCP and real files, and exposes it to the API layer as a replicated registry."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from artemis.registry import Registry
 from artemis.sessions import RequestId
 
 ANNOUNCE_SECONDS = 0.2
-"""Pause between attempts to announce this member."""
+"""Delay between attempts to announce this member."""
 
 ANNOUNCE_TIMEOUT_MS = 2000
 
 
 class RegistryNode:
-    """Turns the engine's callbacks into futures. Implements the ``ReplicatedRegistry`` protocol of ``api``."""
+    """Adapts the engine's callbacks to futures. Implements the ``ReplicatedRegistry`` protocol of ``api``."""
 
     def __init__(self, engine: Engine, loop: asyncio.AbstractEventLoop) -> None:
         self._engine = engine
@@ -47,13 +47,13 @@ class RegistryNode:
 
     @property
     def registry(self) -> Registry:
-        """The applied state. Read it only between two awaits."""
+        """The applied state. Do not hold it across an ``await``: it may change or be replaced."""
         return self._engine.state.registry
 
     def propose(
         self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
     ) -> asyncio.Future[Outcome]:
-        """Replicate ``command``. The future gets its outcome on this node, or ``Unavailable``."""
+        """Replicate ``command``. The future resolves to its outcome on this node, or fails with ``Unavailable``."""
         future: asyncio.Future[Outcome] = self._loop.create_future()
 
         def resolve(result: Outcome | ArtemisError) -> None:
@@ -81,32 +81,34 @@ class RegistryNode:
         return future
 
     def status(self) -> NodeStatus:
-        """The current status of this node."""
+        """Return the current status of this node."""
         return self._engine.readiness.status()
 
     def members(self) -> MemberList:
-        """The members as this node knows them."""
+        """Return the members in this node's active configuration."""
         return self._engine.changes.describe()
 
     def change_members(self, change: ConfigChange, *, timeout_ms: int) -> asyncio.Future[None]:
-        """Wait until ``change`` is committed."""
+        """Request a membership change, and wait until it is committed."""
         future: asyncio.Future[None] = self._loop.create_future()
         self._engine.changes.submit(change, timeout_ms, _completion(future))
         return future
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
-        """Call ``listener`` with the applied index whenever it grows. It must not raise or block."""
+        """Call ``listener`` with the applied index whenever it advances. The listener must not raise or block."""
         self._engine.applier.listeners.append(listener)
 
     def on_entry(self, listener: Callable[[int, bytes | None], None]) -> None:
-        """Call ``listener`` with index and bytes of each entry just before the registry gets it, and with None before a
-        snapshot replaces the registry. It must not raise or block."""
+        """Call ``listener`` with the index and bytes of each entry just before it is applied.
+
+        The bytes are None when a snapshot is about to replace the registry. The listener must not raise or block.
+        """
         self._engine.applier.copies.append(listener)
 
     async def announce(self, member: Member, settings: Iterable[ClusterSetting] = ()) -> None:
-        """Store this node's HTTP address and the settings of the cluster in the registry. Retry until that has worked.
+        """Store this node's HTTP address and the cluster-wide settings in the registry, retrying until it succeeds.
 
-        Settings are sent once per start or reload. If members have different ones, those sent last count.
+        Settings are sent once per start or reload. If members disagree, the last write wins.
         """
         wanted: list[Announce | ClusterSetting] = [Announce(member), *settings]
         while True:
@@ -126,7 +128,7 @@ class RegistryNode:
 
 
 def _is_applied(command: Announce | ClusterSetting, registry: Registry) -> bool:
-    """Whether the registry has this address or setting already."""
+    """Whether the registry already has this address or setting."""
     match command:
         case Announce():
             return registry.members.get(command.member.node_id) == command.member
@@ -153,25 +155,25 @@ def _completion(future: asyncio.Future[None]) -> Callable[[ArtemisError | None],
 log = logging.getLogger("artemis.consensus")
 
 TRANSFER_TIMEOUT_MS = 500
-"""How long a stopping leader waits for a successor. Without one the others wait for their election timeout, as after a
-crash."""
+"""How long a stopping leader waits for a successor. If none takes over, the other members wait for their election
+timeout, as after a crash."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """The configuration of one member."""
+    """The settings with which a node starts."""
 
     node_id: str
     peers: Mapping[str, tuple[str, int]]
-    """All members, this one included: node id -> (host, port) for Raft."""
+    """The Raft address of every member by node id, including this node."""
     raft_socket: socket.socket | None
-    """Bound, but not listening yet. None in a cluster of one."""
+    """The socket for Raft connections, bound but not yet listening. None in a single-node cluster."""
     data_dir: Path
     member: Member
     """The HTTP address that this node announces."""
     cluster: str = "artemis"
     secrets: Sequence[bytes] = ()
-    """This node dials the others with the first, and accepts all."""
+    """Shared secrets. This node dials with the first and accepts any of them."""
     tls: LinkTls | None = None
     policy: StartPolicy = field(default_factory=StartPolicy)
     timing: Timing = field(default_factory=Timing)
@@ -181,7 +183,7 @@ class NodeConfig:
 
 
 class Node(RegistryNode):
-    """One running member with its sockets, files and threads."""
+    """A running node with its sockets, files and disk threads."""
 
     def __init__(self, engine: Engine, transport: TcpTransport, queues: tuple[ThreadDiskQueue, ...]) -> None:
         """Use ``Node.start`` instead."""
@@ -190,13 +192,13 @@ class Node(RegistryNode):
         self._queues = queues
         self._announcing: asyncio.Task[None] | None = None
         self._unannounced: dict[type[ClusterSetting], ClusterSetting] = {}
-        """Settings of the cluster that ``_announcing`` tells."""
+        """Cluster-wide settings that the ``_announcing`` task is storing."""
 
     @classmethod
     async def start(cls, config: NodeConfig, *, on_fatal: Callable[[str], None]) -> Node:
-        """Recover the data and take part.
+        """Recover from the data directory and start the engine.
 
-        ``on_fatal`` gets the reason if the node stops itself; the process should then end. Raises ``DataDamaged``,
+        ``on_fatal`` receives the reason if the node stops itself; the process should then exit. Raises ``DataDamaged``,
         ``InvalidInput`` or ``OSError`` with a message for the operator.
         """
         check_encoding()
@@ -255,11 +257,12 @@ class Node(RegistryNode):
         return node
 
     def reconnect(self, secrets: Sequence[bytes]) -> None:
-        """Connect to the other members again, with these secrets and the present settings of TLS."""
+        """Reconnect to the other members, using these secrets and the current TLS settings."""
         self._transport.set_secrets(secrets)
 
     def announce_later(self, member: Member, settings: Iterable[ClusterSetting]) -> None:
-        """Tell the cluster of this node's address and of changed settings, as soon as it has a leader."""
+        """Announce this node's address and changed settings in the background, once the node is ready."""
+        # If the previous task was still running, its settings may not be stored yet and are carried over.
         if self._announcing is not None and not self._announcing.cancel():
             self._unannounced.clear()
         self._unannounced |= {type(setting): setting for setting in settings}
@@ -267,7 +270,7 @@ class Node(RegistryNode):
         self._announcing.add_done_callback(_log_failure)
 
     async def close(self) -> None:
-        """Hand over leadership, fail open requests, and close files and links."""
+        """Transfer leadership, fail pending requests, and close files and connections."""
         if self._announcing is not None:
             self._announcing.cancel()
         transferred: asyncio.Future[None] = self._loop.create_future()
@@ -282,26 +285,26 @@ class Node(RegistryNode):
 
     @property
     def transport_counters(self) -> TransportCounters:
-        """Counters of the links since the start."""
+        """The transport's counters since the start."""
         return self._transport.counters
 
     @property
     def journal_syncs(self) -> DurationHistogram:
-        """How long the journal took to be on disk, each time."""
+        """Latency of the journal's disk syncs."""
         return self._engine.durability.syncs
 
     @property
     def commits(self) -> DurationHistogram:
-        """How long entries took to be committed and applied, while this node led."""
+        """Latency from append to apply, for the entries that this node appended as leader."""
         return self._engine.proposals.batcher.commits
 
     def disk_bytes(self) -> dict[str, int]:
-        """Size of the files in the data directory, by kind."""
+        """Return the size of the files in the data directory, by kind."""
         return {"journal": self._engine.journal.disk_bytes, "snapshot": self._engine.snapshots.store.size_bytes}
 
 
 def _log_failure(announcing: asyncio.Task[None]) -> None:
-    """Without the announcement a node looks healthy, but clients are never told of it."""
+    """Log a failed announcement. The node would otherwise look healthy although clients never learn its address."""
     if not announcing.cancelled() and (error := announcing.exception()) is not None:
         log.error("this node could not announce its address", exc_info=error)
 

@@ -1,18 +1,18 @@
-"""Writes: from a caller's command to its outcome, applied exactly once.
+"""The write path: from a caller's command to its outcome, applied exactly once.
 
-1. ``Proposals.propose`` takes a command. ``ProposalSession`` numbers it and keeps it until its outcome is known.
-2. ``Proposals.forward`` gives it to the leader: to the ``ProposalBatcher`` of this node, or as a ``Forward`` message.
-3. The leader's ``ProposalBatcher`` gathers the proposals of all nodes into log entries (``leadership``).
-4. This node applies the entry (``applier``), and ``Proposals.on_applied`` gives the outcome to the caller.
+1. ``Proposals.propose`` accepts a command. ``ProposalSession`` numbers it and holds it until its outcome is known.
+2. ``Proposals.forward`` passes it to the leader: directly if this node leads, otherwise in a ``Forward`` message.
+3. The leader's ``ProposalBatcher`` combines the proposals of all nodes into log entries (``leadership``).
+4. This node applies the entry (``applier``), and ``Proposals.on_applied`` returns the outcome to the caller.
 
-The state machine remembers the highest number applied per origin. A proposal that arrives after a later one would
-count as a duplicate and be lost. Three rules keep the order:
+The state machine deduplicates by remembering the highest sequence number applied for each origin. A proposal that
+arrives after a later one would be taken for a duplicate and lost. Three rules preserve the order:
 
-- A link delivers in order and without gaps. After a new link or a new leader, a node starts again with its oldest
-  unfinished proposal.
-- A forward names its term. Without it: proposal 4 is forwarded in term 3, the leader is deposed and drops it, leads
-  again in term 5 and accepts proposal 5, which was sent late. Number 4 can then never be applied.
-- The orderer forgets everything when its leadership ends.
+- A connection delivers in order and without gaps. After a reconnect or a leader change, a node resends from its oldest
+  pending proposal.
+- A ``Forward`` names its term. Otherwise: proposal 4 is forwarded in term 3, the leader is deposed and drops it, then
+  leads again in term 5 and accepts the delayed proposal 5. Proposal 4 could then never be applied.
+- The batcher drops everything when its node stops leading.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from artemis.part import Command
 from artemis.sessions import RequestId
 
 CLOCK_BEHIND_MS = IDLE_STEP_MS + 50
-"""How far this node's lease clock may lag behind the one that judges a proposal's time budget: a step and a commit."""
+"""How far this node's lease clock may lag the clock that checks a proposal's deadline: one step plus one commit."""
 
 NOT_SENT = "no leader could be reached in time"
 
@@ -54,11 +54,11 @@ class PendingProposal:
     deadline: float
     resolve: Resolve
     sent: bool = False
-    """It was given to a leader, so it may be applied even if the caller gets an error."""
+    """True once it was given to a leader. From then on it may be applied even if the caller gets an error."""
 
 
 class ProposalSession:
-    """Open proposals of one start of this node. The state machine knows it by (origin, incarnation)."""
+    """The pending proposals of this process. The state machine identifies the session by (origin, incarnation)."""
 
     def __init__(self, origin: str, incarnation: int, state: AppliedState, limits: Limits) -> None:
         self.origin = origin
@@ -68,9 +68,9 @@ class ProposalSession:
         self._next_seq = 1
         self._pending: dict[int, PendingProposal] = {}
         self._pending_bytes = 0
-        self._sent_to: tuple[int, str, int] | None = None  # (term, leader, link generation) of what was handed over
+        self._sent_to: tuple[int, str, int] | None = None  # (term, leader, connection generation)
         self._sent_seq = 0
-        self._soonest = float("inf")  # no open proposal expires earlier
+        self._soonest = float("inf")  # no pending proposal expires earlier
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -89,10 +89,10 @@ class ProposalSession:
         resolve: Resolve,
         address: str | None = None,
     ) -> None:
-        """Add a proposal. ``deadline`` is ``timeout_ms`` from now, in monotonic seconds. ``address``: of the client.
+        """Add a proposal. ``deadline`` is ``timeout_ms`` from now, in monotonic seconds. ``address`` is the client's.
 
-        Raises ``Unavailable`` if too many are open or a member cannot read the command, ``InvalidInput`` if it is too
-        large.
+        Raises ``Unavailable`` if too many proposals are pending or a member does not support the command, and
+        ``InvalidInput`` if the command is too large.
         """
         registry = self._state.registry
         if registry.log_format < command.since_format:
@@ -102,7 +102,9 @@ class ProposalSession:
         if len(self._pending) >= self._limits.pending_proposals or self._pending_bytes >= self._limits.pending_bytes:
             raise Unavailable("too many writes are waiting on this node", definite=True)
         seq = self._next_seq
+        # The deadline travels with the proposal, so that a delayed copy is not applied after its caller gave up.
         expires_at_ms = registry.clock_ms + timeout_ms + CLOCK_BEHIND_MS
+        # Proposals have an address field only since log format 4.
         known_address = address if registry.log_format >= 4 else None
         proposal = Proposal(self.origin, self.incarnation, seq, request, expires_at_ms, command, known_address)
         data = encode_proposal(proposal)
@@ -118,10 +120,10 @@ class ProposalSession:
         self._soonest = min(self._soonest, deadline)
 
     def take_unsent(self, target: tuple[int, str, int], now: float) -> list[tuple[int, bytes]]:
-        """Return the proposals that the leader of ``target`` lacks, as (number, bytes) in order.
+        """Return the proposals not yet sent to ``target``, as (sequence number, bytes) in order, and mark them sent.
 
-        ``target`` is (term, leader, link generation). A new target gets all open proposals, oldest first. A proposal
-        past its deadline fails instead: after a stall it is still open, but its caller has given up.
+        ``target`` is (term, leader, connection generation). A new target gets all pending proposals, oldest first. A
+        proposal past its deadline fails instead: after a stall it is still pending, but its caller has given up.
         """
         if target != self._sent_to:
             self._sent_to = target
@@ -143,7 +145,7 @@ class ProposalSession:
         return batch
 
     def resolve(self, seq: int, outcome: Outcome) -> None:
-        """Answer proposal ``seq``, which this node applied. Lower open numbers can no longer be applied and fail."""
+        """Complete proposal ``seq`` with its outcome. Earlier pending proposals can no longer be applied, and fail."""
         if seq not in self._pending:
             return
         while True:
@@ -155,14 +157,14 @@ class ProposalSession:
             pending.resolve(Unavailable("overtaken by a later proposal of this node", definite=True))
 
     def resolve_skipped(self, seq: int) -> None:
-        """Fail proposals up to ``seq``: a snapshot covers them, so their outcomes are unknown here."""
+        """Fail the proposals up to ``seq``, whose outcomes are unknown because a snapshot covers them."""
         for number in [number for number in self._pending if number <= seq]:
             self._take(number).resolve(
                 Unavailable("a snapshot replaced the state before the outcome was known", definite=False)
             )
 
     def expire(self, now: float) -> None:
-        """Fail proposals whose deadline has passed. Those that no leader got are never sent."""
+        """Fail the proposals whose deadline has passed. Those not sent yet will never be sent."""
         if now < self._soonest:
             return
         late = [pending for pending in self._pending.values() if pending.deadline <= now]
@@ -175,7 +177,7 @@ class ProposalSession:
         self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.sent))
 
     def fail_all(self, reason: str) -> None:
-        """Fail all open proposals with ``reason``."""
+        """Fail all pending proposals with ``reason``."""
         for number in list(self._pending):
             pending = self._take(number)
             pending.resolve(Unavailable(reason, definite=not pending.sent))
@@ -187,7 +189,7 @@ class ProposalSession:
 
 
 class ProposalBatcher:
-    """The leader's queue of encoded proposals. The leader does not decode them."""
+    """The leader's queue of encoded proposals, which it packs into log entries without decoding them."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -195,24 +197,24 @@ class ProposalBatcher:
         self._highest: dict[tuple[str, int], int] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # index, and when it was appended
         self.commits = DurationHistogram()
-        """How long entries took from the leader's log until a majority had them and they were applied."""
+        """Time from appending each entry until it was committed and applied."""
 
     def __len__(self) -> int:
         return len(self._queue)
 
     @property
     def in_flight(self) -> int:
-        """Entries that were appended and are not applied yet."""
+        """Number of entries that are appended but not applied yet."""
         return len(self._in_flight)
 
     def clear(self) -> None:
-        """Forget everything: the leadership ended."""
+        """Drop all state, at the end of a leadership."""
         self._queue.clear()
         self._highest.clear()
         self._in_flight.clear()
 
     def add(self, origin: str, incarnation: int, batch: Sequence[tuple[int, bytes]]) -> None:
-        """Queue proposals of one origin. Numbers already seen in this leadership are duplicates and dropped."""
+        """Queue proposals from one origin, dropping duplicates of those already seen in this leadership."""
         highest = self._highest.get((origin, incarnation), 0)
         for seq, data in batch:
             if seq > highest:
@@ -221,9 +223,9 @@ class ProposalBatcher:
         self._highest[(origin, incarnation)] = highest
 
     def next_entry(self, clock_ms: int, log_format: int = LOG_FORMAT, at_ms: int = 0) -> bytes:
-        """Encode the next entry: as many proposals as ``Limits`` allows, or none for a mere clock step.
+        """Encode the next entry with as many proposals as ``Limits`` allows. An empty one only advances the clock.
 
-        ``clock_ms``: the lease clock. ``at_ms``: the wall clock.
+        ``clock_ms`` is the lease clock and ``at_ms`` the wall clock.
         """
         batch: list[bytes] = []
         size = 0
@@ -236,18 +238,18 @@ class ProposalBatcher:
         return encode_entry(clock_ms, batch, log_format, at_ms)
 
     def on_appended(self, index: int, now: float) -> None:
-        """Entry ``index`` was appended to the log."""
+        """Record that entry ``index`` was appended to the log."""
         self._in_flight.append((index, now))
 
     def on_applied(self, index: int, now: float) -> None:
-        """Entries up to ``index`` are applied."""
+        """Record that the entries up to ``index`` are applied."""
         while self._in_flight and self._in_flight[0][0] <= index:
             self.commits.observe(now - self._in_flight.popleft()[1])
 
 
 @dataclass(eq=False, repr=False)
 class Proposals:
-    """Brings this node's proposals to the leader, and their outcomes back to the callers."""
+    """Forwards this node's proposals to the leader and returns their outcomes to the callers."""
 
     core: RaftCore
     state: AppliedState
@@ -256,18 +258,18 @@ class Proposals:
     timer: Timer
     limits: Limits
     refuse_if_stopped: Callable[[], None]
-    """Raises ``Unavailable`` if this node must not answer requests."""
+    """Raises ``Unavailable`` if this node must not serve requests."""
 
     def __post_init__(self) -> None:
         self.batcher = ProposalBatcher(self.limits)
-        """Holds the proposals of all nodes while this one leads."""
+        """Holds the proposals of all nodes while this node is the leader."""
         self._started_at = self.clock()
         self._start_session()
 
     def _start_session(self) -> None:
         self.session = ProposalSession(self.core.node_id, self.core.journal.incarnation, self.state, self.limits)
         self._start_lsn = self.core.journal.lsn
-        """Journal position of the session's incarnation."""
+        """Journal position that must be synced before the session's incarnation is durable."""
 
     def propose(
         self,
@@ -277,9 +279,10 @@ class Proposals:
         resolve: Resolve,
         address: str | None = None,
     ) -> None:
-        """Replicate ``command``. ``resolve`` gets the outcome of applying it on this node, or an error.
+        """Replicate ``command``. ``resolve`` receives the outcome of applying it on this node, or an error.
 
-        Raises ``Unavailable`` or ``InvalidInput`` if the command is refused; ``resolve`` is then not called.
+        Raises ``Unavailable`` or ``InvalidInput`` if the command is rejected immediately; ``resolve`` is then not
+        called.
         """
         self.refuse_if_stopped()
         # Right after a start the age is unknown, and the write may wait for the first leader.
@@ -294,16 +297,16 @@ class Proposals:
         self.timer.wake()
 
     def _is_behind(self) -> bool:
-        """Whether this node would apply its own proposal too late to learn the outcome."""
+        """Whether this node lags so far that it would apply its own proposal too late to report the outcome."""
         return self.core.role != "leader" and self.core.age_us() > BEHIND_SECONDS * 1_000_000
 
     def forward(self) -> None:
-        """Give the leader the proposals that it lacks."""
+        """Send the leader the pending proposals that it has not received yet."""
         core, leader, now = self.core, self.core.leader_id, self.clock()
         if leader is None or core.journal.synced_lsn < self._start_lsn:
             return  # a restart would reuse an incarnation that is not on disk
         if not core.elections.has_live_leader or self._is_behind():
-            return  # its link may only look alive; proposals kept here can still fail as not applied
+            return  # the connection may be dead; proposals held back here can still fail as not applied
         if leader == core.node_id:
             batch = self.session.take_unsent((core.term, leader, 0), now)
             self.batcher.add(leader, self.session.incarnation, batch)
@@ -311,7 +314,7 @@ class Proposals:
             self._send_forward(leader, self.session.take_unsent((core.term, leader, self.outbox.links_up[leader]), now))
 
     def _send_forward(self, leader: str, batch: list[tuple[int, bytes]]) -> None:
-        """Send ``batch`` in parts that fit into a frame."""
+        """Send ``batch`` in as many ``Forward`` messages as it takes to stay within the frame size."""
         while batch:
             part: list[tuple[int, bytes]] = []
             size = 0
@@ -321,7 +324,7 @@ class Proposals:
             self.outbox.send(leader, Forward(self.core.term, self.session.incarnation, tuple(part)))
 
     def on_applied(self, entry: Entry, outcomes: Sequence[Outcome | None]) -> None:
-        """Resolve this node's proposals in ``entry``. An outcome is None if its proposal was applied before."""
+        """Complete this node's proposals in ``entry``. An outcome is None if its proposal is a duplicate."""
         session = self.session
         for proposal, outcome in zip(entry.proposals, outcomes, strict=True):
             if (
@@ -334,7 +337,7 @@ class Proposals:
                     self._renew_session()
 
     def on_replaced(self) -> None:
-        """A snapshot replaced the applied state."""
+        """Reconcile the session with a snapshot that has replaced the applied state."""
         applied = self.state.registry.session(self.core.node_id)
         if applied is not None and applied.incarnation == self.session.incarnation:
             self.session.resolve_skipped(applied.seq)
@@ -342,10 +345,10 @@ class Proposals:
             self._renew_session()
 
     def _renew_session(self) -> None:
-        """Start a session with a higher incarnation than the log knows for this member.
+        """Start a session with a higher incarnation than the state machine knows for this member.
 
-        Its data was replaced, and its wall clock is behind that of its earlier starts. Without a new incarnation all
-        its writes would be refused.
+        This is needed when the member's data was replaced and its wall clock is behind that of its earlier starts.
+        Without a new incarnation, all its writes would be refused as superseded.
         """
         applied = self.state.registry.session(self.core.node_id)
         self.session.fail_all("this member's session was replaced")

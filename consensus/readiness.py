@@ -1,4 +1,4 @@
-"""The status of this node, and every reason why it is not ready."""
+"""Builds this node's status, including every reason why it is not ready."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from artemis.consensus.status import BEHIND_SECONDS, NO_LEADER, UNKNOWN_MS, UNKN
 from artemis.consensus.timer import Timer
 
 STUCK_SECONDS = 5.0
-"""How long the applied index may stand still behind the commit index. Normally entries wait a few milliseconds."""
+"""How long the applied index may stall behind the commit index. Entries normally wait a few milliseconds."""
 
 
 class ApplyMonitor:
-    """Notices that committed entries are not applied. Times are monotonic seconds."""
+    """Detects committed entries that are not being applied. Times are in monotonic seconds."""
 
     def __init__(self) -> None:
         self._applied = 0
@@ -29,7 +29,7 @@ class ApplyMonitor:
         self._observed_at = float("-inf")
 
     def observe(self, now: float, committed: int, applied: int) -> None:
-        """Note both indexes. Call it several times per second: after a longer pause the measurement starts again."""
+        """Sample both indexes. Call several times per second: a longer gap restarts the measurement."""
         if committed <= applied:
             self._behind_since = None
         elif self._behind_since is None or applied != self._applied or now - self._observed_at > 1.0:
@@ -38,19 +38,19 @@ class ApplyMonitor:
         self._observed_at = now
 
     def reason(self, now: float) -> str | None:
-        """Why the node is not ready, or None."""
+        """Return a description of the stall if applying is stuck, or None."""
         if self._behind_since is None or now - self._behind_since < STUCK_SECONDS:
             return None
         return f"entry {self._applied + 1} is committed and has not been applied for {now - self._behind_since:.0f} s"
 
 
 STATUS_SECONDS = 0.001
-"""How long a status is reused if nothing happened. Every HTTP answer asks for it."""
+"""How long a status is cached if nothing happens. Every HTTP response reads the status."""
 
 
 @dataclass(eq=False, repr=False)
 class Readiness:
-    """Describes this node as a ``NodeStatus``."""
+    """Collects the state of all components into a ``NodeStatus``."""
 
     core: RaftCore
     state: AppliedState
@@ -81,11 +81,11 @@ class Readiness:
         self._status = None
 
     def observe(self, now: float) -> None:
-        """Watch the applied index. Call it several times per second."""
+        """Check that the applied index advances. Call several times per second."""
         self._apply_monitor.observe(now, self.core.commit_index, self.core.applied_index)
 
     def on_caught_up(self, error: Exception | None) -> None:
-        """The first read barrier after the start was passed, or failed."""
+        """Record the result of the first read barrier after the start."""
         self._caught_up = error is None
         self.digests.report()
 
@@ -139,7 +139,10 @@ class Readiness:
         )
 
     def start_refusal(self) -> str | None:
-        """Why this node cannot finish its start: it has not reached its cluster, and another one has replaced it."""
+        """Return why this node must stop instead of starting: a quorum of its peers belongs to another cluster.
+
+        Returns None otherwise, and always once the node has caught up or while it knows a leader.
+        """
         has_started = self._caught_up or self.core.leader_id is not None
         return None if has_started or not self.bootstrap.done else self._outnumbered()
 

@@ -1,18 +1,18 @@
-"""How far each other member has stored the log, so that one which returns with less is noticed.
+"""Detects a member whose data directory was rolled back, by remembering how much of the log each member has stored.
 
-A member that starts from an older copy of its data directory has forgotten acknowledgements. It could help to elect a
-leader that lacks acknowledged writes, and cannot notice that itself. So the others remember for it:
+A member that starts from an older copy of its data directory has forgotten acknowledgements. It could help elect a
+leader that lacks acknowledged writes, and it cannot detect that by itself. So the other members remember its progress:
 
-- Every member sends a digest of its state about once per second (``digests``), when the entries up to there are on its
-  disk. A leader also knows it from the acknowledgements.
-- Only committed entries count. A member keeps those for ever, while a new leader may truncate others.
-- The first message on each new link tells the receiver how far it was (``RejoinIndex``). Links keep the order, so a
-  returning member reads it before any vote request, pre-vote or entry of the same sender. ``Bootstrap`` stops it if its
-  log ends earlier.
+- Every member sends a digest of its state about once per second (``digests``), after the entries up to that index are
+  on its disk. The leader also learns each follower's progress from acknowledgements.
+- Only committed entries count. A member never loses those, whereas a new leader may truncate uncommitted ones.
+- At the start of each new connection, the sender tells the receiver how far the receiver's log had reached
+  (``RejoinIndex``). Connections preserve order, so a returning member reads this before any vote request, pre-vote or
+  entry from the same sender. ``Bootstrap`` stops the member if its log ends earlier.
 
-The indexes are stored once per second at most, in a file of their own, which older versions ignore. This member's own
-one is among them: if an older copy has helped to elect a leader after all, a member that still holds the lost entries
-refuses to delete them. ``DESIGN.md`` lists what is not noticed.
+The indexes are persisted at most once per second, in a separate file that older versions ignore. They include this
+member's own index: if a rolled-back member has helped elect a leader after all, a member that still holds the lost
+entries refuses to truncate them. ``DESIGN.md`` lists the rollbacks that cannot be detected.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ TEMPORARY: Final = "acknowledged.tmp"
 FORMAT_VERSION: Final = 1
 
 STORE_SECONDS: Final = 1.0
-"""Shortest time between two writes of the file. A member that is killed forgets what it learned since."""
+"""Minimum interval between writes of the file. A killed member forgets what it learned since the last write."""
 
 GENERATION: Final = 1 << 32
-"""Terms of a restored cluster are its generation times this and more (``bootstrap``). Others have generation 0."""
+"""Terms of a restored cluster start at its generation times this value (``bootstrap``). Others have generation 0."""
 
 RETRY_SECONDS: Final = 10.0
-"""Pause after a write that failed, for example because the disk is full."""
+"""Delay after a failed write, for example on a full disk."""
 
 DURABLE_FORMAT: Final = 3
-"""Members that read this log format send a digest when its entries are on their disk. Older ones may send it before."""
+"""From this log format on, members send a digest only after its entries are on disk. Older ones may not wait."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(tuple[bytes, dict[str, int]])
@@ -59,13 +59,13 @@ def _checksum(content: bytes) -> bytes:
 
 
 def encode(journal_id: bytes, indexes: dict[str, int]) -> bytes:
-    """The content of the file: CRC32C, format and msgpack."""
+    """Encode the file: CRC32C, format version, then the journal id and the indexes as msgpack."""
     content = bytes((FORMAT_VERSION,)) + _encoder.encode((journal_id, indexes))
     return _checksum(content) + content
 
 
 def decode(data: bytes) -> tuple[bytes, dict[str, int]]:
-    """Return the id of the journal beside the file, and the indexes. Raises ``DataDamaged``."""
+    """Return the id of the journal that the file belongs to, and the indexes. Raises ``DataDamaged``."""
     checksum, content = data[:4], data[4:]
     if not content or _checksum(content) != checksum:
         raise DataDamaged("the checksum does not match")
@@ -75,13 +75,13 @@ def decode(data: bytes) -> tuple[bytes, dict[str, int]]:
 
 
 def load(disk: Disk, journal_id: bytes) -> dict[str, int]:
-    """Read the indexes stored beside this journal. Without the file, or with one of another journal, there are none."""
+    """Read the stored indexes. Returns none if the file is missing, damaged, or belongs to another journal."""
     if FILE not in disk.names():
         return {}
     try:
         owner, indexes = decode(disk.read(FILE))
     except DataDamaged as exc:
-        # The log does not depend on it, and the other members tell their indexes again within a second.
+        # The log does not depend on it, and the other members report their indexes again within a second.
         log.warning("%s is ignored: %s", FILE, exc)
         return {}
     return indexes if owner == journal_id else {}
@@ -89,7 +89,7 @@ def load(disk: Disk, journal_id: bytes) -> dict[str, int]:
 
 @dataclass(eq=False, repr=False)
 class RollbackDetector:
-    """The last committed entry that is known to be on the disk of each member."""
+    """Tracks the last committed entry that is known to be on each member's disk."""
 
     core: RaftCore
     outbox: Outbox
@@ -97,7 +97,7 @@ class RollbackDetector:
     disk: Disk
     queue: DiskQueue
     indexes: dict[str, int] = field(init=False)
-    """By member."""
+    """Log index by node id, including this node."""
     _stored: dict[str, int] = field(init=False)
     _writing: bool = False
     _not_before: float = float("-inf")
@@ -107,29 +107,30 @@ class RollbackDetector:
         self._stored = dict(self.indexes)
 
     def recover(self) -> None:
-        """Continue with what was committed before this start. Raises ``DataDamaged`` if the log ends earlier."""
+        """Restore the commit index known before this start. Raises ``DataDamaged`` if the log ends before it."""
         index, last = self.indexes.get(self.core.node_id, 0), self.core.journal.last_index
         if index > last:
             raise DataDamaged(f"the log ends at entry {last}, and this member had stored entry {index}: {REPLACE}")
         self.core.recommit(index)
 
     def on_report(self, peer: str, message: StateDigest) -> None:
-        """``peer`` has applied entry ``message.index``, and has stored the log up to there."""
-        # Links are open to nodes that want to join. One of them may hold the log of another cluster.
+        """Record from a digest that ``peer`` has applied and stored the log up to ``message.index``."""
+        # Nodes that want to join can connect too, and one of them may hold the log of another cluster.
         member = self.core.configuration.find(peer)
         is_admitted = peer in self.core.journal.founders or (member is not None and bool(member.journal_id))
         if is_admitted and message.format >= DURABLE_FORMAT:
             self._record(peer, message.index)
 
     def on_connected(self, peer: str) -> None:
-        """The link to ``peer`` is up. Call it before anything else is sent."""
+        """Tell ``peer`` how far its log had reached. Must run before any Raft message is sent on the connection."""
         self._update_from_core()
         index = self.indexes.get(peer, 0)
+        # A restored cluster always sends the message, because its term carries the generation.
         if index or self.core.term >= GENERATION:
             self.outbox.send(peer, RejoinIndex(self.core.term, index, b""))
 
     def tick(self) -> None:
-        """Store the indexes if they have changed. Call it several times per second."""
+        """Persist the indexes if they have changed. Call several times per second."""
         if self._writing or self.clock() < self._not_before:
             return
         self._update_from_core()
@@ -150,7 +151,7 @@ class RollbackDetector:
         self.queue.submit(lambda: self._write(indexes), written)
 
     def close(self) -> None:
-        """Store the indexes now. Close the disk queue first."""
+        """Persist the indexes synchronously. The disk queue must be closed first."""
         self._update_from_core()
         if self.indexes != self._stored:
             try:
@@ -159,7 +160,7 @@ class RollbackDetector:
                 log.warning("%s is not written: %s", FILE, exc)
 
     def _write(self, indexes: dict[str, int]) -> None:
-        if TEMPORARY in self.disk.names():  # of an attempt that failed
+        if TEMPORARY in self.disk.names():  # left by a failed attempt
             self.disk.remove(TEMPORARY)
         write_atomically(self.disk, FILE, encode(self.core.journal.journal_id, indexes), TEMPORARY)
 

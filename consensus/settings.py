@@ -1,4 +1,4 @@
-"""Settings of the engine, with their units and relations."""
+"""The engine's settings: timing, start policy and limits."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from artemis.errors import InvalidInput
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """Periods and timeouts, in milliseconds.
+    """Intervals and timeouts, in milliseconds.
 
     A follower starts an election after a random time without a leader, between the two election timeouts. The spread
-    keeps two followers from starting together. The minimum must allow for a few lost or late heartbeats.
+    keeps two followers from campaigning at once. The minimum must allow for a few lost or late heartbeats.
     """
 
     heartbeat_ms: int = 100
     election_timeout_ms_min: int = 500
     election_timeout_ms_max: int = 1000
     timer_ms: int = 20
-    """How often overdue elections, deadlines and clock steps are checked without messages."""
+    """How often elections, deadlines and lease clock steps are checked when no messages arrive."""
     lease_step_ms: int = 150
-    """Longest time between steps of the lease clock while a lease may end (``lease_clock``)."""
+    """Maximum interval between lease clock steps while a lease may expire (``lease_clock``)."""
     promotion_ms: int | None = 10_000
-    """How long an added member must have kept up before it asks for a vote. None: it never does, as a read replica."""
+    """How long a learner must keep up before it requests promotion. None for a read replica, which never does."""
 
     def validate(self) -> None:
-        """Raise ``InvalidInput`` if the settings do not fit together."""
+        """Raise ``InvalidInput`` if the settings are inconsistent."""
         if self.heartbeat_ms < 10:
             raise InvalidInput("heartbeat_ms", f"{self.heartbeat_ms} is below 10")
         if self.election_timeout_ms_min <= 3 * self.heartbeat_ms:
@@ -63,42 +63,42 @@ APPEND_BATCH_BYTES_MAX = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Limits for sizes and queues."""
+    """Size limits for entries, queues, batches and the log."""
 
     entry_bytes: int = 256 * 1024
-    """Size at which the leader closes an entry. A single larger proposal gets an entry of its own."""
+    """Target size of a log entry. A single larger proposal gets an entry of its own."""
     entry_proposals: int = 4096
     command_bytes_max: int = 1024 * 1024
-    """Largest encoded proposal. With ``entry_bytes`` it keeps every entry below ``append_batch_bytes``."""
+    """Maximum size of an encoded proposal. With ``entry_bytes``, it keeps every entry below ``append_batch_bytes``."""
     entries_in_flight: int = 2
-    """Most entries that the leader has appended and not applied. Two keep the disk busy while the first is
+    """Maximum entries that the leader has appended but not applied. Two keep the disk busy while the first is being
     acknowledged; more would only make batches smaller."""
     pending_proposals: int = 20_000
     pending_bytes: int = 64 * 1024 * 1024
-    """Most open proposals of one node, by number and size. Beyond either, ``propose`` raises ``Unavailable``."""
+    """Limits on a node's pending proposals, by count and size. Beyond either, ``propose`` raises ``Unavailable``."""
     waiting_reads: int = 50_000
     append_window_bytes: int = 8 * 1024 * 1024
-    """Most log bytes sent to a follower and not acknowledged. Below ``TransportSettings.queued_bytes_max``, else a
-    follower that catches up would lose its link."""
+    """Maximum unacknowledged log bytes in flight to one follower. Must stay below
+    ``TransportSettings.queued_bytes_max``, or a follower that is catching up would be disconnected."""
     snapshot_log_entries: int = 50_000
     snapshot_log_bytes: int = 16 * 1024 * 1024
-    """A snapshot is taken when the log exceeds either. The bytes must also exceed those of the last snapshot, so that a
-    large state is not written too often. The log is held in memory and applied again at a start. 16 MiB are about
-    130,000 registrations, or one second of applying."""
+    """A snapshot is taken when the log exceeds this size or ``snapshot_log_entries``. The size must also exceed that of
+    the last snapshot, so that a large state is not written too often. The log is held in memory and replayed at
+    startup. 16 MiB is about 130,000 registrations, or one second of replay."""
     snapshot_trailing_entries: int = 5_000
-    """Entries kept before a snapshot for followers that were away for a short time. In bytes at most a quarter of
+    """Entries retained before a snapshot, for followers that were briefly away. Their size is capped at a quarter of
     ``snapshot_log_bytes``."""
     apply_bytes: int = 128 * 1024
-    """Log bytes applied in one turn, but at least one entry. About 1,000 registrations, or 5 to 10 ms."""
+    """Log bytes applied per step, but at least one entry. About 1,000 registrations, or 5 to 10 ms."""
     snapshot_chunk_bytes: int = 256 * 1024
     append_batch_bytes: int = 2 * 1024 * 1024
-    """Log bytes in one append_entries message. Larger than any entry, because PySyncObj would cut a larger one into
-    pickled pieces, and smaller than a frame."""
+    """Log bytes per ``AppendEntries`` message. Must be smaller than a frame and larger than any entry, because
+    PySyncObj would split a larger entry into pickled pieces."""
     reread_records_per_second: int = 1_000
-    """Records read again per second to find damaged ones (``digests``). Uses about 0.1 % of a core."""
+    """Records re-read per second to detect corruption (``digests``). Uses about 0.1 % of a core."""
 
     def validate(self) -> None:
-        """Raise ``InvalidInput`` if the settings do not fit together."""
+        """Raise ``InvalidInput`` if the limits are inconsistent."""
         largest = max(self.entry_bytes, self.command_bytes_max) + ENTRY_OVERHEAD_BYTES
         if not largest < self.append_batch_bytes <= APPEND_BATCH_BYTES_MAX:
             raise InvalidInput(

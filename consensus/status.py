@@ -1,4 +1,4 @@
-"""What one node says of itself: its status at one moment, and how long its work takes."""
+"""Status types that a node reports about itself and its peers, and a histogram for latencies."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from typing import Literal
 import msgspec
 
 UNKNOWN_US = 2**53
-"""An unknown age, in microseconds. Exact as a JSON number."""
+"""Stands for an unknown staleness, in microseconds. Exactly representable as a JSON number."""
 
 UNKNOWN_MS = UNKNOWN_US // 1000
-"""An unknown age, in milliseconds. Larger than any limit that a client may set."""
+"""Stands for an unknown staleness, in milliseconds. Larger than any limit that a client may set."""
 
 BEHIND_SECONDS = 5
-"""A node whose state may be older than this is not ready, and refuses writes."""
+"""A node whose state may be staler than this is not ready and rejects writes."""
 
 NO_LEADER = "no leader"
-"""One of ``NodeStatus.reasons``."""
+"""The entry in ``NodeStatus.reasons`` of a node without a live leader."""
 
 REMOVED = "it was removed from the cluster"
-"""Why a node stops that is no member any more."""
+"""The stop reason of a node that is no longer a member."""
 
 Role = Literal["leader", "follower", "candidate"]
 
@@ -31,29 +31,30 @@ class PeerStatus(msgspec.Struct, frozen=True):
 
     node_id: str
     connected: bool
-    """True if this node's link to the peer is up."""
+    """True if this node's outbound connection to the peer is up."""
     match_index: int | None
     """On the leader: the last entry that is known to be on the peer's disk. None on other nodes."""
     serves: bool | None
-    """Whether the peer's state is right and current. None if the peer has said nothing for some seconds."""
+    """Whether the peer's state is correct and current. None if the peer has not reported for several seconds."""
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """What a node knows about one member, itself included."""
+    """What a node knows about one member, which may be the node itself."""
 
     node_id: str
     votes: bool
     address: str | None
-    """``host:port`` for links. None if this node does not know it."""
+    """The member's Raft address as ``host:port``, or None if this node does not know it."""
     connected: bool
     behind: int | None
-    """On the leader: how many entries it lacks. None on other nodes, and before its first acknowledgement."""
+    """On the leader: the member's lag in entries. None on other nodes, and before the member's first
+    acknowledgement."""
     incarnation: int = 0
     """How many earlier members had this name."""
 
 
 class MemberList(msgspec.Struct, frozen=True):
-    """The configuration of the cluster that is in force on a node."""
+    """The cluster configuration that is active on a node."""
 
     members: tuple[MemberStatus, ...]
     removed: tuple[str, ...]
@@ -68,45 +69,46 @@ class NodeStatus(msgspec.Struct, frozen=True):
     term: int
     leader_id: str | None
     known_leader: bool
-    """A leader sent a message within the last election timeout. On the leader: a majority answered within it."""
+    """True if a leader was heard within the election timeout. On the leader: if a quorum replied within it."""
     commit_index: int
     applied_index: int
     last_log_index: int
     first_log_index: int
     snapshot_index: int
     apply_lag_ms: int
-    """Upper bound for the age of the applied state, proven by round trips. ``UNKNOWN_MS`` without such a proof."""
+    """Upper bound on the staleness of the applied state, proven by round trips. ``UNKNOWN_MS`` without a proof."""
     ready: bool
-    """Since its start the node has caught up with a leader, and nothing has failed since."""
+    """True if the node has caught up with a leader since it started, and nothing has failed since."""
     reasons: tuple[str, ...]
-    """Why the node is not ready or unhealthy. Empty if all is well."""
+    """Why the node is not ready or is unhealthy. Empty on a healthy node."""
     peers: tuple[PeerStatus, ...]
     lease_clock_age_ms: int = 0
-    """Time since the lease clock last moved on this node. With leases and a leader it moves several times a second."""
+    """Time since the lease clock last advanced on this node. With leases and a leader, it does so several times a
+    second."""
     quarantined: bool = False
-    """The state differs from that of the peers, so the node answers no requests (``digests``)."""
+    """True if this node's state has diverged from its peers', so that it serves no requests (``digests``)."""
     verified_index: int = 0
-    """The last entry at which this node's state agreed with a majority."""
+    """The last entry at which this node's state matched that of a quorum."""
     differing: tuple[str, ...] = ()
-    """Members whose state differs from that of a majority."""
+    """Members whose state has diverged from that of a quorum."""
     cluster_id: str = ""
-    """In hexadecimal. Empty until the cluster has one."""
+    """The cluster id in hexadecimal. Empty until the cluster has one."""
     warnings: tuple[str, ...] = ()
-    """Problems that need an operator, and do not keep this node from serving."""
+    """Problems that need an operator but do not keep this node from serving."""
 
 
 DURATION_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 
 class DurationHistogram:
-    """Counts durations by bucket since the start of this process."""
+    """A histogram of durations since the start of this process."""
 
     __slots__ = ("bounds_s", "counts", "seconds")
 
     def __init__(self, bounds_s: Sequence[float] = DURATION_BUCKETS_S) -> None:
         self.bounds_s = bounds_s
         self.counts = [0] * (len(bounds_s) + 1)
-        """The last one counts what is beyond all bounds."""
+        """Observations per bucket, not cumulative. The last bucket counts those above all bounds."""
         self.seconds = 0.0
         """The sum of all durations."""
 

@@ -1,4 +1,4 @@
-"""Inbound connections, which deliver the messages of peers. This node sends nothing on them after the handshake."""
+"""Inbound connections, which deliver messages from peers. This node sends nothing on them after the handshake."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from artemis.consensus.transport.tls import names_of
 from artemis.errors import DataDamaged
 
 HANDSHAKE_BYTES_MAX = 1024
-"""Most bytes read from a connection before its handshake has succeeded."""
+"""Maximum bytes read from a connection before its handshake has succeeded."""
 
 
 class InboundConnection(asyncio.BufferedProtocol):
-    """One accepted connection, from its first byte to its end."""
+    """One accepted connection: runs the listener's handshake, then decodes frames into messages."""
 
     def __init__(self, owner: InboundConnections, context: ConnectionContext, address: str) -> None:
         self.peer = ""
-        """The peer's id after the handshake."""
+        """The peer's id, or "" until the handshake has succeeded."""
         self.address = address
         self._owner = owner
         self._settings = context.settings
@@ -51,13 +51,13 @@ class InboundConnection(asyncio.BufferedProtocol):
 
     @property
     def introduced(self) -> bool:
-        """True if the peer has sent a valid hello. It has proven nothing yet: hellos can be recorded and replayed."""
+        """True if the peer has sent a valid hello. This does not authenticate it: a hello can be replayed."""
         return self._handshake.introduced
 
     # Called by the event loop.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Set the socket options and start the handshake timeout."""
         transport = cast("asyncio.Transport", transport)  # uvloop's transport has another base class
         self._transport = transport
         if self._closed:
@@ -69,14 +69,14 @@ class InboundConnection(asyncio.BufferedProtocol):
         self._timer = self._loop.call_later(settings.handshake_s, self._on_handshake_timeout)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """See ``asyncio.BufferedProtocol``."""
+        """Return the frame reader's free space, or the small handshake buffer until the peer is authenticated."""
         if self._reader is not None:
             return self._reader.room()
         # The handshake fails before this buffer is full.
         return memoryview(self._hello)[self._hello_bytes :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Feed received bytes to the handshake or the frame reader."""
         if self._closed:
             return
         self._counters.bytes_in += nbytes
@@ -87,9 +87,9 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._deliver_slice()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Release the connection and unregister it."""
         self.close()
-        self._transport = None  # with TLS it refers to this, and both would wait for a full garbage collection
+        self._transport = None  # with TLS this is a reference cycle, which only a full collection would free
         self._owner.gone(self)
 
     # The handshake.
@@ -115,7 +115,7 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._events.on_credentials(self.peer, self._handshake.credentials)
 
     def check_certificate(self) -> None:
-        """Refuse one that names no member, such as that of a client, before anything else is read."""
+        """Reject a certificate that names no member, such as a client's, before anything else is read."""
         if not self._closed:
             self._continue_handshake(0)
 
@@ -126,7 +126,7 @@ class InboundConnection(asyncio.BufferedProtocol):
                 raise refusal(RefusalReason.PLAIN)
 
     def _close_with_reply(self, reply: bytes) -> None:
-        """Close after telling a misconfigured peer the reason, so that both nodes log it."""
+        """Close after sending a misconfigured peer the reason, so that both nodes log it."""
         assert self._transport is not None
         self._closed = True
         if reply:
@@ -143,7 +143,7 @@ class InboundConnection(asyncio.BufferedProtocol):
     # Frames.
 
     def _deliver_slice(self) -> None:
-        """Deliver complete frames, at most ``frames_per_turn``. The rest follows in the next turn."""
+        """Deliver up to ``frames_per_turn`` complete frames. The rest follow in the next event-loop iteration."""
         reader = self._reader
         assert reader is not None
         counters, on_message, peer = self._counters, self._events.on_message, self.peer
@@ -164,7 +164,7 @@ class InboundConnection(asyncio.BufferedProtocol):
         self._pause()
 
     def _pause(self) -> None:
-        """Stop reading until the next slice, so that TCP slows the sender down."""
+        """Stop reading until the next slice, so that TCP applies backpressure to the sender."""
         if self._closed or self._transport is None:
             return
         if not self._paused:
@@ -178,7 +178,7 @@ class InboundConnection(asyncio.BufferedProtocol):
             self._transport.resume_reading()
 
     def sweep(self, now: float) -> None:
-        """Close the connection if a frame is incomplete for too long. Call it regularly."""
+        """Close the connection if a frame has been incomplete for too long. Call periodically."""
         reader = self._reader
         if reader is None or self._closed:
             return
@@ -189,14 +189,14 @@ class InboundConnection(asyncio.BufferedProtocol):
         elif now - self._swept_at >= self._settings.frame_s:
             self._refuse("frame_time", f"a frame was incomplete for {self._settings.frame_s} s")
 
-    # The end.
+    # Closing.
 
     def _refuse(self, reason: str, text: str) -> None:
         self._owner.refused(self, reason, text)
         self.close()
 
     def close(self) -> None:
-        """Close the connection. Received frames are not delivered any more."""
+        """Close the connection and discard undelivered frames."""
         self._closed = True
         self._cancel_timer()
         if self._transport is not None:
@@ -209,19 +209,19 @@ class InboundConnection(asyncio.BufferedProtocol):
 
 
 class InboundConnections:
-    """All inbound connections of this node."""
+    """Tracks this node's inbound connections: at most one per peer, and a bounded number of unauthenticated ones."""
 
     def __init__(
         self, context: ConnectionContext, on_peer: Callable[[str], None], running: Callable[[str], PeerProcess | None]
     ) -> None:
-        """``seen`` gets each peer whose handshake succeeded. ``running``: see ``ListenerHandshake``."""
+        """``on_peer`` is called with each peer that authenticates. ``running`` is passed to ``ListenerHandshake``."""
         self.running = running
         self.by_peer: dict[str, InboundConnection] = {}
         self._context = context
         self._on_peer = on_peer
         self._open: set[InboundConnection] = set()
         self._unauthenticated: dict[InboundConnection, None] = {}
-        """Connections in their handshake, oldest first."""
+        """Connections that are still in the handshake, oldest first."""
         self._gone = asyncio.Event()
 
     def new_connection(self, address: str) -> InboundConnection:
@@ -234,9 +234,9 @@ class InboundConnections:
         return connection
 
     def _evict_oldest_handshake(self) -> None:
-        """Close the oldest connection in its handshake, preferably one that has not sent a hello.
+        """Close the oldest unauthenticated connection, preferring one that has not sent a hello.
 
-        Refusing the new connection instead would let silent strangers occupy all places and lock members out.
+        Refusing the new connection instead would let idle, unauthenticated peers fill every slot and lock members out.
         """
         waiting = self._unauthenticated
         oldest = next((one for one in waiting if not one.introduced), None) or next(iter(waiting))
@@ -245,7 +245,7 @@ class InboundConnections:
         waiting.pop(oldest, None)
 
     def on_authenticated(self, connection: InboundConnection) -> None:
-        """The handshake of ``connection`` succeeded."""
+        """Register ``connection`` for its peer, replacing any older one."""
         peer = connection.peer
         self._context.counters.accepted += 1
         self._unauthenticated.pop(connection, None)
@@ -258,7 +258,7 @@ class InboundConnections:
         self._on_peer(peer)
 
     def secured(self, connection: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
-        """The connection, behind TLS if this node has it."""
+        """Return ``connection``, wrapped in TLS if this node uses it."""
         assert isinstance(connection, InboundConnection)
         tls = self._context.tls
         if tls is None:
@@ -268,7 +268,7 @@ class InboundConnections:
         )
 
     def refused(self, connection: InboundConnection, reason: str, text: str) -> None:
-        """Count and log why a connection is closed."""
+        """Count and log the reason for closing ``connection``."""
         peer = connection.peer
         self._context.counters.refused[reason] += 1
         self._context.log.warn(
@@ -276,7 +276,7 @@ class InboundConnections:
         )
 
     def gone(self, connection: asyncio.BaseProtocol) -> None:
-        """The connection has ended, or could not start."""
+        """Unregister a connection that has ended or failed to start."""
         assert isinstance(connection, InboundConnection)
         self._unauthenticated.pop(connection, None)
         if self.by_peer.get(connection.peer) is connection:
@@ -285,7 +285,7 @@ class InboundConnections:
         self._gone.set()
 
     def drop(self, peer: str) -> None:
-        """Close the connection from ``peer``. It connects again, and the handshake tells it why it is rejected."""
+        """Close the connection from ``peer``. When it reconnects, the handshake tells it why it is rejected."""
         connection = self.by_peer.get(peer)
         if connection is not None:
             self.refused(connection, "removed", f"{peer} is not a member of this cluster")

@@ -1,4 +1,4 @@
-"""Outbound connections, which carry this node's messages to one peer each, and reconnecting."""
+"""Outbound connections, each of which carries this node's messages to one peer, and the dialer that reopens them."""
 
 from __future__ import annotations
 
@@ -17,17 +17,19 @@ from artemis.consensus.transport.handshake import DialerHandshake, HandshakeRefu
 from artemis.consensus.transport.settings import ConnectionContext, TransportSettings, set_socket_options
 from artemis.consensus.transport.tls import names_of
 
+# The logger name is fixed, because operators' logging settings may refer to it.
 _log = logging.getLogger("artemis.consensus.links.outbound")
 
 _REPLY_BYTES_MAX = 1024
 
 
 class OutboundConnection(asyncio.BufferedProtocol):
-    """One connection to a peer, from its first byte to its end."""
+    """One dialed connection: runs the dialer's handshake, then batches messages into frames."""
 
     def __init__(self, dialer: PeerDialer, context: ConnectionContext) -> None:
         self.up = False
-        """True after the handshake and before the end. Messages then arrive in order, or the connection ends."""
+        """True from the handshake until the close. While it is up, messages arrive in order or the connection
+        closes."""
         self.up_since: float | None = None
         self.failure = ("closed", "the peer closed the connection")
         """Why the connection ended, as (label, text)."""
@@ -50,7 +52,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
 
     @property
     def process(self) -> bytes | None:
-        """The process at the other end, while the connection is up."""
+        """The id of the listening process, while the connection is up."""
         return self._handshake.process if self.up else None
 
     @property
@@ -61,7 +63,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
     # Called by the event loop.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Set the socket options, start the handshake timeout and send the hello."""
         transport = cast("asyncio.Transport", transport)  # uvloop's transport has another base class
         self._transport = transport
         if self._ended:
@@ -77,11 +79,11 @@ class OutboundConnection(asyncio.BufferedProtocol):
         transport.write(self._handshake.hello())
 
     def get_buffer(self, sizehint: int) -> bytearray:
-        """See ``asyncio.BufferedProtocol``."""
+        """Return the buffer for handshake replies. The listener sends nothing else."""
         return self._reply
 
     def buffer_updated(self, nbytes: int) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Feed received bytes to the handshake."""
         if self._ended or self._transport is None or self._timer is None:
             return
         self._handshake.names = names_of(self._transport)
@@ -105,12 +107,12 @@ class OutboundConnection(asyncio.BufferedProtocol):
             self._dialer.on_up()
 
     def eof_received(self) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Abort the connection, because the peer has closed it."""
         # By default asyncio would keep writing to a closed peer, and drop later messages unnoticed.
         self.abort(*self.failure)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See ``asyncio.BufferedProtocol``."""
+        """Record why the connection ended, and notify the dialer."""
         self.abort(*(("closed", str(exc)) if exc else self.failure))
         if self.up_since is not None:
             self._dialer.on_down()
@@ -119,7 +121,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
     # Sending.
 
     def send(self, payload: bytes) -> None:
-        """Queue one message. It is written at the end of this turn. Closes the connection if it cannot be sent."""
+        """Queue a message for the end of this event-loop iteration. Closes the connection if it cannot be sent."""
         if self._writer is None or not self.up:
             return
         size = len(payload)
@@ -154,7 +156,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
         self.abort("queue_full", f"more than {self._settings.queued_bytes_max} bytes are unsent")
 
     def sweep(self, now: float) -> None:
-        """Close the connection if bytes are waiting and the peer reads nothing. Call it regularly."""
+        """Close the connection if bytes are waiting and the peer is not reading. Call periodically."""
         if self._transport is None or not self.up:
             return
         unsent = self._transport.get_write_buffer_size()
@@ -165,10 +167,10 @@ class OutboundConnection(asyncio.BufferedProtocol):
         elif now - self._drained_at >= self._settings.stall_s:
             self.abort("stalled", f"the peer has read nothing for {self._settings.stall_s} s")
 
-    # The end.
+    # Closing.
 
     def abort(self, reason: str, text: str) -> None:
-        """Close the connection and drop queued messages. A gap is allowed only between connections."""
+        """Close the connection and drop queued messages. Gaps are allowed only between connections."""
         if self._ended:
             return
         self._ended = True
@@ -181,7 +183,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def fail_with(self, error: ssl.SSLError) -> None:
-        """TLS ends the connection for this reason."""
+        """Record the TLS error that is ending the connection."""
         self.failure = ("tls", explained(error))
 
     def _on_handshake_timeout(self) -> None:
@@ -189,7 +191,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
 
 
 class Backoff:
-    """Pauses between attempts to connect: random below a limit that doubles (full jitter)."""
+    """Exponential reconnect backoff with full jitter."""
 
     def __init__(self, settings: TransportSettings, rng: environment.Random) -> None:
         self._settings = settings
@@ -197,13 +199,13 @@ class Backoff:
         self._ceiling_s = settings.redial_first_s
 
     def next_pause_s(self) -> float:
-        """Draw the next pause, in seconds."""
+        """Return the next delay in seconds, and double the ceiling."""
         pause_s = self._ceiling_s * self._rng.random()
         self._ceiling_s = min(2 * self._ceiling_s, self._settings.redial_max_s)
         return pause_s
 
     def reset(self) -> None:
-        """Start again with the shortest pauses."""
+        """Return to the initial ceiling."""
         self._ceiling_s = self._settings.redial_first_s
 
 
@@ -225,22 +227,22 @@ class PeerDialer:
 
     @property
     def running(self) -> PeerProcess | None:
-        """The process to which this link leads."""
+        """The process that this dialer is connected to, if it has identified itself."""
         process = None if self.connection is None else self.connection.process
         return None if process is None else PeerProcess(process, f"{self._address[0]}:{self._address[1]}")
 
     def redial_now(self) -> None:
-        """Connect without waiting for the pause: the peer is alive."""
+        """Skip the current backoff delay, because the peer is known to be alive."""
         self._redial.set()
 
     def close(self) -> None:
-        """Close the connection. No callback follows. Cancel the task too."""
+        """Close the connection without a callback. The caller must also cancel the ``run`` task."""
         self._closed = True
         if self.connection is not None:
             self.connection.abort("closed", "this node closes its links")
 
     def on_up(self) -> None:
-        """The handshake succeeded."""
+        """Report a completed handshake to the engine."""
         if self._closed:
             return
         self._context.counters.connects += 1
@@ -250,17 +252,17 @@ class PeerDialer:
         self._context.events.on_connected(self.peer)
 
     def on_down(self) -> None:
-        """A connection that was up has ended."""
+        """Report the end of an established connection to the engine."""
         if not self._closed:
             self._context.events.on_disconnected(self.peer)
 
     def on_removed(self) -> None:
-        """The peer has proven who it is, and says that this node is no member any more."""
+        """Report that the authenticated peer says this node is no longer a member."""
         if not self._closed:
             self._context.events.on_removed(self.peer)
 
     def on_foreign(self) -> None:
-        """The address leads to a node of another cluster."""
+        """Report that the node at the peer's address belongs to another cluster."""
         if not self._closed:
             self._context.events.on_foreign(self.peer)
 
@@ -270,7 +272,7 @@ class PeerDialer:
         self._context.log.warn((self.peer, reason), f"no link to {self._name}: {text}")
 
     async def run(self) -> None:
-        """Connect, and connect again after each end."""
+        """Connect, and reconnect with backoff whenever the connection ends."""
         while True:
             self._redial.clear()
             refused = await self._dial_once()
@@ -284,7 +286,7 @@ class PeerDialer:
                     await self._redial.wait()
 
     async def _dial_once(self) -> bool:
-        """Open one connection, and wait for its end. Returns True if the peer accepted it and closed it soon."""
+        """Open one connection and wait until it ends. Returns True if the peer accepted it but closed it soon after."""
         settings, loop = self._context.settings, self._context.loop
         try:
             async with asyncio.timeout(settings.connect_s):

@@ -1,4 +1,4 @@
-"""Settings, counters and socket options of links."""
+"""Settings, counters, logging and socket options shared by the transport's connections."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ from artemis.consensus.transport.tls import LinkTls
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportSettings:
-    """Timeouts in seconds, and limits."""
+    """Timeouts, in seconds, and limits of the connections between members."""
 
     connect_s: float = 2.0
     first_answer_s: float = 0.5
-    """How long a starting node waits for each peer to say whether another process has its id."""
+    """How long a starting node waits for each peer to report whether another process is using its id."""
     handshake_s: float = 3.0
-    """Longest time for a handshake, on both sides."""
+    """Handshake timeout, on both sides."""
     unauthenticated_max: int = 64
-    """Most inbound connections in their handshake. A new one replaces the oldest."""
+    """Maximum inbound connections that are still in the handshake. A new one evicts the oldest."""
     queued_bytes_max: int = 32 * 1024 * 1024
-    """Most unsent bytes per peer. A link with more is closed, and the engine sends missing entries again."""
+    """Maximum unsent bytes per peer. Beyond it the connection is closed, and the engine resends what is missing."""
     stall_s: float = 5.0
-    """A link is closed if its peer reads nothing for this long although bytes are waiting."""
+    """A connection is closed if the peer reads nothing for this long while bytes are waiting."""
     frame_s: float = 10.0
-    """Longest time between start and end of a frame. A damaged length would else swallow the frames after it."""
+    """Maximum time to receive one frame. Without it, a corrupt length would swallow the following frames."""
     redial_first_s: float = 0.05
     redial_max_s: float = 1.0
-    """Limit for the pause between attempts to connect. It doubles from first to max; the pause is random below it."""
+    """Cap on the reconnect backoff, which starts at ``redial_first_s`` and doubles."""
     lasted_s: float = 1.0
-    """After a link was up for this long, pauses start from ``redial_first_s`` again."""
+    """A connection that stayed up for this long resets the backoff."""
     frames_per_turn: int = 256
-    """Most frames of one connection handled in one turn of the event loop."""
+    """Maximum frames handled per connection in one event-loop iteration."""
 
     @property
     def sweep_s(self) -> float:
-        """Pause between checks for stalled connections. They are found a fifth too late at most."""
+        """Interval between checks for stalled connections. A timeout is detected at most 20 % late."""
         return min(self.stall_s, self.frame_s) / 5
 
 
 @dataclass(slots=True)
 class TransportCounters:
-    """Counters since the start of this process."""
+    """Connection and traffic counters since the start of this process."""
 
     accepted: int = 0
     """Inbound connections with a successful handshake."""
@@ -60,9 +60,9 @@ class TransportCounters:
     bytes_in: int = 0
     bytes_out: int = 0
     writes: int = 0
-    """Writes to transports. All messages of one turn to one peer are one write."""
+    """Socket writes. All messages to one peer in one event-loop iteration share a write."""
     messages_dropped: int = 0
-    """Messages to peers whose link was down."""
+    """Messages dropped because the connection to their peer was down."""
     refused: Counter[str] = field(default_factory=Counter)
     """Inbound connections that this node closed, by reason (a fixed set of labels)."""
     lost: Counter[str] = field(default_factory=Counter)
@@ -73,23 +73,25 @@ LONGEST_PAUSE_S = 600.0
 
 
 class RateLimitedLog:
-    """Logs at most one line per key in ``every_s`` seconds, and fewer while it goes on: the pause doubles up to
-    ``LONGEST_PAUSE_S``. Strangers must not be able to fill the disk."""
+    """Logs at most one line per key every ``every_s`` seconds, so that unauthenticated peers cannot fill the disk.
+
+    While a key keeps recurring, its interval doubles up to ``LONGEST_PAUSE_S``.
+    """
 
     def __init__(self, logger: logging.Logger, clock: Callable[[], float], every_s: float = 10.0) -> None:
         self._logger = logger
         self._clock = clock
         self._every_s = every_s
         self._paused: dict[tuple[str, str], tuple[float, float]] = {}
-        """key -> (end of the pause, its length), in seconds"""
+        """For each key, when its current interval ends and how long that interval is, in seconds."""
         self._skipped: Counter[tuple[str, str]] = Counter()
 
     def warn(self, key: tuple[str, str], text: str) -> None:
-        """Log a warning, or count it as skipped. ``key`` is (peer id or "", reason label)."""
+        """Log a warning, or count it as suppressed. ``key`` is (peer id or "", reason label)."""
         self._write(logging.WARNING, key, text)
 
     def info(self, key: tuple[str, str], text: str) -> None:
-        """The same for good news."""
+        """Log at INFO level, or count the line as suppressed. ``key`` is (peer id or "", reason label)."""
         self._write(logging.INFO, key, text)
 
     def _write(self, level: int, key: tuple[str, str], text: str) -> None:
@@ -106,7 +108,7 @@ class RateLimitedLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConnectionContext:
-    """What all connections of one node share."""
+    """The state shared by all connections of one node."""
 
     identity: LocalIdentity
     nonce: Callable[[], bytes]
@@ -119,7 +121,7 @@ class ConnectionContext:
 
 
 def set_socket_options(connection: socket.socket, *, dead_after_s: float) -> None:
-    """Send small frames at once, and let the kernel detect unreachable peers after ``dead_after_s`` seconds."""
+    """Disable Nagle's algorithm, and let the kernel detect an unreachable peer after ``dead_after_s`` seconds."""
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # These exist on Linux. Other systems use their own keep-alive times.

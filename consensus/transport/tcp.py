@@ -1,10 +1,10 @@
-"""TCP links between members: one connection per direction, authenticated by both ends.
+"""The TCP transport between members: one mutually authenticated connection per direction.
 
-A node opens a connection to every other member and sends only on those. It receives only on connections that others
-opened. So each connection has one sender, one key and one order of frames.
+A node dials every other member and sends only on those connections. It receives only on connections that others have
+dialed. Each connection therefore has one sender, one key and one frame sequence.
 
-A slow or silent peer, a full queue or a damaged byte closes the connection, and the sender connects again. Inside a
-connection no message is ever missing.
+A slow or silent peer, a full queue or a corrupt byte closes the connection, and the sender redials. Within a connection
+no message is ever skipped.
 """
 
 from __future__ import annotations
@@ -37,30 +37,30 @@ from artemis.consensus.transport.settings import ConnectionContext, RateLimitedL
 from artemis.consensus.transport.tls import LinkTls
 from artemis.errors import InvalidInput
 
+# The logger name is fixed, because operators' logging settings may refer to it.
 _log = logging.getLogger("artemis.consensus.links.tcp")
 
 
 SECOND_PROCESS_SECONDS = 10.0
-"""How long another process with this node's id must be seen before this one gives up. Peers need less to notice that an
-earlier process has ended, also after a power cut."""
+"""How long a starting node waits for another process with its id to disappear before it gives up. Peers need less than
+this to notice that an earlier process has ended, even after a power cut."""
 
 _PROCESS = PROCESS_MARK + secrets.token_bytes(PROCESS_BYTES - len(PROCESS_MARK))
 
 
 def fresh_nonce() -> bytes:
-    """Return a nonce for one handshake: this process, and 20 random bytes."""
+    """Return a nonce for one handshake: the id of this process, followed by 20 random bytes."""
     return _PROCESS + secrets.token_bytes(NONCE_BYTES - PROCESS_BYTES)
 
 
 class TcpTransport:
-    """``environment.PeerTransport`` on asyncio. All calls and callbacks use the loop's thread.
+    """Implements ``PeerTransport`` on asyncio. All calls and callbacks run on the loop's thread.
 
-    ``members``: (host, port) of every member, including this one. ``server_socket``: bound, but not listening yet; None
-    only in a cluster of one. ``secret``: at least ``handshake.SECRET_BYTES_MIN`` bytes, the same on all nodes; None
-    means no authentication, unless ``tls`` has it. Raises ``InvalidInput``.
+    ``members`` maps every member, including this node, to its address. ``server_socket`` is bound but not yet
+    listening, and None only in a single-node cluster. ``secret`` is shared by all nodes and has at least
+    ``SECRET_BYTES_MIN`` bytes; without it, only ``tls`` authenticates peers. The constructor raises ``InvalidInput``.
 
-    Call ``await refuse_second_process()``, ``start(events)``, ``await start_server()``, …, ``close()``,
-    ``await wait_closed()``.
+    Call in this order: ``refuse_second_process``, ``start``, ``start_server``, and later ``close``, ``wait_closed``.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class TcpTransport:
         self._closed = False
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        """Dial with the first secret, and accept all. Open links begin anew, as those settings say now."""
+        """Dial with the first secret and accept any of them. Open connections are closed, to authenticate again."""
         self._identity.set_secrets(secrets)
         for dialer in self._dialers.values():
             if dialer.connection is not None:
@@ -114,7 +114,7 @@ class TcpTransport:
             await asyncio.sleep(self.settings.redial_max_s)
 
     async def _refusal(self, peer: str) -> RefusalReason | None:
-        """Why ``peer`` refuses this node, if it answers at once."""
+        """Try a handshake with ``peer``, and return its refusal if it sends one promptly."""
         handshake = DialerHandshake(self._identity, peer, self._nonce())
         reader = asyncio.StreamReader()
         plain = asyncio.StreamReaderProtocol(reader)
@@ -158,7 +158,7 @@ class TcpTransport:
         self._sweeper = loop.call_later(self.settings.sweep_s, self._sweep)
 
     def set_peers(self, peer_set: PeerSet) -> None:
-        """An address that cannot be used gets no connection: the log must not stop this node."""
+        """Dial exactly these peers. An unusable address is skipped, because a log entry must not stop this node."""
         self._identity.set_peers(peer_set)
         before = self._addresses
         self._addresses = {peer: address for peer, address in peer_set.peers.items() if _address_error(address) is None}
@@ -173,12 +173,12 @@ class TcpTransport:
                 self._connect(self._context, peer, address)
 
     def listener(self, peer: str) -> Credentials:
-        """See ``environment.PeerTransport``."""
+        """Return the credentials of the node that accepted the connection to ``peer``, or ``LEGACY``."""
         dialer = self._dialers.get(peer)
         return LEGACY if dialer is None or dialer.connection is None else dialer.connection.credentials
 
     def disconnect(self, peer: str) -> None:
-        """See ``environment.PeerTransport``."""
+        """Close both connections with ``peer``. The dialer keeps retrying."""
         dialer = self._dialers.get(peer)
         if dialer is not None and dialer.connection is not None:
             dialer.connection.abort("closed", f"{peer} is not a member of this cluster")
@@ -197,7 +197,7 @@ class TcpTransport:
         return self._dialers[peer].running if peer in self._dialers else None
 
     async def start_server(self) -> None:
-        """Accept connections. Call it after ``start``."""
+        """Start accepting connections. Call after ``start``."""
         if self._inbound is None:
             raise RuntimeError("start comes before start_server")
         if self._server_socket is not None:
@@ -208,7 +208,7 @@ class TcpTransport:
             self._acceptor.listen(2 * self.settings.unauthenticated_max)
 
     def send(self, peer: str, message: messages.Message) -> None:
-        """Queue a message, or drop it if the link is down."""
+        """Queue a message, or drop it if the connection is down."""
         dialer = self._dialers.get(peer)
         connection = None if dialer is None else dialer.connection
         if connection is None or not connection.up:
@@ -217,7 +217,7 @@ class TcpTransport:
         connection.send(messages.encode(message))
 
     def connected(self, peer: str) -> bool:
-        """True if the link to ``peer`` is up."""
+        """Whether the outbound connection to ``peer`` is up."""
         dialer = self._dialers.get(peer)
         return dialer is not None and dialer.connection is not None and dialer.connection.up
 
@@ -266,7 +266,7 @@ def _validated(peer: str, address: tuple[str, int]) -> tuple[str, int]:
 
 
 def _address_error(address: tuple[str, int]) -> str | None:
-    """Why nobody can connect to this address, or None."""
+    """Return why ``address`` cannot be dialed, or None."""
     host, port = address
     if not host or not 1 <= port <= 65535:
         return "needs a host and a port from 1 to 65535"
