@@ -74,24 +74,46 @@ class Engine:
         self._on_fatal = on_fatal
         self._seen_leadership: tuple[int, str | None] = (0, None)
         self._clock = clock = env.clock
+        self._timing = timing
+        self._limits = limits
         syncobj.activate(clock, env.rng)
         self.journal = Journal.open(
             env.disk, node_id=node_id, cluster=cluster, wall_ms=env.wall_ms(), rng=env.rng, precheck=check_formats
         )
         store = SnapshotStore.open(env.disk, cluster)
-        read_base, stamp_base = env.rng.getrandbits(51), env.rng.getrandbits(51)
+        # Request numbers and timestamps start at random values, so that replies to an earlier process do not match.
+        request_base, stamp_base = env.rng.getrandbits(51), env.rng.getrandbits(51)
+
+        # Components are built bottom up. One that needs a later component gets a lambda, which looks it up when called.
+        self._build_raft(members, stamp_base)
+        self._build_state_machine(request_base)
+        self._build_membership(members, policy, request_base)
+        self._build_recovery(store)
+        self._build_entry_points()
+
+        self.snapshots.recover()
+        warn_if_peers_changed(self.journal, node_id, members)
+        self.rollback_detector.recover()
+        self.membership.apply_configuration()
+        self.journal.configurations.on_changed = self.membership.apply_configuration
+
+    # -- wiring ------------------------------------------------------------------------------------------------------
+
+    def _build_raft(self, members: tuple[str, ...], stamp_base: int) -> None:
+        """Build the Raft core, and the timer, outbox and disk sync around it."""
+        env, clock = self._env, self._clock
         self.state = AppliedState(Registry(), clock())
-        self.timer = Timer(env.scheduler, clock, timing.timer_ms / 1000, step=self._step, tick=self._tick)
+        self.timer = Timer(env.scheduler, clock, self._timing.timer_ms / 1000, step=self._step, tick=self._tick)
         self.outbox = Outbox(self.journal, env.transport.send)
         self.core = RaftCore(
-            node_id,
-            members,
-            self.journal,
-            self.outbox,
-            clock,
-            timing,
-            limits,
-            StalenessBound(len(members) // 2, stamp_base, clock()),
+            node_id=self.node_id,
+            members=members,
+            journal=self.journal,
+            outbox=self.outbox,
+            clock=self._clock,
+            timing=self._timing,
+            limits=self._limits,
+            staleness=StalenessBound(len(members) // 2, stamp_base, clock()),
             apply=lambda index, payload: self.applier.apply(index, payload),
             may_campaign=self._may_campaign,
             on_role=self._on_role,
@@ -99,81 +121,163 @@ class Engine:
             on_members_committed=lambda: self.membership.update_connections(),
             work=lambda: self.state.registry.work,
         )
-        self._make_parts(timing, limits, store, read_base, members, policy)
-        self.snapshots.recover()
-        warn_if_peers_changed(self.journal, node_id, members)
-        self.rollback_detector.recover()
-        self.membership.apply_configuration()
-        self.journal.configurations.on_changed = self.membership.apply_configuration
+        self.durability = Durability(
+            journal=self.journal,
+            queue=env.disk_queue,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            timing=self._timing,
+            on_synced=self._on_synced,
+            stop=self.fail,
+        )
 
-    def _make_parts(
-        self,
-        timing: Timing,
-        limits: Limits,
-        store: SnapshotStore,
-        read_base: int,
-        members: tuple[str, ...],
-        policy: StartPolicy,
-    ) -> None:
-        """Build the parts, bottom up. Each one gets the parts that it uses."""
-        core, state, outbox, clock, timer = self.core, self.state, self.outbox, self._clock, self.timer
-        self.durability = durability = Durability(
-            self.journal, self._env.disk_queue, outbox, clock, timer, timing, self._on_synced, self.fail
+    def _build_state_machine(self, request_base: int) -> None:
+        """Build the write path, the read path, and the components that apply and verify entries."""
+        self.proposals = Proposals(
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            limits=self._limits,
+            refuse_if_stopped=self._refuse_if_stopped,
         )
-        self.proposals = proposals = Proposals(core, state, outbox, clock, timer, limits, self._refuse_if_stopped)
-        self.reads = reads = Reads(core, state, outbox, clock, timer, limits, read_base, self._refuse_if_stopped)
-        batcher, read_index = proposals.batcher, reads.read_index
-        self.digests = digests = StateDigests(
-            core.node_id, core.peers(), state, clock, outbox.send_when_durable, limits, self._on_quarantined
+        self.reads = Reads(
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            limits=self._limits,
+            base=request_base,
+            refuse_if_stopped=self._refuse_if_stopped,
         )
-        transport, configured = self._env.transport, tuple(name for name in members if name != self.node_id)
-        alone = policy.bootstrap and not configured
-        self.identities = identities = Identities(
-            core, outbox, transport, clock, alone, lambda peer: self.membership.forget(peer)
+        self.digests = StateDigests(
+            node_id=self.node_id,
+            peers=self.core.peers(),
+            state=self.state,
+            clock=self._clock,
+            send=self.outbox.send_when_durable,
+            limits=self._limits,
+            on_quarantined=self._on_quarantined,
         )
-        self.bootstrap = bootstrap = Bootstrap(core, outbox, clock, identities, configured, policy, self.fail)
-        self.membership = membership = Membership(
-            core,
-            state,
-            outbox,
-            timer,
-            transport,
-            identities,
-            self._env.rng,
-            digests,
-            read_index,
-            self._env.addresses,
-            self.on_disconnected,
+        self.applier = Applier(
+            state=self.state, clock=self._clock, proposals=self.proposals, reads=self.reads, digests=self.digests
         )
         self.leadership = Leadership(
-            core, state, outbox, clock, self._env.wall_ms, timer, batcher, read_index, digests, timing, limits
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            wall_ms=self._env.wall_ms,
+            timer=self.timer,
+            batcher=self.proposals.batcher,
+            read_index=self.reads.read_index,
+            digests=self.digests,
+            timing=self._timing,
+            limits=self._limits,
         )
-        self.changes = changes = MemberChanges(
-            core, membership, self.leadership, bootstrap, clock, timer, timing, read_base, self._refuse_if_stopped
+
+    def _build_membership(self, members: tuple[str, ...], policy: StartPolicy, request_base: int) -> None:
+        """Build the components that decide who belongs to the cluster."""
+        configured = tuple(name for name in members if name != self.node_id)
+        self.identities = Identities(
+            core=self.core,
+            outbox=self.outbox,
+            transport=self._env.transport,
+            clock=self._clock,
+            bootstraps_alone=policy.bootstrap and not configured,
+            on_rejected=lambda peer: self.membership.forget(peer),
         )
-        self.applier = applier = Applier(state, clock, proposals, reads, digests)
+        self.bootstrap = Bootstrap(
+            core=self.core,
+            outbox=self.outbox,
+            clock=self._clock,
+            identities=self.identities,
+            configured=configured,
+            policy=policy,
+            stop=self.fail,
+        )
+        self.membership = Membership(
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            timer=self.timer,
+            transport=self._env.transport,
+            identities=self.identities,
+            rng=self._env.rng,
+            digests=self.digests,
+            read_index=self.reads.read_index,
+            addresses=self._env.addresses,
+            on_dropped=self.on_disconnected,
+        )
+        self.changes = MemberChanges(
+            core=self.core,
+            membership=self.membership,
+            leadership=self.leadership,
+            bootstrap=self.bootstrap,
+            clock=self._clock,
+            timer=self.timer,
+            timing=self._timing,
+            last_number=request_base,
+            refuse_if_stopped=self._refuse_if_stopped,
+        )
+
+    def _build_recovery(self, store: SnapshotStore) -> None:
+        """Build snapshots and rollback detection. Both write on the snapshot queue, to keep the journal's free."""
         queue = self._env.snapshot_queue
-        self.rollback_detector = RollbackDetector(core, outbox, clock, self._env.disk, queue)
-        self.snapshots = snapshots = SnapshotManager(
-            core, state, outbox, clock, timer, digests, store, queue, limits, applier.replace, bootstrap.on_installed
+        self.rollback_detector = RollbackDetector(
+            core=self.core, outbox=self.outbox, clock=self._clock, disk=self._env.disk, queue=queue
         )
+        self.snapshots = SnapshotManager(
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            digests=self.digests,
+            store=store,
+            queue=queue,
+            limits=self._limits,
+            replace_state=self.applier.replace,
+            on_installed=self.bootstrap.on_installed,
+        )
+
+    def _build_entry_points(self) -> None:
+        """Build the two components that see all others: the status report and the message dispatcher."""
         self.readiness = Readiness(
-            core, state, outbox, clock, timer, durability, digests, bootstrap, snapshots, changes
+            core=self.core,
+            state=self.state,
+            outbox=self.outbox,
+            clock=self._clock,
+            timer=self.timer,
+            durability=self.durability,
+            digests=self.digests,
+            bootstrap=self.bootstrap,
+            snapshots=self.snapshots,
+            changes=self.changes,
         )
-        joins = Joins(core, outbox, membership, read_index, snapshots)
+        joins = Joins(
+            core=self.core,
+            outbox=self.outbox,
+            membership=self.membership,
+            read_index=self.reads.read_index,
+            snapshots=self.snapshots,
+        )
         self._dispatcher = Dispatcher(
-            core,
-            outbox,
-            self.leadership,
-            reads,
-            digests,
-            self.rollback_detector,
-            bootstrap,
-            snapshots,
-            membership,
-            changes,
-            identities,
-            joins,
+            core=self.core,
+            outbox=self.outbox,
+            leadership=self.leadership,
+            reads=self.reads,
+            digests=self.digests,
+            rollback_detector=self.rollback_detector,
+            bootstrap=self.bootstrap,
+            snapshots=self.snapshots,
+            membership=self.membership,
+            changes=self.changes,
+            identities=self.identities,
+            joins=joins,
         )
 
     # -- lifecycle -----------------------------------------------------------------------------------------------------
@@ -284,7 +388,7 @@ class Engine:
 
     def _participate(self) -> None:
         core, stalled = self.core, self.timer.after_stall()
-        # A single voter is its own quorum: without the sync check, its core would commit entries that are not on disk yet.
+        # A single voter is its own quorum, so the core would otherwise commit entries that are not on disk yet.
         may_commit = self.journal.synced_lsn == self.journal.lsn if core.alone else not stalled
         if may_commit:
             applied = core.applied_index
@@ -292,7 +396,7 @@ class Engine:
             if core.behind and core.applied_index > applied:
                 self.timer.wake()  # apply the next slice after the messages that arrived meanwhile
         if core.role == "leader" and (not self._may_campaign() or self.leadership.was_stalled):
-            reason = self.durability.reason() or self.digests.quarantined or "it stood still"
+            reason = self.durability.reason() or self.digests.quarantined or "its event loop stalled"
             log.warning("this node stops leading: %s", reason)
             core.elections.step_down()
         if (core.term, core.leader_id) != self._seen_leadership:
