@@ -10,13 +10,8 @@ from typing import cast
 from artemis.consensus import messages
 from artemis.consensus.tls.connection import explained
 from artemis.consensus.transport.frames import FrameReader
-from artemis.consensus.transport.handshake import (
-    HandshakeRefused,
-    ListenerHandshake,
-    PeerProcess,
-    RefusalReason,
-    refusal,
-)
+from artemis.consensus.transport.handshake import HandshakeRefused, PeerProcess, RefusalReason, refusal
+from artemis.consensus.transport.handshake_listener import ListenerHandshake
 from artemis.consensus.transport.settings import ConnectionContext, set_socket_options
 from artemis.consensus.transport.tls import names_of
 from artemis.errors import DataDamaged

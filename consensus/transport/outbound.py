@@ -13,7 +13,8 @@ from artemis.consensus import environment
 from artemis.consensus.credentials import LEGACY, Credentials
 from artemis.consensus.tls.connection import explained
 from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameWriter
-from artemis.consensus.transport.handshake import DialerHandshake, HandshakeRefused, PeerProcess
+from artemis.consensus.transport.handshake import HandshakeRefused, PeerProcess
+from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.settings import ConnectionContext, TransportSettings, set_socket_options
 from artemis.consensus.transport.tls import names_of
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from artemis.consensus.environment import TransportEvents
-from artemis.consensus.transport.handshake import LocalIdentity
+from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.tls import LinkTls
 
 

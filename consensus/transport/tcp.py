@@ -25,13 +25,13 @@ from artemis.consensus.transport.handshake import (
     NONCE_BYTES,
     PROCESS_BYTES,
     PROCESS_MARK,
-    DialerHandshake,
     HandshakeRefused,
-    LocalIdentity,
     PeerProcess,
     RefusalReason,
 )
+from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.inbound import InboundConnections
+from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.outbound import PeerDialer
 from artemis.consensus.transport.settings import ConnectionContext, RateLimitedLog, TransportCounters, TransportSettings
 from artemis.consensus.transport.tls import LinkTls

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from artemis.consensus.transport import frames, handshake
+from artemis.consensus.transport import frames, handshake, handshake_dialer, handshake_listener
 from artemis.consensus.transport.frames import FrameTagger
-from artemis.consensus.transport.handshake import LocalIdentity
+from artemis.consensus.transport.local_identity import LocalIdentity
 from tests.simulation.mutant import Named, mutant
 
 HANDSHAKE = "unit/test_handshake.py::test_"
@@ -17,24 +17,29 @@ FRAMES = "unit/test_frames.py::test_"
 REFUSED = "AssertionError|assert |DID NOT RAISE|ExceptionGroup"
 
 
-@mutant("J3", "handshake (compare_digest)", Named(HANDSHAKE + "a_recorded_dialer_proves_nothing_to_a_listener"))
+def _replace_mac(patch, mac):
+    for module in (handshake, handshake_dialer, handshake_listener):
+        patch.setattr(module, "mac", mac)
+
+
+@mutant("J3", "handshake.verify_mac", Named(HANDSHAKE + "a_recorded_dialer_proves_nothing_to_a_listener"))
 def believe_any_proof(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(handshake, "hmac", SimpleNamespace(digest=hmac.digest, compare_digest=lambda a, b: True))
 
 
-@mutant("J3", "handshake._mac", Named(HANDSHAKE + "a_recorded_dialer_proves_nothing_to_a_listener"))
+@mutant("J3", "handshake.mac", Named(HANDSHAKE + "a_recorded_dialer_proves_nothing_to_a_listener"))
 def prove_nothing_of_this_connection(patch: pytest.MonkeyPatch) -> None:
-    real = handshake._mac
-    patch.setattr(handshake, "_mac", lambda secret, label, transcript: real(secret, label, b""))
+    real = handshake.mac
+    _replace_mac(patch, lambda secret, label, transcript: real(secret, label, b""))
 
 
-@mutant("J3", "handshake._mac", Named(HANDSHAKE + "a_reflected_proof_is_no_acceptance"))
+@mutant("J3", "handshake.mac", Named(HANDSHAKE + "a_reflected_proof_is_no_acceptance"))
 def prove_the_same_at_both_ends(patch: pytest.MonkeyPatch) -> None:
-    real = handshake._mac
-    patch.setattr(handshake, "_mac", lambda secret, label, transcript: real(secret, b"", transcript))
+    real = handshake.mac
+    _replace_mac(patch, lambda secret, label, transcript: real(secret, b"", transcript))
 
 
-@mutant("I", "handshake.LocalIdentity.accepts", Named(HANDSHAKE + "both_ends_name_what_does_not_fit"))
+@mutant("I", "local_identity.LocalIdentity.accepts", Named(HANDSHAKE + "both_ends_name_what_does_not_fit"))
 def compare_no_member_sets(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LocalIdentity, "accepts", lambda self, digest: True)
 

@@ -15,7 +15,8 @@ from artemis.consensus.raft.elections import Elections
 from artemis.consensus.raft.syncobj import TypedSyncObj
 from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.storage.journal import Journal
-from artemis.consensus.transport.handshake import LocalIdentity, RefusalReason
+from artemis.consensus.transport.handshake import RefusalReason
+from artemis.consensus.transport.local_identity import LocalIdentity
 from tests.simulation.mutant import Named, mutant
 
 DIGESTS = "unit/test_digests.py::test_"
@@ -137,7 +138,7 @@ def keep_the_own_address_secret(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "I",
-    "transport.handshake.LocalIdentity.check",
+    "transport.local_identity.LocalIdentity.check",
     Named(MEMBERS + "a_removed_member_is_told_when_it_returns"),
 )
 def tell_removed_members_nothing(patch: pytest.MonkeyPatch) -> None:

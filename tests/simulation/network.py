@@ -21,7 +21,8 @@ from artemis.consensus import messages
 from artemis.consensus.credentials import LEGACY, Credentials, rejection
 from artemis.consensus.environment import TransportEvents
 from artemis.consensus.members import PeerSet
-from artemis.consensus.transport.handshake import LocalIdentity, RefusalReason
+from artemis.consensus.transport.handshake import RefusalReason
+from artemis.consensus.transport.local_identity import LocalIdentity
 from tests.simulation.process import Process
 from tests.simulation.world import Event, World
 

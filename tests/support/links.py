@@ -12,7 +12,8 @@ import uvloop
 
 from artemis.consensus import messages
 from artemis.consensus.transport.frames import FrameWriter
-from artemis.consensus.transport.handshake import DialerHandshake, LocalIdentity
+from artemis.consensus.transport.handshake_dialer import DialerHandshake
+from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.settings import TransportSettings
 from artemis.consensus.transport.tcp import TcpTransport, fresh_nonce
 from artemis.consensus.transport.tls import LinkTls

@@ -24,6 +24,8 @@ from artemis.consensus import messages, rollback_detection
 from artemis.consensus.storage import records, snapshot_file
 from artemis.consensus.storage.restore import restore
 from artemis.consensus.transport import handshake
+from artemis.consensus.transport.handshake_dialer import DialerHandshake
+from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.errors import DataDamaged
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Edit, Manage, SetRetention
@@ -81,8 +83,8 @@ def examples() -> Iterator[tuple[str, int, str, bytes]]:
     yield "backup", snapshot.SNAPSHOT_FORMAT, "state", b"".join(saved)
     for kind in get_args(messages.Message):
         yield "link", handshake.FORMAT_VERSION, kind.__name__, messages.encode(example(kind))
-    identity = handshake.LocalIdentity(node_id="n1", cluster="lab", members=["n1", "n2"], secret=bytes(16))
-    hello = handshake.DialerHandshake(identity, "n2", bytes(32)).hello()
+    identity = LocalIdentity(node_id="n1", cluster="lab", members=["n1", "n2"], secret=bytes(16))
+    hello = DialerHandshake(identity, "n2", bytes(32)).hello()
     yield "link", handshake.FORMAT_VERSION, "hello", hello
     journal: list[records.Record] = [(b"\x00abc", 5, 2)]
     journal += [example(kind) for kind in get_args(records.Record) if kind not in (messages.LogEntry, records.Mark)]

@@ -17,15 +17,15 @@ from artemis.consensus.transport.handshake import (
     NAME_BYTES_MAX,
     NONCE_BYTES,
     PROCESS_MARK,
-    DialerHandshake,
     HandshakeRefused,
-    ListenerHandshake,
-    LocalIdentity,
     PeerProcess,
     RefusalReason,
     process_of,
 )
+from artemis.consensus.transport.handshake_dialer import DialerHandshake
+from artemis.consensus.transport.handshake_listener import ListenerHandshake
 from artemis.consensus.transport.inbound import HANDSHAKE_BYTES_MAX
+from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.errors import InvalidInput
 
 SECRET = b"sixteen bytes or more"

@@ -10,7 +10,10 @@ import pytest
 from artemis.consensus import messages
 from artemis.consensus.transport import outbound
 from artemis.consensus.transport.frames import FRAME_BYTES_MAX, FrameWriter
-from artemis.consensus.transport.handshake import NONCE_BYTES, DialerHandshake, ListenerHandshake, LocalIdentity
+from artemis.consensus.transport.handshake import NONCE_BYTES
+from artemis.consensus.transport.handshake_dialer import DialerHandshake
+from artemis.consensus.transport.handshake_listener import ListenerHandshake
+from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.consensus.transport.settings import TransportSettings
 from artemis.consensus.transport.tcp import fresh_nonce
 from tests.support.links import (
