@@ -204,7 +204,8 @@ class MemberChanges:
                 self._transfer_leadership_to(change.node_id)
                 return MembersReply(number, "done")
             wanted = apply_change(config, change, self._address_of)
-            reason = "the leader hands over" if self.leadership.is_transferring else self.membership.change_blocker()
+            is_transferring = self.leadership.is_transferring
+            reason = "a leadership transfer is in progress" if is_transferring else self.membership.change_blocker()
             if wanted != config and reason is None:
                 self._begin(config, wanted, change)
                 reason = "the change is not committed yet"
@@ -226,7 +227,7 @@ class MemberChanges:
                 raise InvalidInput("id", f"{change.node_id} is the last member with a vote")
             # PySyncObj counts the leader in every quorum, so the next leader has to remove this node.
             self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None)
-            raise _RetryLater(f"{change.node_id} leads and hands over first")
+            raise _RetryLater(f"{change.node_id} is the leader and must transfer leadership first")
         responsive = {core.node_id, *(peer for peer in core.peers() if self._is_responsive(peer, self.clock()))}
         voters = wanted.voters
         # Without a responsive quorum in the new configuration, the cluster could commit nothing, not even an undo.
