@@ -164,7 +164,8 @@ class Bootstrap:
     def _cluster_ids(self) -> set[bytes]:
         """Return the ids of the clusters to which this node is connected."""
         listeners = (self.identities.transport.listener(peer) for peer in self.outbox.links_up)
-        return {each.cluster_id for each in (*listeners, *self._replies.values())} - {b""}
+        ids = {each.cluster_id for each in listeners} | {reply.cluster_id for reply in self._replies.values()}
+        return ids - {b""}
 
     @property
     def due_at(self) -> float:
