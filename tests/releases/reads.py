@@ -3,10 +3,12 @@
 Responses of a release and of this version are compared, so requests that a release lacks do no harm.
 """
 
+import contextlib
 import html
 import re
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
@@ -128,6 +130,10 @@ def fetch(node, requests):
         label = f"GET {path}" if body is None else f"POST {path} {','.join(body)}".strip()
         if label not in responses:
             responses[label] = node.http.request(label.split()[0], path, json=body, headers=headers)
+            if responses[label].is_server_error:
+                # uvicorn closes the connection after an exception. Use it up, so that the 500 is what gets reported.
+                with contextlib.suppress(httpx.TransportError):
+                    node.http.get("/livez")
     return responses
 
 
