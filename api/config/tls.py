@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import ssl
+
 from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ConfigError, flatten, format_value, quote
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import InvalidInput
+
+_PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
 def tls_policy(config: Config) -> TlsPolicy:
@@ -27,6 +32,22 @@ def load_certificates(config: Config) -> Certificates | None:
         return Certificates(TlsFiles(tls.cert_file, tls.key_file, tls.ca_file, tls.crl_file), tls_policy(config))
     except InvalidInput as exc:
         raise config_error(config, exc) from exc
+
+
+def read_check_cas(config: Config) -> str | None:
+    """Return the certificates in ``check_ca_file`` as PEM, or None if it is not set. Raises ``ConfigError``."""
+    path = config.http.checks.ca_file
+    if path is None:
+        return None
+    try:
+        # Only the certificates: the comments of a bundle need not be ASCII, which the ssl module insists on.
+        pem = b"\n".join(_PEM_CERTIFICATE.findall(path.read_bytes())).decode("ascii")
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (ssl.SSLError, ValueError) as exc:
+        raise config_error(config, InvalidInput("check_ca_file", "must contain certificates in PEM format")) from exc
+    except OSError as exc:
+        raise config_error(config, InvalidInput("check_ca_file", f"cannot be read: {exc.strerror}")) from exc
+    return pem
 
 
 def config_error(config: Config, exc: InvalidInput) -> ConfigError:

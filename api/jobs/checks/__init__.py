@@ -1,0 +1,1 @@
+"""Probing of health checks: which member probes what, the process that does it, and the reports of results."""

@@ -1,0 +1,162 @@
+"""The node's side of the probing process: starts it on first use, supervises it, and exchanges messages with it."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import NoReturn
+
+import msgspec
+
+from artemis.api.jobs.checks.messages import Configure, Instruction, Observation, ProbeOnce, ResultBatch
+from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.service.check_results import ProbeResult
+from artemis.api.service.check_targets import CheckTarget
+from artemis.errors import Unavailable
+
+TICK_SECONDS = 1.0
+SILENT_TICKS_MAX = 10
+"""The process is restarted after this silence. It is counted in ticks, so a stalled node does not blame the process."""
+START_TICKS_MAX = 60
+RESPONSIVE_SECONDS = 2.0
+"""After this silence the member stops reporting, so that other members take over its checks."""
+REQUESTS_MAX = 64
+"""Concurrent probes that operators have asked for."""
+REQUEST_GRACE_SECONDS = 5.0
+"""Time for the process to start and respond, beyond the timeout of a requested probe."""
+UNSENT_BYTES_MAX = 1024 * 1024
+
+_decoder = msgspec.msgpack.Decoder(ResultBatch)
+
+
+class ProbingProcess:
+    """Manages the child process that probes. Probes never run in the node, whose event loop has no time for them."""
+
+    def __init__(self, on_first_use: Callable[[ChildProcess], None] = lambda _: None) -> None:
+        self.child = ChildProcess("checks", "artemis.api.jobs.checks.worker", required=False)
+        self.on_observation: Callable[[Observation], None] = lambda _: None
+        self.generation = 0
+        """Counts the processes that have started. A new process has no assignments."""
+        self.probes: Counter[tuple[str, str]] = Counter()
+        """Periodic probes since the node started, by type and outcome. The outcome ``none`` is no result."""
+        self.delay_ms = 0
+        self._on_first_use = on_first_use
+        self._settings = Configure()
+        self._wanted = asyncio.Event()
+        self._up = asyncio.Event()
+        self._writer: asyncio.StreamWriter | None = None
+        self._heard_at = 0.0
+        self._ticks_left = START_TICKS_MAX
+        self._request_ids = count()
+        self._requests: dict[int, asyncio.Task[ProbeResult | None]] = {}
+        self._responses: dict[int, asyncio.Future[ProbeResult | None]] = {}
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether ``check_networks`` is set."""
+        return bool(self._settings.networks)
+
+    @property
+    def is_responsive(self) -> bool:
+        return self._up.is_set() and time.monotonic() - self._heard_at < RESPONSIVE_SECONDS
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether the process is behind with reading its instructions, so that no more should be sent."""
+        return self._writer is not None and self._writer.transport.get_write_buffer_size() > UNSENT_BYTES_MAX
+
+    def configure(self, networks: Sequence[str], ca_pem: str | None) -> None:
+        """Apply ``check_networks`` and the content of ``check_ca_file``."""
+        settings = Configure(tuple(networks), ca_pem)
+        if settings != self._settings:
+            self._settings = settings
+            self.send([settings])
+
+    def start(self) -> None:
+        """Have ``run`` start the process, unless it has done so already."""
+        self._wanted.set()
+
+    def send(self, instructions: Sequence[Instruction]) -> None:
+        """Send instructions to the current process. Without one they are dropped; see ``generation``."""
+        if instructions and self._writer is not None and not self._writer.is_closing():
+            self._writer.write(frame(instructions))
+
+    async def probe(self, target: CheckTarget) -> ProbeResult:
+        """Probe ``target`` once from this node, without any effect on its check. Raises ``Unavailable``."""
+        if not self.is_enabled:
+            raise Unavailable("this node does not probe, because check_networks is not set", definite=True)
+        if len(self._requests) >= REQUESTS_MAX:
+            raise Unavailable(f"this node is already running {REQUESTS_MAX} requested probes", definite=True)
+        self.start()
+        request_id = next(self._request_ids)
+        self._requests[request_id] = asyncio.create_task(self._request(request_id, target))
+        # If the caller is cancelled, the probe goes on, and so it must count towards the bound until it ends.
+        result = await asyncio.shield(self._requests[request_id])
+        if result is None:
+            raise Unavailable("the probing process of this node is overloaded or restarting", definite=True)
+        return result
+
+    async def run(self) -> NoReturn:
+        """Wait for ``start``, then keep a probing process running until cancelled."""
+        await self._wanted.wait()
+        self._on_first_use(self.child)
+        await self.child.supervise(self._session)
+
+    async def _request(self, request_id: int, target: CheckTarget) -> ProbeResult | None:
+        try:
+            async with asyncio.timeout(target.timeout_ms / 1000 + REQUEST_GRACE_SECONDS):
+                await self._up.wait()
+                self._responses[request_id] = asyncio.get_running_loop().create_future()
+                self.send([ProbeOnce(request_id, target)])
+                return await asyncio.shield(self._responses[request_id])
+        except TimeoutError:
+            return None
+        finally:
+            del self._requests[request_id]
+            self._responses.pop(request_id, None)
+
+    async def _session(self) -> str:
+        near, far = socket.socketpair()
+        with near, far:
+            self.child.spawn([str(far.fileno())], [far.fileno()])
+            reader, writer = await asyncio.open_unix_connection(sock=near.dup())
+        self._writer = writer
+        self.generation += 1
+        self.send([self._settings])
+        watchdog = asyncio.create_task(self._abort_when_silent(writer))
+        try:
+            while True:
+                self._on_batch(await read_frame(reader, _decoder))
+                await asyncio.sleep(0)  # reading buffered frames does not yield to requests
+        except (asyncio.IncompleteReadError, ConnectionError):
+            return "it does not respond" if watchdog.done() else "it has exited"
+        finally:
+            watchdog.cancel()
+            writer.close()
+            self._writer, self.delay_ms = None, 0
+            self._up.clear()
+            while self._responses:
+                self._responses.popitem()[1].set_result(None)
+
+    def _on_batch(self, batch: ResultBatch) -> None:
+        self.child.mark_up()
+        self._up.set()
+        self._heard_at, self._ticks_left, self.delay_ms = time.monotonic(), SILENT_TICKS_MAX, batch.delay_ms
+        for observation in batch.observations:
+            self.probes[observation.type, observation.result.outcome if observation.result else "none"] += 1
+            self.on_observation(observation)
+        for request_id, result in batch.responses:
+            if request_id in self._responses:
+                self._responses.pop(request_id).set_result(result)
+
+    async def _abort_when_silent(self, writer: asyncio.StreamWriter) -> None:
+        self._ticks_left = START_TICKS_MAX
+        while self._ticks_left > 0:
+            await asyncio.sleep(TICK_SECONDS)
+            self._ticks_left -= 1
+        writer.transport.abort()
