@@ -74,16 +74,14 @@ class _ResponseHead:
         self.is_complete = False
         self.status = 0
         self.location: bytes | None = None
-        self.parser = httptools.HttpResponseParser(self)  # type: ignore[arg-type]
-        # Health endpoints written in shell often end lines with LF alone. The connection is never reused.
-        self.parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
+        self.parser: httptools.HttpResponseParser | None = None
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self.is_complete and name.lower() == b"location":
             self.location = value
 
     def on_headers_complete(self) -> None:
-        if self.is_complete:
+        if self.is_complete or self.parser is None:
             return
         self.status = self.parser.get_status_code()
         self.is_complete = not 100 <= self.status < 200 or self.status == _SWITCHING_PROTOCOLS
@@ -93,16 +91,19 @@ class _ResponseHead:
 
 async def _read_head(reader: asyncio.StreamReader) -> _ResponseHead:
     head, size = _ResponseHead(), 0
+    parser = head.parser = httptools.HttpResponseParser(head)
+    # Health endpoints written in shell often end lines with LF alone. The connection is never reused.
+    parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
     try:
         while not head.is_complete:
             data = await reader.read(RESPONSE_BYTES_MAX - size)
             if not data:  # the connection is closed, or the head is too long
                 raise ProbeFailed("protocol" if size else "reset")
             size += len(data)
-            head.parser.feed_data(data)
+            parser.feed_data(data)
     except (httptools.HttpParserError, httptools.HttpParserUpgrade):
         if not head.is_complete:  # otherwise the error is in the body, which does not matter
             raise ProbeFailed("protocol") from None
     finally:
-        del head.parser  # breaks the reference cycle
+        head.parser = None  # breaks the reference cycle
     return head
