@@ -114,7 +114,8 @@ class ChangeRing:
 
     def append(self, change: Change) -> None:
         """Add the change with the next revision."""
-        size = len(encoded_wire_instance(change)) + CHANGE_OVERHEAD_BYTES
+        encoded = change.encoded if isinstance(change, InstanceChange) else encoded_wire_instance(change)
+        size = len(encoded) + CHANGE_OVERHEAD_BYTES
         self._changes.append(change)
         self._sizes.append(size)
         self.size_bytes += size

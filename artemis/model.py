@@ -10,6 +10,7 @@ loop.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
 from typing import Literal
 
 import msgspec
@@ -104,10 +105,8 @@ class Record(msgspec.Struct, gc=False):
     deadline_ms: int
     """Time at which the lease expires unless renewed."""
 
-    @property
-    def service_id(self) -> str:
-        """Canonical id of the instance's service."""
-        return self.place.service_id
+    # Read for every registration and removal. With attrgetter, that needs no Python call.
+    service_id = property(attrgetter("place.service_id"), doc="Canonical id of the instance's service.")
 
     @property
     def key(self) -> InstanceKey:

@@ -24,7 +24,7 @@ class RequestId(NamedTuple):
     """An 8-byte hash of the request, to detect an id that is reused for another request."""
 
 
-class Session(NamedTuple):
+class Session(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The newest applied proposal of one node. Older proposals that are still missing will never be applied."""
 
     incarnation: int
@@ -97,7 +97,7 @@ class Sessions(Part):
         self._weight -= weight(self._by_id.pop(self._oldest_first.popleft().id).outcome)
 
     def digest(self, state: State) -> Mapping[str, object]:
-        sessions = sorted((origin, *session) for origin, session in self.by_origin.items())
+        sessions = sorted((origin, session.incarnation, session.seq) for origin, session in self.by_origin.items())
         return {"sessions": sessions, "request_count": len(self._by_id)}
 
     def freeze(self, state: State) -> Section:

@@ -123,6 +123,7 @@ class _Reader:
     def __init__(self, body: memoryview, snapshot_format: int) -> None:
         self._body = body
         self._offset = len(MAGIC) + 1
+        self._decoders: dict[type, msgspec.msgpack.Decoder[object]] = {}
         self._header: dict[str, msgspec.Raw] = {}
         for names in _header_rows(snapshot_format):
             self._header.update(zip(names, self.row(list[msgspec.Raw]), strict=True))
@@ -138,7 +139,10 @@ class _Reader:
         if end > len(self._body):
             raise DataDamaged("snapshot: ends inside a row")
         self._offset = end
-        return msgspec.msgpack.decode(self._body[start:end], type=kind)
+        decoder = self._decoders.get(kind)
+        if decoder is None:
+            decoder = self._decoders[kind] = msgspec.msgpack.Decoder(kind)
+        return decoder.decode(self._body[start:end])  # type: ignore[return-value]
 
     def finish(self) -> None:
         if self._offset != len(self._body):

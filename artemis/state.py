@@ -39,7 +39,8 @@ class RegistryState(State):
         self._sessions = self.part(Sessions)
         self._index = self._catalog.index
         self._leases = self._catalog.leases
-        self._timed_parts = self._overriding("has_work", "needs_clock")
+        self._working_parts = self._overriding("has_work")
+        self._clocked_parts = self._overriding("needs_clock")
 
     # Instances and services
 
@@ -160,16 +161,26 @@ class RegistryState(State):
     @property
     def clock_needed(self) -> bool:
         """Whether any part needs the lease clock to run."""
-        return any(part.needs_clock() for part in self._timed_parts)
+        for part in self._clocked_parts:  # noqa: SIM110 (see _has_work)
+            if part.needs_clock():
+                return True
+        return False
 
     def may_end_by(self, clock_ms: int) -> bool:
         """Whether anything may expire until the lease clock reaches ``clock_ms``. False is certain."""
-        return self.protecting or any(part.has_work(clock_ms) for part in self._timed_parts)
+        return self._leases.protection.active or self._has_work(clock_ms)
 
     @property
     def unfinished(self) -> bool:
         """Whether work may be waiting for the next entry, even if the lease clock does not move."""
-        return self.restored or any(part.has_work(self.clock_ms) for part in self._timed_parts)
+        return self.restored or self._has_work(self.clock_ms)
+
+    def _has_work(self, clock_ms: int) -> bool:
+        # The leader asks in every iteration of its event loop, and any() with a generator takes twice as long.
+        for part in self._working_parts:  # noqa: SIM110
+            if part.has_work(clock_ms):
+                return True
+        return False
 
     # Changes
 

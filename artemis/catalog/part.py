@@ -22,7 +22,7 @@ _MACHINE_BUCKETS = 4096
 
 def machine_bucket(ip: str | None) -> int:
     """The bucket of an IP address in the catalog's index of machines."""
-    return crc32(canonical(ip).encode()) % _MACHINE_BUCKETS
+    return crc32((ip.lower() if ip and ip.isascii() else canonical(ip)).encode()) % _MACHINE_BUCKETS
 
 
 class Catalog(Part):
@@ -52,18 +52,20 @@ class Catalog(Part):
         self, key: InstanceKey, instance: Instance, encoded: bytes, ttl_ms: int, replaced: Record | None, state: State
     ) -> Record:
         """Store an instance with a new lease. ``replaced`` is the record that has its key now."""
+        leases, table = self.leases, self.leases.table
         for part in state.observing_parts:
             part.on_register(key)
         # Reuse the strings of the stored key, so that the ring of changes does not keep copies of them.
         if replaced is None:
-            place = self.index.place_of(key)
-            key = InstanceKey(place.region_id, place.service_id, key.instance_id)
+            place, instance_id = self.index.place_of(key), key.instance_id
         else:
-            place, key = replaced.place, replaced.key
-            self._drop_lease(replaced)
+            place, instance_id = replaced.place, replaced.instance_id
+            table.drop(replaced.lease_id)
+            self._machines.compact(table.by_id)
+        key = InstanceKey(place.region_id, place.service_id, instance_id)
 
         hidden = state.hides(instance, key)
-        was_hidden = hidden if replaced is None else self.index.hides(replaced)
+        was_hidden = replaced is not None and self.index.hidden_count > 0 and self.index.hides(replaced)
         publish = state.part(ChangeHistory).instance_changed
         if replaced is None:
             revision = publish("new", key, encoded, None, hidden, state)
@@ -75,12 +77,11 @@ class Catalog(Part):
         else:
             revision = publish("new", key, encoded, "brought-back", False, state)
 
-        leases = self.leases
         lease_id = leases.next_id
         leases.next_id = lease_id + 1
-        ttl_ms, granted_ms, deadline_ms = leases.table.times(ttl_ms, state.clock_ms)
-        record = Record(encoded, place, key.instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms)
-        leases.table.add(record)
+        ttl_ms, granted_ms, deadline_ms = table.times(ttl_ms, state.clock_ms)
+        record = Record(encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms)
+        table.add(record)
         self._machines.add(machine_bucket(instance.ip), lease_id)
         self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
         return record
@@ -99,15 +100,11 @@ class Catalog(Part):
         """Remove a stored record and its lease."""
         for part in state.observing_parts:
             part.on_remove(record, cause, state)
-        self._drop_lease(record)
-        key, hidden = record.key, self.index.hides(record)
+        self.leases.table.drop(record.lease_id)
+        self._machines.compact(self.leases.table.by_id)
+        key, hidden = record.key, self.index.hidden_count > 0 and self.index.hides(record)
         revision = state.part(ChangeHistory).instance_changed("delete", key, record.encoded, cause, hidden, state)
         self.index.remove(key, record, revision)
-
-    def _drop_lease(self, record: Record) -> None:
-        table = self.leases.table
-        table.drop(record.lease_id)
-        self._machines.compact(table.by_id)
 
     # Applying the log
 
@@ -255,6 +252,8 @@ class Catalog(Part):
 
 def _same_address(former: bytes, instance: Instance, encoded: bytes) -> bool:
     """Whether the encoded instance ``former`` has the IP, port and URL of ``instance``, which is also given encoded."""
+    if former == encoded:
+        return True
     # The URL is the last of these fields. Most encodings are equal up to its end, and decoding takes ten times as long.
     url = (instance.url or "").encode()
     if former.startswith(encoded[: encoded.rindex(url) + len(url)]):

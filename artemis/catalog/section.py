@@ -8,7 +8,7 @@ import msgspec
 
 from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.errors import DataDamaged
-from artemis.model import Instance, InstanceKey, Record, canonical, decode_instance
+from artemis.model import Instance, InstanceKey, Record, canonical, decode_instance, key_of
 from artemis.part import SnapshotReader
 
 
@@ -62,7 +62,7 @@ def read(reader: SnapshotReader, count: int, index: ServiceIndex) -> Iterator[tu
             row = reader.row(_RecordRow)
             encoded = bytes(row.instance)
             instance = decode_instance(encoded)
-            key = instance.key
+            key = key_of(instance)
             if key.service_id != service_key:
                 raise DataDamaged(f"snapshot: service {service_id!r} holds an instance of {key.service_id!r}")
             place = InstanceKey(key.region_id, service_key, "")

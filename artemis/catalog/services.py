@@ -182,7 +182,11 @@ class ServiceIndex:
 
     def find(self, key: InstanceKey) -> Record | None:
         service = self._services.get(key.service_id)
-        return None if service is None else service._by_name.get(service._name(key))
+        if service is None:
+            return None
+        # ServiceView.find, inlined because every write and heartbeat comes through here.
+        place = service._place
+        return service._by_name.get(key.instance_id if place is not None and key.region_id == place.region_id else key)
 
     def place_of(self, key: InstanceKey) -> InstanceKey:
         """``Record.place`` for a new instance, shared with the other records of its service if possible."""
@@ -242,18 +246,21 @@ class ServiceIndex:
             if service._service_id != service_id:  # otherwise keep the string that the keys share
                 service._service_id = service_id
             service._revision = record.revision
-            service.add(record)
+            if record.place is service._place:
+                service._by_name[record.instance_id] = record
+            else:
+                service.add(record)
         if replaced is not None and service is not None and service._hidden:
             self.hide(replaced, record.revision, hidden=False)
         if hidden:
             self.hide(record, record.revision, hidden=True)
-        self._digest += _checksum(record)
-        self.size_bytes += len(record.encoded)
         if replaced is None:
+            self._digest += _checksum(record)
+            self.size_bytes += len(record.encoded)
             self.instance_count += 1
         else:
-            self._digest -= _checksum(replaced)
-            self.size_bytes -= len(replaced.encoded)
+            self._digest += _checksum(record) - _checksum(replaced)
+            self.size_bytes += len(record.encoded) - len(replaced.encoded)
 
     def remove(self, key: InstanceKey, record: Record, revision: int) -> None:
         """Remove ``record``, which is stored under ``key``. A service without routes disappears with its last

@@ -10,7 +10,7 @@ from collections import OrderedDict
 
 import msgspec
 
-from artemis.leases.table import term_of
+from artemis.leases.table import renewed_ms
 from artemis.model import Cause, InstanceKey, Record
 from artemis.part import Part, Section, SnapshotReader, State
 
@@ -54,7 +54,7 @@ class Tombstones(Part):
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         if state.log_format >= self.since_format:
-            silent_ms = state.clock_ms - max(term_of(record).renewed_ms, record.granted_ms)
+            silent_ms = state.clock_ms - max(renewed_ms(record), record.granted_ms)
             self._add(Tombstone(record.key, record.instance.ip, cause, state.at_ms, silent_ms, state.address))
 
     def _add(self, tombstone: Tombstone) -> None:

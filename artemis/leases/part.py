@@ -41,7 +41,7 @@ class Leases(Part, Generic[L]):
         return self.table.may_be_due(clock_ms)
 
     def needs_clock(self) -> bool:
-        return len(self.table) > 0 or self.protection.active
+        return bool(self.table.by_id) or self.protection.active
 
     def expire(self, state: State) -> list[L]:
         """Hold the due leases that are protected, and return the leases that expire now. The owner must drop those."""

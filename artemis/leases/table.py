@@ -132,8 +132,12 @@ class LeaseTerm(NamedTuple):
 
 
 def term_of(lease: Lease) -> LeaseTerm:
-    """The TTL of a lease, and the time of its last renewal as it follows from the deadline."""
-    return LeaseTerm(lease.ttl_ms, lease.granted_ms, lease.deadline_ms - lease.ttl_ms - LEASE_STAMP_ERROR_MS)
+    return LeaseTerm(lease.ttl_ms, lease.granted_ms, renewed_ms(lease))
+
+
+def renewed_ms(lease: Lease) -> int:
+    """The time of a lease's last renewal, as it follows from the deadline."""
+    return lease.deadline_ms - lease.ttl_ms - LEASE_STAMP_ERROR_MS
 
 
 _SLOT_BITS = 10
@@ -197,7 +201,10 @@ class LeaseTable(Generic[L]):
         lease = self.by_id.get(lease_id)
         if lease is None:
             return False
-        lease.deadline_ms = self.times(lease.ttl_ms, clock_ms)[2]
+        # Renewals are the most frequent operation, and most can reuse the last deadline without a call.
+        ttl_ms, at_ms, deadline_ms = self._last_times
+        same = ttl_ms == lease.ttl_ms and at_ms == clock_ms
+        lease.deadline_ms = deadline_ms if same else self.times(lease.ttl_ms, clock_ms)[2]
         if lease_id in self.held.until_ms_by_id:
             self.held.discard(lease_id, lease.service_id)
             self._queue(lease)
@@ -243,7 +250,9 @@ class LeaseTable(Generic[L]):
         """Whether a lease may expire at ``clock_ms``. False is certain, True is not."""
         if self._first_slot <= clock_ms >> _SLOT_BITS:
             return True
-        return self._heap.first(clock_ms) is not None or self.held.may_be_due(clock_ms)
+        if self._heap.first(clock_ms) is not None:
+            return True
+        return bool(self.held.until_ms_by_id) and self.held.may_be_due(clock_ms)
 
     @property
     def queue_length(self) -> int:

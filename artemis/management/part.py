@@ -90,7 +90,7 @@ class Management(Part):
                 yield row
 
     def hides(self, instance: Instance, key: InstanceKey) -> bool:
-        return bool(self.operations) and any(self.hiding(instance, key))
+        return any(self.hiding(instance, key)) if self.operations else False
 
     def out_of_traffic(self) -> Iterator[Operations]:
         """All operations that are in effect, the oldest target first."""
@@ -132,15 +132,15 @@ class Management(Part):
         return Managed(state.revision)
 
     def has_work(self, clock_ms: int) -> bool:
-        end_ms = self.operations.next_end_ms
+        end_ms = self.operations.next_end_ms if self.operations else None
         return end_ms is not None and end_ms <= clock_ms
 
     def needs_clock(self) -> bool:
-        return self.operations.next_end_ms is not None
+        return bool(self.operations) and self.operations.next_end_ms is not None
 
     def advance(self, state: State) -> None:
         """End the operations that have expired."""
-        if not self.has_work(state.clock_ms):
+        if not self.operations or not self.has_work(state.clock_ms):
             return
         effects = Effects()
         for target, operation in self.operations.due(state.clock_ms, ENDS_MAX if state.log_format >= 5 else None):

@@ -298,6 +298,8 @@ def test_bytes_do_not_depend_on_the_hash_seed() -> None:
 @given(logs())
 def test_an_entry_that_comes_again_under_a_later_index_repeats_nothing(log: Log) -> None:
     registry = applied(log)
+    while registry.unfinished:  # a lease that was held long after its deadline expires with the next entry
+        registry.apply(registry.applied_index + 1, log[-1][1])
     last = registry.applied_index
     before, revision = contents(registry), registry.revision
     for offset, (_, entry) in enumerate(log, start=1):

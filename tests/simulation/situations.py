@@ -283,7 +283,7 @@ class WatchfulEngine(ObservedEngine):
         session, request = self.state.registry.session(proposal.origin), proposal.request
         if session is not None and proposal.incarnation < session.incarnation:
             self._meet("proposal of an earlier start refused")
-        elif session is not None and (proposal.incarnation, proposal.seq) <= session:
+        elif session is not None and (proposal.incarnation, proposal.seq) <= (session.incarnation, session.seq):
             self._meet("duplicate proposal skipped by the state machine")
         elif request is not None and self.state.registry.outcome_of(request) is not None:
             self._meet("repeated request answered with its first outcome")

@@ -21,7 +21,7 @@ from artemis.model import Member
 from artemis.outcomes import Refused
 from artemis.part import LOG_FORMAT_0_1, StateLimits
 from artemis.registry import FrozenState, Registry
-from artemis.sessions import RequestId
+from artemis.sessions import RequestId, Session
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 
 X = RequestId("x", b"12345678")
@@ -54,7 +54,7 @@ def test_every_part_comes_back() -> None:
     assert (again.instance_count, again.service_count, again.lease_count) == (3, 2, 3)
     assert again.digest == registry.digest
     assert list(again.members) == ["n2", "n1"]
-    assert again.session("n2") == registry.session("n2") == (1, 4)
+    assert again.session("n2") == registry.session("n2") == Session(1, 4)
     assert again.outcome_of(X) == registry.outcome_of(X)
     assert again.outcome_of(RequestId("x", b"")) == Refused(6, "request-id-reused")
     assert again.changes_since(0) == registry.changes_since(0)
