@@ -13,6 +13,8 @@ from pathlib import Path
 from artemis.api.config.settings import Config
 
 MARKER_FILE = "legacy-access"
+TOKEN_FILE = "admin-token"
+"""Written at each start by every version after 0.1.0. Once it exists, only ``MARKER_FILE`` keeps the exception."""
 ACCESS_WARNING = (
     'access is not set and data_dir comes from version 0.1.0, so this node runs as with access = "warn";'
     " set access to warn or enforce"
@@ -27,8 +29,12 @@ def qualifies(config: Config) -> bool:
         names = os.listdir(config.data_dir)
     except OSError:
         return False
-    # Every later version writes admin-token at each start, so from then on the marker has to vouch for the directory.
-    return any(name.startswith("journal-") for name in names) and ("admin-token" not in names or MARKER_FILE in names)
+    return any(name.startswith("journal-") for name in names) and (TOKEN_FILE not in names or MARKER_FILE in names)
+
+
+def exclude(data_dir: Path) -> None:
+    """Keep a restored directory, in which no node has run yet, from passing for one of 0.1.0. Raises ``OSError``."""
+    (data_dir / TOKEN_FILE).touch(0o600)
 
 
 def record(data_dir: Path, *, in_use: bool) -> None:

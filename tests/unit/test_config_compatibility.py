@@ -4,10 +4,12 @@ import json
 
 import pytest
 
+from artemis import backup
 from artemis.api.cli import tools
 from artemis.api.config.sources import LiveSettings, load, read
 from artemis.api.config.table import ConfigError, flatten
 from artemis.api.reload import record_legacy_access
+from artemis.registry import Registry
 
 MEMBER_TOML = """
 node_id = "n1"
@@ -64,6 +66,14 @@ def test_old_settings_and_old_data_mean_warn_at_every_start_and_reload(tmp_path,
 def test_a_new_cluster_keeps_the_strict_default(tmp_path, data_files):
     with pytest.raises(ConfigError, match="needs access"):
         Member(tmp_path, *data_files).start()
+
+
+def test_a_restored_cluster_is_a_new_one(tmp_path):
+    member, file = Member(tmp_path), tmp_path / "artemis.backup"
+    file.write_bytes(b"".join(backup.encode(backup.Label("artemis", "n1", "0.3.0", 0), Registry().freeze())))
+    assert tools.main(["snapshot", "restore", str(file), "--config", str(member.file), "--access=enforce"]) == 0
+    with pytest.raises(ConfigError, match="needs access"):
+        member.start()
 
 
 def test_once_access_was_set_losing_it_is_an_error(tmp_path):
