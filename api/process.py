@@ -209,7 +209,6 @@ def _parts(
     reloader: Reloader,
 ) -> Parts[Node]:
     """Return the callbacks with which ``serve`` starts the node and builds the application."""
-    certificates = listeners[0].certificates
     loop_metrics = EventLoopMetrics()
     metrics = CollectorRegistry()
     metrics.register(loop_metrics)
@@ -227,7 +226,7 @@ def _parts(
 
     def make_app(node: Node) -> ASGIApp:
         logger.info("node %s has its data and serves %s", config.node_id, config.advertise)
-        tasks.extend(_start_background_jobs(config, node, reloader, certificates, metrics))
+        tasks.extend(_start_background_jobs(config, node, reloader, listeners[0].certificates, metrics))
         ProtectionLog(node)
         skipped, filters = SkippedInstances(), installed()
         reloader.deployment.children.extend(readers.children)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from artemis.api.cli.api_client import connect
-from artemis.api.cli.options import Command
+from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
 from artemis.errors import ArtemisError
 
@@ -14,7 +14,7 @@ TIMEOUT_S = 0.3
 """Short, because the user waits for it after each press of Tab."""
 
 
-@click.command(cls=Command, short_help="Print the completion script of a shell.")
+@click.command(cls=CliCommand, short_help="Print the completion script of a shell.")
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 def completion(shell: str) -> None:
     """Print a script that makes SHELL complete commands, options, and the names of services and instances.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.api_client import connect, servers
-from artemis.api.cli.options import FILE, Group
+from artemis.api.cli.options import FILE, CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show, table
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _FILE = click.argument("file", type=FILE, required=False)
 
 
-@click.group("config", cls=Group, short_help="Check, print and reload settings of a node.")
+@click.group("config", cls=CliGroup, short_help="Check, print and reload settings of a node.")
 def config() -> None:
     """Check and print settings without starting a node, or let a running one read them again.
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.api_client import http, servers
-from artemis.api.cli.options import FILE, Command
+from artemis.api.cli.options import FILE, CliCommand
 from artemis.api.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, hint, show
 from artemis.api.cli.status import fetch_reports
 
@@ -29,7 +29,7 @@ FILES = {
 """The path to fetch from each member, by file name in the archive."""
 
 
-@click.command(cls=Command, short_help="Collect what helps to find a fault.")
+@click.command(cls=CliCommand, short_help="Collect what helps to find a fault.")
 @click.argument("file", type=FILE, required=False)
 def debug(file: Path | None) -> None:
     """Write an archive with the state, metrics, settings, recent log and tasks of each member.

@@ -9,13 +9,13 @@ from typing import Any
 import click
 
 from artemis.api.cli.api_client import read, write
-from artemis.api.cli.options import Group
+from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_UNKNOWN, CommandError, hint, show, table
 from artemis.api.config.addresses import NAME, NAME_RULE, Address
 from artemis.errors import ArtemisError, InvalidInput
 
 
-@click.group("member", cls=Group, short_help="Add, replace and remove members.")
+@click.group("member", cls=CliGroup, short_help="Add, replace and remove members.")
 def member() -> None:
     """List the members of the cluster, and change them, one at a time.
 
@@ -164,7 +164,7 @@ def move(node_id: str, address: str) -> None:
     show({"id": node_id, "address": address}, [f"{node_id} is at {address}"])
 
 
-@click.group("leader", cls=Group, short_help="Hand the lead over.")
+@click.group("leader", cls=CliGroup, short_help="Hand the lead over.")
 def leader() -> None:
     """Choose the member that leads: it orders all writes.
 

@@ -82,7 +82,7 @@ def _common_options(*, hidden: bool) -> list[click.Option]:
 _VISIBLE, _HIDDEN = _common_options(hidden=False), _common_options(hidden=True)
 
 
-class Command(click.Command):
+class CliCommand(click.Command):
     """A command that accepts the common options. Only the top-level help lists them."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -98,8 +98,8 @@ class Command(click.Command):
         return [*super().get_params(ctx), *(_HIDDEN if ctx.parent else _VISIBLE)]
 
 
-class Group(Command, click.Group):
+class CliGroup(CliCommand, click.Group):
     """A command group whose subcommands accept the common options."""
 
-    command_class = Command
+    command_class = CliCommand
     group_class = type

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from artemis.api.cli.options import Command
+from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show
 from artemis.api.cli.snapshots import load_node_config, restore_data_dir
 
@@ -16,7 +16,7 @@ BACKUP = "recovered.backup"
 PREVIOUS_DATA_DIR = "before-recovery"
 
 
-@click.command(cls=Command, context_settings={"ignore_unknown_options": True})
+@click.command(cls=CliCommand, context_settings={"ignore_unknown_options": True})
 @click.option("--confirm", metavar="CLUSTER", help="The name of the cluster. Without it you are asked.")
 @click.argument("settings", metavar="[SETTING]…", nargs=-1, type=click.UNPROCESSED)
 def recover(confirm: str | None, settings: tuple[str, ...]) -> None:

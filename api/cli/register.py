@@ -14,7 +14,7 @@ import click
 
 from artemis.api.cli.api_client import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import Command, combine, options, seconds
+from artemis.api.cli.options import CliCommand, combine, options, seconds
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
     EXIT_NO,
@@ -86,7 +86,7 @@ def _local_address() -> str:
         raise click.UsageError(f"name --ip, because the address of this machine cannot be found: {exc}") from exc
 
 
-@click.command(cls=Command, short_help="Register an instance.")
+@click.command(cls=CliCommand, short_help="Register an instance.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("instance", default="")
 @instance_options
@@ -107,7 +107,7 @@ def register(service: str, instance: str, ttl: float, request_id: str | None, **
     show({"instance": fields, "revision": reply.revision}, [text])
 
 
-@click.command(cls=Command, short_help="Remove an instance.")
+@click.command(cls=CliCommand, short_help="Remove an instance.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("instance", shell_complete=instance_names)
 @REQUEST_ID
@@ -140,7 +140,7 @@ def _raise_if_rejected(response: Mapping[str, Any]) -> None:
         raise CommandError(failed.get("error_message", "the registry refused it"), exit_code, code)
 
 
-@click.command(cls=Command, short_help="Wait until instances are up.")
+@click.command(cls=CliCommand, short_help="Wait until instances are up.")
 @click.argument("service", shell_complete=service_names)
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Instances to wait for.")
 def wait(service: str, count: int) -> None:

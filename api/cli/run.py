@@ -20,7 +20,7 @@ import click
 
 from artemis.api.cli.api_client import connect
 from artemis.api.cli.completion import service_names
-from artemis.api.cli.options import Command, options, seconds
+from artemis.api.cli.options import CliCommand, options, seconds
 from artemis.api.cli.output import CommandError, hint
 from artemis.api.cli.register import instance_fields, instance_options
 from artemis.errors import ArtemisError
@@ -35,7 +35,7 @@ EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127
 _FORWARDED_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 
-@click.command(cls=Command, short_help="Run a program and keep it registered.")
+@click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--instance", metavar="NAME", default="", help="Its name. [default: HOSTNAME-PORT]")

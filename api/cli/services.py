@@ -9,7 +9,7 @@ import click
 
 from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import Command
+from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
 from artemis.api.cli.traffic import event_table
 
@@ -18,7 +18,7 @@ EVENTS_SHOWN = 10
 Row = Mapping[str, Any]
 
 
-@click.command(cls=Command, short_help="List the services.")
+@click.command(cls=CliCommand, short_help="List the services.")
 @click.argument("text", default="")
 def services(text: str) -> None:
     """List the services whose name contains TEXT, or all.
@@ -34,7 +34,7 @@ def services(text: str) -> None:
     show(result, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
 
 
-@click.command(cls=Command, short_help="List the instances of a service.")
+@click.command(cls=CliCommand, short_help="List the instances of a service.")
 @click.argument("service", shell_complete=service_names)
 def instances(service: str) -> None:
     """List the instances of SERVICE, also those that clients do not see.
@@ -49,7 +49,7 @@ def instances(service: str) -> None:
     show(result, _table(result["instances"]))
 
 
-@click.command(cls=Command, short_help="Find instances of all services.")
+@click.command(cls=CliCommand, short_help="Find instances of all services.")
 @click.argument("text")
 def find(text: str) -> None:
     """Find instances by id, address, machine or URL, in all services.
@@ -64,7 +64,7 @@ def find(text: str) -> None:
     show(result, _table(result["instances"], service=True))
 
 
-@click.command(cls=Command, short_help="Show all about a service or instance.")
+@click.command(cls=CliCommand, short_help="Show all about a service or instance.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
 def describe(service: str, instance: str) -> None:
@@ -132,7 +132,7 @@ def _fields(row: Row) -> Iterator[str]:
             yield printable(f"{name}: {time_of(value) if name in times else value}")
 
 
-@click.command(cls=Command, short_help="Who listens to changes?")
+@click.command(cls=CliCommand, short_help="Who listens to changes?")
 @click.argument("service", default="", shell_complete=service_names)
 def listeners(service: str) -> None:
     """List the clients that listen to changes of SERVICE, or of anything, at the node that answers.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.api_client import http, servers
-from artemis.api.cli.options import FILE, Group
+from artemis.api.cli.options import FILE, CliGroup
 from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, printable, show, time_of
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # imported lazily, to keep --help fast
     from artemis.backup import Backup
 
 
-@click.group("snapshot", cls=Group)
+@click.group("snapshot", cls=CliGroup)
 def snapshot() -> None:
     """Back up the cluster, and begin a new one from a backup.
 

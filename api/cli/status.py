@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from artemis.api.cli.api_client import connect, servers, timeout_s
-from artemis.api.cli.options import Command
+from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
     EXIT_NO,
@@ -29,7 +29,7 @@ Report = Mapping[str, Any]
 """The response of ``/api/status/report``."""
 
 
-@click.command(cls=Command, short_help="Is the cluster well?")
+@click.command(cls=CliCommand, short_help="Is the cluster well?")
 def status() -> int:
     """Say whether the cluster is well, and show each member.
 

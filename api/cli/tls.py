@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from artemis.api.cli.options import Group
+from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ access = "enforce"
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 
 
-@click.group("tls", cls=Group, short_help="Make certificates for a cluster.")
+@click.group("tls", cls=CliGroup, short_help="Make certificates for a cluster.")
 def tls() -> None:
     """Make certificates for those who have no authority of their own. They are valid for a year, the authority for ten.
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import click
 
 from artemis.api.cli.api_client import read, write
-from artemis.api.cli.options import Group
+from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import show, table, time_of
 from artemis.auth.tokens import PERMISSIONS
 
 
-@click.group("token", cls=Group, short_help="Give clients rights.")
+@click.group("token", cls=CliGroup, short_help="Give clients rights.")
 def token() -> None:
     """Create, list and delete the tokens with which clients show their rights.
 

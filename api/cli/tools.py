@@ -12,7 +12,7 @@ from artemis.api.cli.config import config
 from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.debug import debug
 from artemis.api.cli.member import leader, member
-from artemis.api.cli.options import Group
+from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
 from artemis.api.cli.recover import recover
 from artemis.api.cli.register import register, unregister, wait
@@ -39,7 +39,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
 """All commands, grouped and ordered as in the help."""
 
 
-class _Program(Group):
+class _Program(CliGroup):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section instead of alphabetically."""
         for title, commands in SECTIONS.items():

@@ -12,7 +12,7 @@ import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, need_leader, read, write
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import Command, combine, seconds
+from artemis.api.cli.options import CliCommand, combine, seconds
 from artemis.api.cli.output import hint, show, table, time_of
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ _target_options = combine(
 """The parameters that ``pull-out`` and ``bring-back`` share."""
 
 
-@click.command("pull-out", cls=Command, short_help="Take instances out of traffic.")
+@click.command("pull-out", cls=CliCommand, short_help="Take instances out of traffic.")
 @_target_options
 @click.option("--for", "for_s", metavar="TIME", type=seconds, help="Let them return after this time, such as 2h.")
 def pull_out(for_s: float | None, **params: Any) -> None:
@@ -51,7 +51,7 @@ def pull_out(for_s: float | None, **params: Any) -> None:
     _change_traffic("pull-out", "pulled out", params, until)
 
 
-@click.command("bring-back", cls=Command, short_help="Return instances to traffic.")
+@click.command("bring-back", cls=CliCommand, short_help="Return instances to traffic.")
 @_target_options
 def bring_back(**params: Any) -> None:
     """Let an INSTANCE of SERVICE, a machine, or a zone of SERVICE return to traffic.
@@ -127,7 +127,7 @@ def _target(params: Mapping[str, Any]) -> dict[str, object]:
     return {kind: target if region is None else {**target, "region_id": region}}
 
 
-@click.command(cls=Command, short_help="What is out of traffic, and how do route rules divide requests?")
+@click.command(cls=CliCommand, short_help="What is out of traffic, and how do route rules divide requests?")
 @click.argument("service", default="", shell_complete=service_names)
 def traffic(service: str) -> None:
     """Show what is out of traffic, and the groups of each route rule: those of SERVICE, or all.
@@ -163,7 +163,7 @@ def traffic(service: str) -> None:
             hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. Name a SERVICE to see the others.")
 
 
-@click.command(cls=Command, short_help="Apply the new weights of a route rule.")
+@click.command(cls=CliCommand, short_help="Apply the new weights of a route rule.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("rule")
 @_REASON
@@ -186,7 +186,7 @@ def release(service: str, rule: str, **params: Any) -> None:
     )
 
 
-@click.command(cls=Command, short_help="What happened, and who did it.")
+@click.command(cls=CliCommand, short_help="What happened, and who did it.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
 @click.option("--last", "last_s", metavar="TIME", type=seconds, help="Only what happened in this time, such as 2h.")
@@ -203,7 +203,7 @@ def history(service: str, instance: str, last_s: float | None, limit: int) -> No
         hint(f"These are the newest {limit} events. There are older ones.")
 
 
-@click.command(cls=Command, short_help="Why is an instance not there?")
+@click.command(cls=CliCommand, short_help="Why is an instance not there?")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
 @click.option("--ip", metavar="IP", help="All instances that are or were at this address.")

@@ -11,7 +11,7 @@ import click
 
 from artemis.api.cli.api_client import connect
 from artemis.api.cli.completion import service_names
-from artemis.api.cli.options import Command, options
+from artemis.api.cli.options import CliCommand, options
 from artemis.api.cli.output import hint, printable, time_of
 from artemis.api.cli.services import address_of
 
@@ -22,7 +22,7 @@ JsonObject = Mapping[str, Any]
 _CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
 
 
-@click.command(cls=Command, short_help="Print changes as they happen.")
+@click.command(cls=CliCommand, short_help="Print changes as they happen.")
 @click.argument("services", nargs=-1, shell_complete=service_names)
 @click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Begin after this revision.")
 @click.option(

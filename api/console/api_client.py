@@ -33,7 +33,7 @@ class ConsoleError(Exception):
         self.message = message
 
 
-class WriteResult(NamedTuple):
+class ApiResult(NamedTuple):
     """A response body and the revision of the state that it reflects."""
 
     content: Row
@@ -66,13 +66,13 @@ class ApiClient:
         payload = orjson.dumps({**body, "reason": "?", "by": "?", "dry_run": True})
         return (await self._request("POST", path, [STALE, JSON], body=payload)).content
 
-    async def write(self, path: str, body: Mapping[str, object]) -> WriteResult:
+    async def write(self, path: str, body: Mapping[str, object]) -> ApiResult:
         """POST to ``/api/<path>``."""
         return await self._request("POST", path, [JSON], body=orjson.dumps(body))
 
     async def _request(
         self, method: str, path: str, headers: list[tuple[bytes, bytes]], query: bytes = b"", body: bytes = b""
-    ) -> WriteResult:
+    ) -> ApiResult:
         status, response_headers, parts = 0, dict[bytes, bytes](), list[bytes]()
 
         async def receive() -> Message:
@@ -108,4 +108,4 @@ class ApiClient:
             raise ConsoleError(
                 HTTPStatus.SERVICE_UNAVAILABLE if unavailable else HTTPStatus.BAD_REQUEST, f"{code}: {text}"
             )
-        return WriteResult(content, int(response_headers.get(b"x-artemis-revision", b"0")))
+        return ApiResult(content, int(response_headers.get(b"x-artemis-revision", b"0")))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from artemis.api.cli.options import Command
+from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import show
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ _PATH = click.Path(path_type=Path)
 _FORMATS = {".properties": "Java .properties", ".toml": "Rust TOML"}
 
 
-@click.command("convert-config", cls=Command, short_help="Convert the settings of an earlier server.")
+@click.command("convert-config", cls=CliCommand, short_help="Convert the settings of an earlier server.")
 @click.argument("source", metavar="INPUT", type=_PATH)
 @click.argument("target", metavar="OUTPUT", type=_PATH)
 @click.option("--also", multiple=True, type=_PATH, help="Another .properties file of the same server.")

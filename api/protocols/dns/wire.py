@@ -44,7 +44,7 @@ class MalformedQuery(Exception):
         self.rcode = rcode
 
 
-class Question(NamedTuple):
+class DnsQuestion(NamedTuple):
     """The parsed question of a query, with its EDNS options."""
 
     name: dns.name.Name
@@ -73,7 +73,7 @@ def is_query(message: bytes) -> bool:
     return len(message) >= HEADER_BYTES and message[2] < QR >> 8
 
 
-def parse_query(message: bytes, *, over_tcp: bool) -> Question:
+def parse_query(message: bytes, *, over_tcp: bool) -> DnsQuestion:
     """Raises ``MalformedQuery``."""
     _, flags, questions, answers, authorities, additional = struct.unpack_from("!6H", message)
     if flags & _OPCODE:
@@ -93,7 +93,7 @@ def parse_query(message: bytes, *, over_tcp: bool) -> Question:
     if not over_tcp:
         # Only two sizes, because each needs its own encoded responses.
         bytes_max = EDNS_BYTES_MAX if parsed.edns >= 0 and parsed.payload >= EDNS_BYTES_MAX else PLAIN_BYTES_MAX
-    return Question(
+    return DnsQuestion(
         name=question.name,
         rdtype=question.rdtype,
         rdclass=question.rdclass,
@@ -111,7 +111,7 @@ def record(owner: bytes, rdtype: RdataType, ttl_s: int, data: bytes) -> bytes:
 
 
 def encode_response(
-    question: Question,
+    question: DnsQuestion,
     rcode: Rcode,
     answers: Sequence[bytes] = (),
     authority: bytes = b"",

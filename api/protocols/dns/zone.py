@@ -16,8 +16,8 @@ from artemis.api.protocols.dns.wire import (
     HEADER_BYTES,
     QUESTION_NAME,
     SHUFFLES,
+    DnsQuestion,
     EncodedResponse,
-    Question,
     encode_response,
     record,
 )
@@ -49,7 +49,7 @@ class Zone:
         self._address_suffix = self._addresses.to_digestable()
         self._server = dns.name.from_text("ns", self._name).to_digestable()
 
-    def rejection_code(self, question: Question) -> Rcode | None:
+    def rejection_code(self, question: DnsQuestion) -> Rcode | None:
         """Return the response code for a question that this server does not serve, or None."""
         if question.edns:
             return Rcode.BADVERS
@@ -57,11 +57,11 @@ class Zone:
             return Rcode.REFUSED
         return None
 
-    def relative_name(self, question: Question) -> str:
+    def relative_name(self, question: DnsQuestion) -> str:
         """Return the queried name in lower case, without the zone."""
         return b".".join(question.name.relativize(self._name).labels).decode("utf-8", "replace").lower()
 
-    def decode_address_name(self, question: Question) -> NameResult | None:
+    def decode_address_name(self, question: DnsQuestion) -> NameResult | None:
         """Resolve a name under ``addr``, which encodes an address: ``0a000007`` is 10.0.0.7. None for others."""
         name = question.name
         if len(name) != len(self._addresses) + 1 or not name.is_subdomain(self._addresses):
@@ -74,7 +74,7 @@ class Zone:
             return NameResult("missing")
         return NameResult("present", hosts=msgspec.Raw(msgspec.msgpack.encode([Host(address)])))
 
-    def answer(self, question: Question, found: NameResult) -> EncodedResponse:
+    def answer(self, question: DnsQuestion, found: NameResult) -> EncodedResponse:
         """Encode the response to a question in this zone."""
         if found.state == "unable":
             return encode_response(question, Rcode.SERVFAIL, authoritative=False)
@@ -91,7 +91,7 @@ class Zone:
         soa = self._start_of_authority(question, found.revision, NEGATIVE_TTL_S)
         return encode_response(question, Rcode.NXDOMAIN if found.state == "missing" else Rcode.NOERROR, (), soa)
 
-    def _aliases(self, question: Question, hosts: list[Host]) -> list[bytes]:
+    def _aliases(self, question: DnsQuestion, hosts: list[Host]) -> list[bytes]:
         """Return CNAME records for a sample of the host names, unless any host has an IP address."""
         names = dict.fromkeys(host.name for host in hosts if host.name)
         if question.rdtype not in _ADDRESS_TYPES or any(host.address for host in hosts):
@@ -99,7 +99,7 @@ class Zone:
         chosen = random.sample(list(names), min(SHUFFLES, len(names)))
         return [record(QUESTION_NAME, RdataType.CNAME, self._ttl_s, _wire(name)) for name in chosen]
 
-    def _records(self, question: Question, found: NameResult, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
+    def _records(self, question: DnsQuestion, found: NameResult, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
         """Return the records of the answer section and of the additional section."""
         match question.rdtype:
             case RdataType.A | RdataType.AAAA | RdataType.ANY as rdtype:
@@ -117,7 +117,7 @@ class Zone:
                 return [record(QUESTION_NAME, RdataType.NS, self._ttl_s, self._server)], []
         return [], []
 
-    def _srv_records(self, question: Question, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
+    def _srv_records(self, question: DnsQuestion, hosts: list[Host]) -> tuple[list[bytes], list[bytes]]:
         answers: dict[bytes, None] = {}
         additional: dict[bytes, None] = {}
         zone = self._zone_pointer(question)
@@ -138,11 +138,11 @@ class Zone:
     def _address(self, owner: bytes, address: bytes) -> bytes:
         return record(owner, _TYPE_BY_SIZE[len(address)], self._ttl_s, address)
 
-    def _zone_pointer(self, question: Question) -> bytes:
+    def _zone_pointer(self, question: DnsQuestion) -> bytes:
         """Return a compression pointer to the zone's name, which is the suffix of every question."""
         return struct.pack("!H", _POINTER | HEADER_BYTES + question.name_bytes - self._name_bytes)
 
-    def _start_of_authority(self, question: Question, revision: int, ttl_s: int) -> bytes:
+    def _start_of_authority(self, question: DnsQuestion, revision: int, ttl_s: int) -> bytes:
         zone = self._zone_pointer(question)
         times = (3600, 600, 86_400, NEGATIVE_TTL_S)  # refresh, retry, expire, minimum
         data = b"\2ns%b\nhostmaster%b%b" % (zone, zone, struct.pack("!5I", revision % 2**32, *times))
