@@ -15,7 +15,7 @@ from typing import Any, Final
 from starlette.exceptions import HTTPException
 
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.api.service.auth import Authorizer, Credentials
+from artemis.api.service.auth import Authorizer, ClientCredentials
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.auth.tokens import Permission
 from artemis.errors import Unavailable
@@ -42,7 +42,7 @@ def authorize(authorizer: Authorizer, scope: MutableMapping[str, Any], permissio
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from None
 
 
-def _credentials(scope: Mapping[str, Any]) -> Credentials:
+def _credentials(scope: Mapping[str, Any]) -> ClientCredentials:
     secret = error = None
     for name, value in scope["headers"]:
         if name == b"x-consul-token":
@@ -54,7 +54,7 @@ def _credentials(scope: Mapping[str, Any]) -> Credentials:
             except binascii.Error:
                 error = "Authorization: is not base64"
             break
-    return Credentials(scope["client"][0], secret, scope.get(CERTIFICATE, ()), error)
+    return ClientCredentials(scope["client"][0], secret, scope.get(CERTIFICATE, ()), error)
 
 
 def _secret_in(authorization: bytes) -> bytes:

@@ -61,7 +61,7 @@ OWN_FILE = "admin-token"
 """Name of the file in the data directory that holds the node's own token."""
 
 
-class Credentials(Struct, frozen=True, gc=False):
+class ClientCredentials(Struct, frozen=True, gc=False):
     """What a caller presents to prove its identity."""
 
     address: str
@@ -132,7 +132,7 @@ class Authorizer:
         """
         return self._mode != "off" or permission == "admin"
 
-    def authorize(self, credentials: Credentials, permission: Permission, resource: str = "") -> Principal:
+    def authorize(self, credentials: ClientCredentials, permission: Permission, resource: str = "") -> Principal:
         """Identify a caller and check that it has ``permission``. ``resource`` names the target in the log.
 
         Raises ``Unauthenticated``, ``PermissionDenied``, or ``Unavailable`` if this node cannot tell yet.
@@ -168,7 +168,7 @@ class Authorizer:
         self._log_denial(principal.address, "service", text, refused=enforced)
         return text if enforced else None
 
-    def _authenticate(self, credentials: Credentials) -> Principal:
+    def _authenticate(self, credentials: ClientCredentials) -> Principal:
         tokens = self._node.registry.tokens
         if tokens is not self._tokens:  # the table is immutable, so every change replaces it
             self._tokens = tokens

@@ -30,7 +30,7 @@ class ReplicatedRegistry(Protocol):
     def propose(
         self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
     ) -> Awaitable[Outcome]:
-        """Order the command in the log and apply it on this node. Returns the outcome of that ``apply``.
+        """Commit a command, and return the outcome of applying it on this node.
 
         ``address``: IP address of the client, for the history.
 
@@ -40,7 +40,7 @@ class ReplicatedRegistry(Protocol):
     def barrier(self, *, timeout_ms: int) -> Awaitable[None]:
         """Return when the applied state contains every write acknowledged anywhere before this call.
 
-        Raises ``Unavailable`` (definite) if the leader or its majority cannot be reached in time.
+        Raises ``Unavailable`` (definite) if the leader or its quorum cannot be reached in time.
         """
 
     def applied(self, revision: int, *, timeout_ms: int) -> Awaitable[None]:
@@ -55,7 +55,7 @@ class ReplicatedRegistry(Protocol):
         ...
 
     def change_members(self, change: ConfigChange, *, timeout_ms: int) -> Awaitable[None]:
-        """Return when the change is committed. It is a state, so it may be asked for again.
+        """Return when the change is committed. It is idempotent, so it may be retried.
 
         Raises ``InvalidInput`` if it cannot be made, or ``Unavailable``.
         """

@@ -124,7 +124,7 @@ def cut_entries_in_two(patch: pytest.MonkeyPatch) -> None:
         (let_late_writes_wait, "allowed are|never answered"),
         (drop_the_last_change_of_a_delta, "out of turn|lacks|too many|sees|differ"),
         (skip_the_change_that_wakes, "out of turn|lacks|differ|sees"),
-        (vouch_for_what_is_not_applied, "out of turn|lacks|differ|sees|is told"),
+        (vouch_for_what_is_not_applied, "out of turn|lacks|differ|sees|is told|no entry ends there"),
         (cut_entries_in_two, "differ|part|torn|without"),
         (answer_before_it_is_ordered, "after|older|wrong-answer|lost|repeated"),
     ],

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.service import slicing
-from artemis.api.service.auth import Credentials
+from artemis.api.service.auth import ClientCredentials
 from artemis.api.service.consistency import ReadOptions
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.diagnosis import Diagnosis
@@ -104,7 +104,7 @@ async def test_heartbeats_of_different_protocols_share_one_command():
 async def test_a_token_writes_only_its_services_and_their_aliases():
     layer = layer_of(LoopbackCluster()["n1"], access=AccessSettings(mode="enforce"))
     secret = await layer.tokens.create(call(), "shop", "register", services=["Orders"])
-    credentials = Credentials("192.0.2.1", secret.encode())
+    credentials = ClientCredentials("192.0.2.1", secret.encode())
     shop = call(principal=layer.authorizer.authorize(credentials, "register"))
     alias = spec("i3", metadata={EUREKA_FIELDS: '{"vipAddress": "payments"}'})
     result = await layer.registration.register(shop, [spec(), spec("i2", service_id="payments"), alias], POLICY)

@@ -89,7 +89,7 @@ def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
 
 
 async def encode_lines(
-    cache: EncodedServices, encoder: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
+    line_cache: EncodedServices, encoder: ServiceEncoder, services: Sequence[ServiceView], wanted: Wanted | None = None
 ) -> AsyncIterator[LineBatch]:
     """Encode frozen ``services``, one batch per event-loop iteration and a large service in several.
 
@@ -98,11 +98,11 @@ async def encode_lines(
     for is_large, group in groupby(services, lambda service: len(service) > LIGHT_BATCH_SIZE):
         if is_large:
             for service in group:
-                async for part in cache.parts(encoder, service, wanted):
+                async for part in line_cache.parts(encoder, service, wanted):
                     yield [(service.service_id, part)]
         else:
             small = tuple(group)
             names = (service.service_id for service in small)
-            async for lines in cache.many(encoder, small, wanted):
+            async for lines in line_cache.many(encoder, small, wanted):
                 # ``names`` comes second, because zip would consume one name too many otherwise.
                 yield [(name, each) for each, name in zip(lines, names, strict=False) if each or wanted is None]

@@ -45,7 +45,7 @@ class View(NamedTuple):
     frame: ServiceFrame = no_frame
     after: bytes = b"]"
     empty: bytes | None = None
-    """``before``, ``frame``, ``after`` and ``without_lines`` are the arguments of ``join_list``."""
+    """``before``, ``frame``, ``after`` and ``empty`` are the arguments of ``join_list``."""
 
 
 LISTS = (
