@@ -61,7 +61,7 @@ class Backup(NamedTuple):
     checksum: bytes
 
 
-class Beginning(NamedTuple):
+class InitialState(NamedTuple):
     """The state of a new cluster, and the term of its log."""
 
     state: FrozenState
@@ -83,7 +83,7 @@ def encode(label: Label, frozen: FrozenState) -> Iterator[bytes]:
     yield checksum.digest()
 
 
-def is_whole(pieces: Iterable[bytes]) -> bool:
+def has_valid_checksum(pieces: Iterable[bytes]) -> bool:
     """Whether the bytes end with their checksum. Needs little memory, unlike ``decode``."""
     checksum, end = blake2b(digest_size=_CHECKSUM_BYTES), b""
     for piece in pieces:
@@ -100,7 +100,7 @@ def decode(data: bytes) -> Backup:
     if data[len(MAGIC) : len(MAGIC) + 1] not in (b"", bytes((FORMAT,))):
         theirs = data[len(MAGIC)]
         raise DataDamaged(f"is damaged, or a newer version wrote it: its format is {theirs}, this one reads {FORMAT}")
-    if not is_whole((data,)):
+    if not has_valid_checksum((data,)):
         raise DataDamaged("is damaged or incomplete: its checksum does not match")
     try:
         about = _START_BYTES + _LENGTH.unpack_from(data, len(MAGIC) + 1)[0]
@@ -119,9 +119,9 @@ def digest(registry: Registry) -> str:
     return blake2b(_encoder.encode(kept), digest_size=8).hexdigest()
 
 
-def beginning(backup: Backup) -> Beginning:
+def initial_state(backup: Backup) -> InitialState:
     """The state with which all members of a new cluster start. Consumes ``backup``."""
     backup.registry.start_new_cluster(LOG_FORMAT, backup.label.at_ms)
     state = backup.registry.freeze()
     # Versions restore differently, so the format is part of the term: their members do not bootstrap together.
-    return Beginning(state, JUMP + (int.from_bytes(backup.checksum[:4]) + LOG_FORMAT) % JUMP)
+    return InitialState(state, JUMP + (int.from_bytes(backup.checksum[:4]) + LOG_FORMAT) % JUMP)

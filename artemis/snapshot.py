@@ -88,7 +88,7 @@ def _rows(frozen: FrozenState) -> Iterator[object]:
         yield from rows
 
 
-def take_apart(registry: Registry) -> Iterator[object]:
+def free_incrementally(registry: Registry) -> Iterator[object]:
     """Free a replaced registry, one record with each ``next``. Freeing 100,000 records at once takes 100 ms.
 
     The first ``next`` costs a ``freeze``. The caller must drop all other references to the registry before that.

@@ -101,7 +101,7 @@ class RegistryState(State):
         """The ids and sizes of the services with the most instances."""
         return self._index.largest(count)
 
-    def near(self, target: Target) -> Sequence[Record]:
+    def candidates(self, target: Target) -> Sequence[Record]:
         """The records of a canonical target, and possibly others. The caller decodes and filters them."""
         return candidates(target, self._catalog)
 

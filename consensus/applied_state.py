@@ -39,7 +39,7 @@ class AppliedState:
     def replace(self, registry: Registry, now: float) -> None:
         """Switch to ``registry`` from a snapshot. The old one is freed incrementally by ``free_replaced``."""
         registry.lease_stats = self.registry.lease_stats
-        self._replaced = chain(self._replaced, snapshot.take_apart(self.registry))
+        self._replaced = chain(self._replaced, snapshot.free_incrementally(self.registry))
         self.registry = registry
         self.clock_moved_at = now
 

@@ -107,7 +107,7 @@ def restore_data_dir(file: Path, config: Config) -> dict[str, object]:
     try:
         registry = write(
             FileDisk(config.data_dir),
-            backup.beginning(found),
+            backup.initial_state(found),
             node_id=config.node_id,
             cluster=config.cluster_name,
             rng=random.SystemRandom(),

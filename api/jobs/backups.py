@@ -56,7 +56,7 @@ def write(path: Path, pieces: Iterable[bytes], check: Callable[[Path], T]) -> T:
 
 def _check(path: Path) -> None:
     with path.open("rb") as file:
-        if not backup.is_whole(iter(partial(file.read, READ_BYTES), b"")):
+        if not backup.has_valid_checksum(iter(partial(file.read, READ_BYTES), b"")):
             raise DataDamaged(f"{path}: the disk returns other bytes than were written")
 
 

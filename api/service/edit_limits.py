@@ -35,7 +35,7 @@ from artemis.management.edits import (
 )
 from artemis.management.model import Group, GroupKey
 from artemis.management.part import Management
-from artemis.management.routing import Name
+from artemis.management.routing import ScopedName
 from artemis.model import canonical
 
 ITEMS_MAX = 1_000
@@ -83,7 +83,7 @@ def _written(command: Manage, management: Management) -> Iterator[int]:
         key, row = _row_of(edit, management)
         if len(command.edits) == 1 and isinstance(edit, REMOVING):
             row = None
-        elif isinstance(key, Name | GroupKey):
+        elif isinstance(key, ScopedName | GroupKey):
             services.add(key.service_id)
         before = sizes.get(key) or len(encode(row))
         sizes[key] = before + len(encode(edit)) + (author if isinstance(edit, Begin) else 0)
@@ -102,7 +102,7 @@ def _written(command: Manage, management: Management) -> Iterator[int]:
     for service_id in services:
         yield from (ROUTED_BYTES + len(encode(row)) for row in routing.logical.of_service(service_id))
         for rule in routing.rules.of_service(service_id):
-            if not rule.deleted or Name(service_id, canonical(rule.name)) in sizes:
+            if not rule.deleted or ScopedName(service_id, canonical(rule.name)) in sizes:
                 yield ROUTED_BYTES
                 yield from (linked(link.group) for link in rule.links)
 
@@ -115,11 +115,11 @@ def _row_of(edit: Edit, management: Management) -> tuple[Hashable, object]:
             return target, management.operations.get(target)
         case PutLogical() | DeleteLogical():
             named = edit.instance if isinstance(edit, PutLogical) else edit
-            return Name(canonical(named.service_id), canonical(named.instance_id)), None
+            return ScopedName(canonical(named.service_id), canonical(named.instance_id)), None
         case PutRule() | DeleteRule():
-            rule = Name(canonical(edit.service_id), canonical(edit.name))
+            rule = ScopedName(canonical(edit.service_id), canonical(edit.name))
         case PutLink() | ReleaseLink() | DeleteLink():
-            rule = Name(canonical(edit.group.service_id), canonical(edit.rule))
+            rule = ScopedName(canonical(edit.group.service_id), canonical(edit.rule))
         case _:
             group = (edit.key if isinstance(edit, PutGroup | DeleteGroup) else edit.group).canonical
             return group, management.routing.groups.get(group)

@@ -28,7 +28,7 @@ from artemis.errors import InvalidInput, Unavailable
 from artemis.management.edits import Begin, Edit, End, Manage, PutGroup, ReleaseLink
 from artemis.management.model import Author, GroupKey, Link, Operations, RouteRule, Target, targets_of
 from artemis.management.routes import ACTIVE, fixed_weight, is_active
-from artemis.management.routing import Name, Routing
+from artemis.management.routing import Routing, ScopedName
 from artemis.model import canonical
 from artemis.outcomes import Managed
 
@@ -103,7 +103,14 @@ class TrafficService:
         return await self._commit(call, Manage((End(target, operation),), by), request)
 
     async def release(
-        self, call: CallContext, options: ReadOptions, name: Name, by: Author, *, dry_run: bool, request: object = None
+        self,
+        call: CallContext,
+        options: ReadOptions,
+        name: ScopedName,
+        by: Author,
+        *,
+        dry_run: bool,
+        request: object = None,
     ) -> RouteRule | None:
         """Activate the changed weights of a route rule. Returns the rule afterwards, or None if it does not exist."""
         await self._consistency.wait(options)
@@ -141,7 +148,7 @@ class TrafficService:
         registry, target = self._node.registry, target.canonical
         views: dict[str, ServiceView] = {}
         instances, gained = Counter[str](), Counter[str]()
-        async for chunk in slices(registry.near(target), MEDIUM_BATCH_SIZE):
+        async for chunk in slices(registry.candidates(target), MEDIUM_BATCH_SIZE):
             for record in chunk:
                 instance, key = record.instance, record.key
                 view = views.get(key.service_id) or registry.whole_service(key.service_id)
@@ -191,7 +198,7 @@ class TrafficService:
             for (link, group), weight in zip(linked, weights, strict=True)
         ]
 
-    def _rule(self, name: Name) -> RouteRule | None:
+    def _rule(self, name: ScopedName) -> RouteRule | None:
         rule = self._node.registry.management.routing.rules.get(name)
         return None if rule is None or rule.deleted else rule
 

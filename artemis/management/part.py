@@ -26,7 +26,7 @@ from artemis.management.model import (
 from artemis.management.operation_log import LogState, OperationLog
 from artemis.management.operations import ENDS_MAX, OperationTable
 from artemis.management.routes import Routes, routes_of
-from artemis.management.routing import Name, Routing
+from artemis.management.routing import Routing, ScopedName
 from artemis.management.sweep import Sweep
 from artemis.model import Instance, InstanceKey, canonical
 from artemis.outcomes import Configured, Managed, Refused
@@ -226,10 +226,12 @@ class Management(Part):
             routing.groups.put(group.key.canonical, group)
         for _ in range(head.rule_count):
             rule = reader.row(RouteRule)
-            routing.rules.put(Name(canonical(rule.service_id), canonical(rule.name)), rule)
+            routing.rules.put(ScopedName(canonical(rule.service_id), canonical(rule.name)), rule)
         for _ in range(head.logical_count):
             row = reader.row(LogicalInstance)
-            routing.logical.put(Name(canonical(row.instance.service_id), canonical(row.instance.instance_id)), row)
+            routing.logical.put(
+                ScopedName(canonical(row.instance.service_id), canonical(row.instance.instance_id)), row
+            )
         for _ in range(head.log_count):
             self.log.append(reader.row(LogRow))
 

@@ -50,7 +50,7 @@ RoutingEdit = GroupEdit | RuleEdit | LogicalEdit
 R = TypeVar("R", Group, RouteRule)
 
 
-class Name(NamedTuple):
+class ScopedName(NamedTuple):
     """Identity of a rule or a logical instance, in canonical form."""
 
     service_id: str
@@ -66,8 +66,8 @@ class Routing:
     def __init__(self, log: OperationLog, next_ids: Mapping[str, int]) -> None:
         self._log = log
         self.groups: Table[GroupKey, Group] = Table()
-        self.rules: Table[Name, RouteRule] = Table()
-        self.logical: Table[Name, LogicalInstance] = Table()
+        self.rules: Table[ScopedName, RouteRule] = Table()
+        self.logical: Table[ScopedName, LogicalInstance] = Table()
         self.next_ids = dict(next_ids)
         """The next id of each kind of row."""
 
@@ -150,7 +150,7 @@ class Routing:
         return replace(group, members=(*kept, *(StaticMember(self._next_id("member"), each) for each in new)))
 
     def _put_rule(self, edit: PutRule, by: Author) -> str:
-        key = Name(canonical(edit.service_id), canonical(edit.name))
+        key = ScopedName(canonical(edit.service_id), canonical(edit.name))
         rule = self.rules.get(key)
         if rule is None:
             number = self._next_id("rule")
@@ -163,7 +163,7 @@ class Routing:
         return key.service_id
 
     def _delete_rule(self, edit: DeleteRule, by: Author) -> str:
-        key = Name(canonical(edit.service_id), canonical(edit.name))
+        key = ScopedName(canonical(edit.service_id), canonical(edit.name))
         rule = self.rules.get(key)
         if rule is not None and not rule.deleted:
             self._log.write(rule, by.operation, by)
@@ -172,7 +172,7 @@ class Routing:
 
     def _edit_link(self, edit: LinkEdit, by: Author) -> str:
         group_key = edit.group.canonical
-        key = Name(group_key.service_id, canonical(edit.rule))
+        key = ScopedName(group_key.service_id, canonical(edit.rule))
         rule, group = self.rules.get(key), self.groups.get(group_key)
         if rule is None or group is None:
             return key.service_id
@@ -197,7 +197,7 @@ class Routing:
 
     def _edit_logical(self, edit: LogicalEdit, by: Author) -> str:
         named = edit.instance if isinstance(edit, PutLogical) else edit
-        key = Name(canonical(named.service_id), canonical(named.instance_id))
+        key = ScopedName(canonical(named.service_id), canonical(named.instance_id))
         row = self.logical.get(key)
         if isinstance(edit, PutLogical):
             number = self._next_id("logical") if row is None else row.id

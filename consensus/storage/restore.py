@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from artemis import snapshot
-from artemis.backup import Beginning
+from artemis.backup import InitialState
 from artemis.commands import decode_entry
 from artemis.consensus.environment import Disk, Random
 from artemis.consensus.storage.formats import REGULAR
@@ -21,7 +21,7 @@ OURS: Final = ("journal-", "snapshot-", "acknowledged.")
 """Name prefixes of the files that hold a member's Raft state."""
 
 
-def restore(disk: Disk, beginning: Beginning, *, node_id: str, cluster: str, rng: Random, wall_ms: int) -> Registry:
+def restore(disk: Disk, beginning: InitialState, *, node_id: str, cluster: str, rng: Random, wall_ms: int) -> Registry:
     """Write a state into an empty directory, and return it as read back. Blocks. Consumes ``beginning``.
 
     Raises ``InvalidInput`` if the directory has data, else ``DataDamaged`` or ``OSError``. After a failure, empty the

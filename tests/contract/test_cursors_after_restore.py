@@ -26,7 +26,9 @@ class Restored:
         data = b"".join(backup.encode(backup.Label("lab", "n1", "", EPOCH_MS), former.registry.freeze()))
         cluster = LoopbackCluster("n1")
         self.node = cluster["n1"]
-        cluster.restore(snapshot.decode(b"".join(snapshot.encode(backup.beginning(backup.decode(data)).state))), at_ms)
+        cluster.restore(
+            snapshot.decode(b"".join(snapshot.encode(backup.initial_state(backup.decode(data)).state))), at_ms
+        )
         self.api = Api(self.node, HttpSettings(region_id="lab", consul=True))
         for port in range(1, writes + 1):
             self.api.post("/api/registry/register", {"instances": [INSTANCE | {"port": port}]})

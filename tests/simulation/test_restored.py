@@ -26,7 +26,7 @@ def saved(cluster: Cluster, name: str = "n1") -> bytes:
 
 def restore_all(cluster: Cluster, data: bytes, *nodes: str) -> None:
     for name in nodes:
-        beginning = backup.beginning(backup.decode(data))
+        beginning = backup.initial_state(backup.decode(data))
         rng = random.Random(f"{cluster.world.seed} {name}")
         restore(cluster.machines[name].disk, beginning, node_id=name, cluster=CLUSTER_NAME, rng=rng, wall_ms=0)
 
@@ -201,7 +201,7 @@ def test_a_survivor_begins_a_new_cluster_that_others_join(snapshots: str) -> Non
     disk = former.machines["n1"].disk
     found = read_survivor(disk, node_id="n1", cluster=CLUSTER_NAME, rng=random.Random(1), wall_ms=0)
     label = Label(CLUSTER_NAME, "n1", "", 0)
-    beginning = backup.beginning(backup.decode(b"".join(backup.encode(label, found.freeze()))))
+    beginning = backup.initial_state(backup.decode(b"".join(backup.encode(label, found.freeze()))))
     cluster = new_cluster("survivor", members=1)
     disk = cluster.machines["n1"].disk
     restore(disk, beginning, node_id="n1", cluster=CLUSTER_NAME, rng=random.Random(2), wall_ms=0)

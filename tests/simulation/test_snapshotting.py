@@ -88,15 +88,15 @@ def test_the_state_that_a_snapshot_replaced_goes_piece_by_piece_with_the_entries
     write_all(cluster, leader, names(5, "later"))
     compact(cluster, leader)
     gone: list[int] = []
-    take_apart = snapshot.take_apart
+    free_incrementally = snapshot.free_incrementally
 
     def observed(registry: Registry) -> Iterator[object]:
-        for part in take_apart(registry):
+        for part in free_incrementally(registry):
             gone.append(engine_of(cluster, away).core.applied_index)
             yield part
         gone.append(0)
 
-    monkeypatch.setattr(snapshot, "take_apart", observed)
+    monkeypatch.setattr(snapshot, "free_incrementally", observed)
     monkeypatch.setattr(applied_state, "FREED_PER_ENTRY", 1)
     cluster.network.heal_all()
     converge(cluster, *names(12), *names(5, "later"))

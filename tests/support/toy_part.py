@@ -78,7 +78,7 @@ def check() -> None:
 
     replica.register(instance("orders"), instance("stock"))
     saved = b"".join(backup.encode(backup.Label("lab", "n1", "", 0), replica.registry.freeze()))
-    restored = snapshot.decode(b"".join(snapshot.encode(backup.beginning(backup.decode(saved)).state)))
+    restored = snapshot.decode(b"".join(snapshot.encode(backup.initial_state(backup.decode(saved)).state)))
     assert restored.part(Mutes).until_ms == {"orders": 1_000}
 
     replica.registry = snapshot.decode(frozen_bytes(replica.registry))

@@ -49,7 +49,7 @@ def saved(registry: Registry, label: Label = LABEL) -> bytes:
 
 def begun(found: Backup) -> Registry:
     """The state of a member that was restored from the backup."""
-    beginning = backup.beginning(found)
+    beginning = backup.initial_state(found)
     return restore(SimDisk(), beginning, node_id="n1", cluster="new", rng=random.Random(1), wall_ms=0)
 
 
@@ -85,8 +85,8 @@ def test_a_backup_of_a_newer_version_is_refused_with_both_numbers() -> None:
 def test_a_backup_is_checked_in_pieces_of_any_size(size: int) -> None:
     data = saved(busy().registry)
     pieces = [data[start : start + size] for start in range(0, len(data), size)]
-    assert backup.is_whole(pieces)
-    assert not backup.is_whole(pieces[:-1])
+    assert backup.has_valid_checksum(pieces)
+    assert not backup.has_valid_checksum(pieces[:-1])
 
 
 def test_everything_that_was_saved_comes_back() -> None:
@@ -146,7 +146,7 @@ def test_leases_begin_with_their_full_ttl_and_protection_does_not_hold_them() ->
 
 def test_a_directory_with_data_is_refused() -> None:
     disk, found = SimDisk(), backup.decode(saved(busy().registry))
-    beginning = backup.beginning(found)
+    beginning = backup.initial_state(found)
     restore(disk, beginning, node_id="n1", cluster="new", rng=random.Random(1), wall_ms=0)
     names = disk.names()
     with pytest.raises(InvalidInput, match="data_dir: must be empty, and has journal-"):

@@ -149,7 +149,7 @@ def test_backups_of_all_formats_are_restored() -> None:
     assert backups
     for data in backups:
         found = backup.decode(data)
-        kept, beginning = backup.digest(found.registry), backup.beginning(found)
+        kept, beginning = backup.digest(found.registry), backup.initial_state(found)
         registry = restore(SimDisk(), beginning, node_id="n1", cluster="lab", rng=Random(1), wall_ms=0)
         assert (backup.digest(registry), registry.instance_count) == (kept, 1)
 

@@ -115,7 +115,7 @@ def test_what_is_taken_apart_stays_whole_for_those_who_hold_a_part_of_it() -> No
     frozen = replica.registry.freeze()
     views = replica.registry.frozen_services()
     listed = [view.records for view in views]
-    assert sum(1 for _ in snapshot.take_apart(replica.registry)) > 10
+    assert sum(1 for _ in snapshot.free_incrementally(replica.registry)) > 10
     assert frozen_bytes(replica.registry) == data
     assert [view.records for view in views] == listed
     assert b"".join(snapshot.encode(frozen)) == data
@@ -127,7 +127,7 @@ def test_a_registry_that_is_taken_apart_is_gone_without_the_collector() -> None:
     gc.disable()
     try:
         before = registries()
-        parts = snapshot.take_apart(snapshot.decode(data))
+        parts = snapshot.free_incrementally(snapshot.decode(data))
         assert registries() == before + 1
         next(parts)
         assert registries() == before

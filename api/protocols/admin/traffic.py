@@ -26,7 +26,7 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.traffic import PULL_OUT, CoveredService
 from artemis.errors import InvalidInput
 from artemis.management.model import Operations, RouteRule, Target
-from artemis.management.routing import Name as RuleName
+from artemis.management.routing import ScopedName as RuleName
 from artemis.model import canonical
 
 SUMMARY_SERVICES_MAX = 10
