@@ -13,11 +13,20 @@ from typing import ClassVar, Literal, NamedTuple
 import msgspec
 
 from artemis.errors import DataDamaged
-from artemis.model import Cause, ChangeType, Instance, InstanceKey, decode_instance, encode_instance
+from artemis.model import (
+    Cause,
+    ChangeType,
+    Instance,
+    InstanceHealth,
+    InstanceKey,
+    NativeRegistration,
+    decode_instance,
+    encode_instance,
+)
 from artemis.part import Part, Section, SnapshotReader, State
 
 CHANGE_OVERHEAD_BYTES = 64
-"""Size that each change counts in addition to its encoded instance."""
+"""Size that each change counts in addition to its encoded instance, and each of its checks besides its texts."""
 
 InstanceChangeType = Literal["new", "change", "delete"]
 
@@ -37,9 +46,28 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     address: str | None = None
     """IP address of the client that made the change."""
     hidden: bool = False
-    """The instance is hidden before and after this change, so lookups and watches do not see the change."""
+    """Watches do not get this change: the instance is hidden before and after it, or only its checks changed."""
     at_ms: int = 0
     """Wall clock of the log entry, in milliseconds since 1970. 0 before log format 4."""
+    native: NativeRegistration | None = None
+    """The native registration that belongs to ``encoded``."""
+    health: InstanceHealth | None = None
+    """The verdicts after the change, or before a removal. None if no check is involved."""
+
+    @property
+    def removed(self) -> bool:
+        """Whether the instance is no longer registered. After another ``delete`` it is only hidden."""
+        return self.type == "delete" and self.because not in ("pulled-out", "check-failed")
+
+    @property
+    def pulled_out(self) -> bool:
+        """Whether the instance is hidden after the change, regardless of its checks."""
+        return self.hidden or self.because == "pulled-out" if self.health is None else self.health.pulled_out
+
+    @property
+    def listed(self) -> bool:
+        """Whether lookups list the instance after the change."""
+        return self.type != "delete" and not (self.hidden if self.health is None else self.health.hidden)
 
     @property
     def service_id(self) -> str:
@@ -91,6 +119,17 @@ def encoded_wire_instance(change: Change) -> bytes:
     return change.encoded if isinstance(change, InstanceChange) else encode_instance(reload_of(change.service_id))
 
 
+def _size_of(change: Change) -> int:
+    if not isinstance(change, InstanceChange):
+        return len(encoded_wire_instance(change)) + CHANGE_OVERHEAD_BYTES
+    size = len(change.encoded) + CHANGE_OVERHEAD_BYTES
+    if change.native is not None:
+        size += change.native.size
+    if change.health is not None:
+        size += sum(CHANGE_OVERHEAD_BYTES + len(check.name or "") + len(check.note) for check in change.health.checks)
+    return size
+
+
 class ChangeRing:
     """Changes in order of revision, bounded in number and bytes. The oldest are dropped first."""
 
@@ -114,8 +153,10 @@ class ChangeRing:
 
     def append(self, change: Change) -> None:
         """Add the change with the next revision."""
-        encoded = change.encoded if isinstance(change, InstanceChange) else encoded_wire_instance(change)
-        size = len(encoded) + CHANGE_OVERHEAD_BYTES
+        if isinstance(change, InstanceChange) and change.native is None and change.health is None:
+            size = len(change.encoded) + CHANGE_OVERHEAD_BYTES  # the usual case, without a call
+        else:
+            size = _size_of(change)
         self._changes.append(change)
         self._sizes.append(size)
         self.size_bytes += size
@@ -157,6 +198,9 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     address: str | None = None
     hidden: bool = False
     at_ms: int = 0
+    native: NativeRegistration | None = None
+    health: InstanceHealth | None = None
+    """Since format 6, like ``native``. Both are left out if both are None."""
 
 
 class ChangeHistory(Part):
@@ -179,12 +223,15 @@ class ChangeHistory(Part):
         cause: Cause | None,
         hidden: bool,
         state: State,
+        native: NativeRegistration | None = None,
+        health: InstanceHealth | None = None,
     ) -> int:
         """Publish an ``InstanceChange`` and return its revision."""
         revision = state.revision = state.revision + 1
         because = cause if state.log_format >= 4 else None
+        clock_ms, address, at_ms = state.clock_ms, state.address, state.at_ms
         self.ring.append(
-            InstanceChange(revision, kind, key, encoded, state.clock_ms, because, state.address, hidden, state.at_ms)
+            InstanceChange(revision, kind, key, encoded, clock_ms, because, address, hidden, at_ms, native, health)
         )
         return revision
 
@@ -213,7 +260,12 @@ def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
     while changes:
         change = changes.popleft()
         row = change.revision, change.type, msgspec.Raw(encoded_wire_instance(change)), change.clock_ms
-        yield (*row, change.because, change.address, change.hidden, change.at_ms) if log_format >= 4 else row
+        if log_format < 4:
+            yield row
+        elif isinstance(change, InstanceChange) and (change.native is not None or change.health is not None):
+            yield *row, change.because, change.address, change.hidden, change.at_ms, change.native, change.health
+        else:
+            yield *row, change.because, change.address, change.hidden, change.at_ms
 
 
 def _change_of(row: _Row) -> Change:
@@ -221,6 +273,5 @@ def _change_of(row: _Row) -> Change:
     key = decode_instance(encoded).key
     if row.type == "reload":
         return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms)
-    return InstanceChange(
-        row.revision, row.type, key, encoded, row.clock_ms, row.because, row.address, row.hidden, row.at_ms
-    )
+    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health
+    return InstanceChange(row.revision, row.type, key, encoded, row.clock_ms, *details)

@@ -25,7 +25,8 @@ LOG_FORMAT = 6
 - 4: tokens and the management plane. Entries carry the wall clock, and changes their cause and client address.
 - 5: pull-outs of very many instances take several entries (``management.sweep``), as do many that expire together.
 - 6: the quota and the limit of the management plane apply to the result of a command. The first entry after a
-  restore moves revisions and lease ids. Not released yet.
+  restore moves revisions and lease ids. Health checks, permanent instances and native registrations.
+  Not released yet.
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``State.log_format``), so members of different versions can run side by side.

@@ -24,9 +24,29 @@ _encoder = msgspec.msgpack.Encoder()
 ChangeType = Literal["new", "change", "delete", "reload"]
 """The type of a change as clients see it. ``reload``: the routes of a service changed."""
 
-Cause = Literal["expired", "unregistered", "replaced", "pulled-out", "brought-back"]
+Cause = Literal[
+    "expired",
+    "unregistered",
+    "replaced",
+    "pulled-out",
+    "brought-back",
+    "check-failed",
+    "check-passed",
+    "check-changed",
+    "check-removed",
+]
 """Why an instance disappeared, appeared or changed, where the type of the change does not tell. ``replaced``: it was
-registered again at another address, so probably by another process."""
+registered again at another address, so probably by another process. ``check-changed``: its checks changed without
+hiding or showing it. ``check-removed``: it was unregistered because a check failed for ``remove_after_ms``."""
+
+Verdict = Literal["starting", "passing", "warning", "held", "failing"]
+"""The state of a health check. ``held``: it would be failing, but protection keeps its instance listed."""
+
+HIDING_VERDICTS: tuple[Verdict, ...] = ("starting", "failing")
+_WORST_FIRST: tuple[Verdict, ...] = ("failing", "starting", "held", "warning")
+
+DEADLINE_MS_MAX = 2**63 - 1
+"""Latest deadline. An entry may carry any 64-bit TTL, and msgpack cannot write a sum beyond 64 bits."""
 
 
 class InstanceKey(Fields, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -83,6 +103,64 @@ class Member(Fields, frozen=True, kw_only=True, array_like=True, gc=False, forbi
     zone_id: str
 
 
+class NativeRegistration(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A registration in the terms of the protocol that received it. Only that protocol interprets ``data``."""
+
+    protocol: str
+    data: bytes
+
+    @property
+    def size(self) -> int:
+        """Size as it counts towards the quota."""
+        return len(self.protocol) + len(self.data)
+
+    def __repr__(self) -> str:
+        """Leaves out the data, which may contain the secrets of a check."""
+        return f"NativeRegistration({self.protocol!r}, {len(self.data)} bytes)"
+
+
+class CheckStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The verdict of one health check, and the transition that led to it. Every change of it draws a revision."""
+
+    id: int
+    type: str
+    name: str | None
+    verdict: Verdict
+    at_ms: int
+    """Wall clock of the transition, in milliseconds since 1970."""
+    reason: str | None = None
+    """Why the check is not passing: a ``ProbeReason``, or ``expired`` or ``reported`` for a TTL check."""
+    code: int = 0
+    """The HTTP or gRPC status that belongs to ``reason``, or 0."""
+    seen_by: tuple[str, ...] = ()
+    """The members whose probes caused the transition."""
+    note: str = ""
+    """The text that came with the report of a TTL check."""
+
+
+class InstanceHealth(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The verdicts of an instance's checks, in the order of their definitions."""
+
+    checks: tuple[CheckStatus, ...]
+    pulled_out: bool
+    """Whether the instance is hidden regardless of its checks."""
+
+    @property
+    def verdict(self) -> Verdict:
+        """The worst verdict of any check."""
+        verdicts = {check.verdict for check in self.checks}
+        return next((verdict for verdict in _WORST_FIRST if verdict in verdicts), "passing")
+
+    @property
+    def failing(self) -> bool:
+        """Whether a check hides the instance, because it is ``starting`` or ``failing``."""
+        return any(check.verdict in HIDING_VERDICTS for check in self.checks)
+
+    @property
+    def hidden(self) -> bool:
+        return self.pulled_out or self.failing
+
+
 class Record(msgspec.Struct, gc=False):
     """A registered instance with its revision and its lease. Times are in milliseconds on the lease clock.
 
@@ -104,6 +182,24 @@ class Record(msgspec.Struct, gc=False):
     """Time of the registration. Only for display."""
     deadline_ms: int
     """Time at which the lease expires unless renewed."""
+    native: NativeRegistration | None = None
+    health: InstanceHealth | None = None
+    """None without checks. A transition replaces the record, so a frozen view has the verdicts of its revision."""
+
+    @property
+    def permanent(self) -> bool:
+        """Whether the instance has no lease. ``ttl_ms`` is 0 then, and ``lease_id`` is only its epoch."""
+        return self.ttl_ms == 0 and self.deadline_ms == DEADLINE_MS_MAX
+
+    @property
+    def failing(self) -> bool:
+        """Whether a check hides the instance, because it is ``starting`` or ``failing``."""
+        return self.health is not None and self.health.failing
+
+    @property
+    def size(self) -> int:
+        """Size as it counts towards the quota."""
+        return len(self.encoded) if self.native is None else len(self.encoded) + self.native.size
 
     # Read for every registration and removal. With attrgetter, that needs no Python call.
     service_id = property(attrgetter("place.service_id"), doc="Canonical id of the instance's service.")

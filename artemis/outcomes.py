@@ -66,7 +66,14 @@ class Managed(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     revision: int
 
 
-RefusalReason = Literal["expired", "request-id-reused", "superseded", "quota", "instance-size"]
+class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
+    """Outcome of ``Report`` and ``ReportTtl``: positions of the results whose check is gone or has changed."""
+
+    revision: int
+    skipped: tuple[int, ...] = ()
+
+
+RefusalReason = Literal["expired", "request-id-reused", "superseded", "quota", "instance-size", "check-quota"]
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
@@ -75,11 +82,11 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     ``expired``: the deadline of the request passed before the proposal was in the log. ``request-id-reused``: the id
     belongs to another request. ``superseded``: the node that accepted the proposal has restarted since.
     ``quota``: the registry would exceed its quota, or the management plane its maximum size. ``instance-size``: an
-    instance exceeds the quota of one instance.
+    instance exceeds the quota of one instance. ``check-quota``: the cluster would have too many checks or probes.
     """
 
     revision: int
     reason: RefusalReason
 
 
-Outcome = Registered | Renewed | Unregistered | Announced | Configured | Managed | Refused
+Outcome = Registered | Renewed | Unregistered | Announced | Configured | Managed | Reported | Refused

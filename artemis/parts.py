@@ -6,6 +6,7 @@ from artemis.auth.tokens import Auth
 from artemis.catalog.part import Catalog
 from artemis.catalog.tombstones import Tombstones
 from artemis.changes import ChangeHistory
+from artemis.health.part import Health
 from artemis.leases.part import Leases
 from artemis.management.part import Management
 from artemis.management.sweep import Sweep
@@ -23,5 +24,6 @@ PARTS: tuple[type[Part], ...] = (
     ChangeHistory,
     Sessions,
     Members,
+    Health,
 )
 """Parts advance, and have their snapshot sections, in this order. It belongs to the formats: add parts at the end."""

@@ -13,6 +13,7 @@ from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstones
 from artemis.changes import Change, ChangeHistory, Compacted
+from artemis.health.part import Health
 from artemis.leases.protection import ProtectedScope, ProtectionSettings, ProtectionView
 from artemis.leases.table import LeaseStats, LeaseTerm, term_of
 from artemis.management.model import Target
@@ -32,6 +33,7 @@ class RegistryState(State):
     def __init__(self, limits: StateLimits) -> None:
         super().__init__(limits, PARTS)
         self.management = self.part(Management)
+        self.health = self.part(Health)
         self.sweep = self.part(Sweep)
         self.tombstones = self.part(Tombstones)
         self._catalog = self.part(Catalog)
@@ -71,19 +73,21 @@ class RegistryState(State):
 
     def service(self, service_id: str) -> ServiceView | None:
         """The service with this id in any case, or None if it has neither listed instances nor routes."""
-        view, held = self._index.service(service_id), self._leases.table.held
-        if view is None or not (view.listed or view.routed):
-            return None
-        return view.with_held(held.ids(canonical(service_id))) if held.until_ms_by_id else view
+        view = self.whole_service(service_id)
+        return view if view is not None and (view.listed or view.routed) else None
 
     def whole_service(self, service_id: str) -> ServiceView | None:
         """The service with this id in any case, even if all its instances are hidden."""
-        view, held = self._index.service(service_id), self._leases.table.held
-        return view.with_held(held.ids(canonical(service_id))) if view is not None and held.until_ms_by_id else view
+        view, leases, checks = self._index.service(service_id), self._leases.table.held, self.health.census.held_records
+        if view is None or not (leases.until_ms_by_id or checks.until_ms_by_id):
+            return view
+        by_lease, by_check = leases.ids(canonical(service_id)), checks.ids(canonical(service_id))
+        return view.with_held(by_lease | by_check if by_lease and by_check else by_lease or by_check)
 
     def services(self) -> Iterable[ServiceView]:
         """Frozen views of all services with listed instances, in order of first registration."""
-        views, held = self._index.freeze(), self._leases.table.held.until_ms_by_id.copy()
+        views = self._index.freeze()
+        held = self._leases.table.held.until_ms_by_id | self.health.census.held_records.until_ms_by_id
         if self._index.hidden_count or self.management.routing.size_bytes:
             views = [view for view in views if view.listed]
         return map(partial(_with_held, held), views) if held else views
@@ -125,7 +129,7 @@ class RegistryState(State):
         self._leases.stats = stats
 
     def lease(self, lease_id: int) -> LeaseTerm | None:
-        """TTL and last renewal of a lease, or None if it does not exist."""
+        """TTL and last renewal of a lease, or None if it does not exist. The TTL of a permanent instance is 0."""
         record = self._leases.table.by_id.get(lease_id)
         return None if record is None else term_of(record)
 
@@ -144,7 +148,13 @@ class RegistryState(State):
 
     @property
     def protected_scope(self) -> ProtectedScope | None:
-        """``registry`` if the whole registry is protected, else ``services`` if a service is, else None."""
+        """The widest scope in which protection holds leases or checks: ``registry``, ``services`` or None."""
+        scope = self._leases.protection.scope
+        return scope if scope == "registry" else self.health.protection.scope or scope
+
+    @property
+    def lease_protected_scope(self) -> ProtectedScope | None:
+        """The widest scope in which protection holds leases."""
         return self._leases.protection.scope
 
     @property

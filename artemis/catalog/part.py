@@ -1,9 +1,12 @@
-"""The catalog: registered instances, each with a lease, and the changes that they cause."""
+"""The catalog: registered instances, their leases, and the changes that they cause."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from typing import TypeVar
 from zlib import crc32
+
+from msgspec.structs import replace
 
 from artemis.catalog import section
 from artemis.catalog.commands import Condition, Quota, Register, Renew, SetQuota, Unregister
@@ -12,9 +15,24 @@ from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.errors import DataDamaged
 from artemis.leases.part import Leases
 from artemis.leases.queues import LeaseLists
-from artemis.model import Cause, Instance, InstanceKey, Record, canonical, decode_instance, encode_instance, key_of
+from artemis.model import (
+    DEADLINE_MS_MAX,
+    Cause,
+    CheckStatus,
+    Instance,
+    InstanceHealth,
+    InstanceKey,
+    NativeRegistration,
+    Record,
+    canonical,
+    decode_instance,
+    encode_instance,
+    key_of,
+)
 from artemis.outcomes import Configured, Conflict, Outcome, RefusalReason, Refused, Registered, Renewed, Unregistered
 from artemis.part import Part, Section, SnapshotReader, State
+
+T = TypeVar("T")
 
 _MACHINE_BUCKETS = 4096
 """Size of the index by IP address. A key for each address would take megabytes. Part of the log format."""
@@ -49,9 +67,17 @@ class Catalog(Part):
     # Changing instances
 
     def put(
-        self, key: InstanceKey, instance: Instance, encoded: bytes, ttl_ms: int, replaced: Record | None, state: State
+        self,
+        key: InstanceKey,
+        instance: Instance,
+        encoded: bytes,
+        ttl_ms: int | None,
+        replaced: Record | None,
+        state: State,
+        native: NativeRegistration | None = None,
+        checks: tuple[CheckStatus, ...] = (),
     ) -> Record:
-        """Store an instance with a new lease. ``replaced`` is the record that has its key now."""
+        """Store an instance with a new lease, or none if ``ttl_ms`` is None. ``replaced``: the record with its key."""
         leases, table = self.leases, self.leases.table
         for part in state.observing_parts:
             part.on_register(key)
@@ -64,23 +90,34 @@ class Catalog(Part):
             self._machines.compact(table.by_id)
         key = InstanceKey(place.region_id, place.service_id, instance_id)
 
-        hidden = state.hides(instance, key)
+        hidden = pulled_out = state.hides(instance, key)
+        health = None
+        if checks:
+            health = InstanceHealth(checks, pulled_out)
+            hidden = health.hidden
         was_hidden = replaced is not None and self.index.hidden_count > 0 and self.index.hides(replaced)
         publish = state.part(ChangeHistory).instance_changed
         if replaced is None:
-            revision = publish("new", key, encoded, None, hidden, state)
+            revision = publish("new", key, encoded, None, hidden, state, native, health)
         elif hidden == was_hidden:
             cause: Cause | None = None if _same_address(replaced.encoded, instance, encoded) else "replaced"
-            revision = publish("change", key, encoded, cause, hidden, state)
-        elif hidden:  # it moved into a zone, group or machine that is pulled out
-            revision = publish("delete", key, replaced.encoded, "pulled-out", False, state)
+            revision = publish("change", key, encoded, cause, hidden, state, native, health)
+        elif hidden:  # it moved into a zone, group or machine that is pulled out, or its checks start anew
+            cause = "pulled-out" if pulled_out else "check-failed"
+            revision = publish("delete", key, replaced.encoded, cause, False, state, replaced.native, health)
         else:
-            revision = publish("new", key, encoded, "brought-back", False, state)
+            cause = "check-passed" if replaced.failing else "brought-back"
+            revision = publish("new", key, encoded, cause, False, state, native, health)
 
         lease_id = leases.next_id
         leases.next_id = lease_id + 1
-        ttl_ms, granted_ms, deadline_ms = table.times(ttl_ms, state.clock_ms)
-        record = Record(encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms)
+        if ttl_ms is None:
+            ttl_ms, granted_ms, deadline_ms = 0, state.clock_ms, DEADLINE_MS_MAX
+        else:
+            ttl_ms, granted_ms, deadline_ms = table.times(ttl_ms, state.clock_ms)
+        record = Record(
+            encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, native, health
+        )
         table.add(record)
         self._machines.add(machine_bucket(instance.ip), lease_id)
         self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
@@ -88,13 +125,43 @@ class Catalog(Part):
 
     def refresh(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
         """Hide or show a record as the parts now want it. ``causes`` are published for hiding and for showing."""
-        key = record.key
+        key, health = record.key, record.health
         hidden = state.hides(instance, key)
-        if hidden != self.index.hides(record):
-            kind: InstanceChangeType = "delete" if hidden else "new"
-            cause = causes[0] if hidden else causes[1]
-            revision = state.part(ChangeHistory).instance_changed(kind, key, record.encoded, cause, False, state)
-            self.index.hide(record, revision, hidden=hidden)
+        if hidden == self._is_pulled_out(record):
+            return
+        cause = causes[0] if hidden else causes[1]
+        if health is not None:
+            self._amend(record, InstanceHealth(health.checks, hidden), record.native, cause, state)
+            return
+        kind: InstanceChangeType = "delete" if hidden else "new"
+        publish = state.part(ChangeHistory).instance_changed
+        self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.native), hidden=hidden)
+
+    def set_checks(
+        self, record: Record, checks: tuple[CheckStatus, ...], native: NativeRegistration | None, state: State
+    ) -> Record:
+        """Replace the verdicts and the native registration of a record at a new revision. Its lease and epoch stay."""
+        health = InstanceHealth(checks, self._is_pulled_out(record))
+        cause: Cause = "check-changed"
+        if health.failing != record.failing:
+            cause = "check-failed" if health.failing else "check-passed"
+        return self._amend(record, health, native, cause, state)
+
+    def _amend(
+        self, record: Record, health: InstanceHealth, native: NativeRegistration | None, cause: Cause, state: State
+    ) -> Record:
+        hidden = health.hidden
+        unseen = hidden == self.index.hides(record)
+        kind: InstanceChangeType = "change" if unseen else "delete" if hidden else "new"
+        publish = state.part(ChangeHistory).instance_changed
+        revision = publish(kind, record.key, record.encoded, cause, unseen, state, native, health)
+        amended = replace(record, native=native, health=health if health.checks else None)
+        self.leases.table.replace(amended)
+        self.index.replace(record, amended, revision, hidden=hidden)
+        return amended
+
+    def _is_pulled_out(self, record: Record) -> bool:
+        return self.index.hides(record) if record.health is None else record.health.pulled_out
 
     def remove(self, record: Record, cause: Cause, state: State) -> None:
         """Remove a stored record and its lease."""
@@ -103,7 +170,8 @@ class Catalog(Part):
         self.leases.table.drop(record.lease_id)
         self._machines.compact(self.leases.table.by_id)
         key, hidden = record.key, self.index.hidden_count > 0 and self.index.hides(record)
-        revision = state.part(ChangeHistory).instance_changed("delete", key, record.encoded, cause, hidden, state)
+        publish = state.part(ChangeHistory).instance_changed
+        revision = publish("delete", key, record.encoded, cause, hidden, state, record.native, record.health)
         self.index.remove(key, record, revision)
 
     # Applying the log
@@ -126,7 +194,7 @@ class Catalog(Part):
 
     def _register(self, command: Register, state: State) -> Registered | Refused:
         encodings = [encode_instance(item.instance) for item in command.items]
-        if state.log_format >= 3 and (reason := self._over_quota(command, encodings, state)) is not None:
+        if state.log_format >= 3 and (reason := self.over_quota(command, list(map(len, encodings)), state)):
             return Refused(state.revision, reason)
         lease_ids: list[int] = []
         created: list[bool] = []
@@ -180,42 +248,42 @@ class Catalog(Part):
 
     # The quota
 
-    def _over_quota(self, command: Register, encodings: list[bytes], state: State) -> RefusalReason | None:
+    def over_quota(self, command: Register, item_sizes: list[int], state: State) -> RefusalReason | None:
         """Why the command must be refused, or None. A command that needs no more room always passes."""
         quota, index = self.quota, self.index
         # Far from the quota, the items need not be compared with what they replace.
         if (
-            max(map(len, encodings), default=0) <= quota.instance_bytes
-            and index.size_bytes + sum(map(len, encodings)) <= quota.bytes
-            and index.instance_count + len(encodings) <= quota.instances
+            max(item_sizes, default=0) <= quota.instance_bytes
+            and index.size_bytes + sum(item_sizes) <= quota.bytes
+            and index.instance_count + len(item_sizes) <= quota.instances
         ):
             return None
-        sizes = [(key_of(item.instance), len(encoded)) for item, encoded in zip(command.items, encodings, strict=True)]
-        stored = {key: len(record.encoded) for key, _ in sizes if (record := index.find(key)) is not None}
+        sizes = [(key_of(item.instance), size) for item, size in zip(command.items, item_sizes, strict=True)]
+        stored = {key: record.size for key, _ in sizes if (record := index.find(key)) is not None}
         if any(size > max(quota.instance_bytes, stored.get(key, 0)) for key, size in sizes):
             return "instance-size"
         # Formats 3 to 5 count every item, including duplicates and those that fail their condition.
         if state.log_format >= 6:
-            sizes = self._surviving(command, sizes, state.revision)
+            sizes = self.surviving(command, sizes, state.revision)
         added = sum(key not in stored for key, _ in sizes)
         growth = sum(size - stored.get(key, 0) for key, size in sizes)
         too_many = added > 0 and index.instance_count + added > quota.instances
         too_large = growth > 0 and index.size_bytes + growth > quota.bytes
         return "quota" if too_many or too_large else None
 
-    def _surviving(
-        self, command: Register, sizes: list[tuple[InstanceKey, int]], revision: int
-    ) -> list[tuple[InstanceKey, int]]:
-        """The items that are stored after ``command``: for each key, the last one whose condition holds."""
+    def surviving(
+        self, command: Register, values: list[tuple[InstanceKey, T]], revision: int
+    ) -> list[tuple[InstanceKey, T]]:
+        """Filter ``values``, one for each item, to those of the last item of each key whose condition holds."""
         conditions = {condition.position: condition for condition in command.conditions}
         written: dict[InstanceKey, Record] = {}
-        surviving: dict[InstanceKey, int] = {}
+        surviving: dict[InstanceKey, T] = {}
         count = 0
-        for position, (key, size) in enumerate(sizes):
+        for position, (key, value) in enumerate(values):
             if _holds(conditions.get(position), written.get(key) or self.index.find(key)):
                 # A later condition on the same key sees the epoch and revision that this item is going to get.
                 written[key] = Record(b"", key, "", self.leases.next_id + count, revision + 1 + count, 0, 0, 0)
-                surviving[key] = size
+                surviving[key] = value
                 count += 1
         return list(surviving.items())
 
@@ -244,7 +312,7 @@ class Catalog(Part):
             raise DataDamaged("snapshot: would give a lease id a second time")
         if index.digest != digest:
             raise DataDamaged(f"snapshot: digest of its records is {index.digest:016x}, its head says {digest:016x}")
-        if len(table) != index.instance_count:
+        if len(table.by_id) != index.instance_count:
             raise DataDamaged("snapshot: two records share a lease")
         if len(index) != count:
             raise DataDamaged("snapshot: holds a service twice")
@@ -267,6 +335,11 @@ def _holds(condition: Condition | None, record: Record | None) -> bool:
         return True
     revision, epoch = (0, 0) if record is None else (record.revision, record.lease_id)
     return condition.revision in (None, revision) and condition.epoch in (None, epoch)
+
+
+def unmet(condition: Condition | None, record: Record | None) -> Conflict | None:
+    """The conflict to report if ``record`` does not meet ``condition``, else None."""
+    return None if condition is None or _holds(condition, record) else _conflict(condition.position, record)
 
 
 def _conflict(position: int, record: Record | None) -> Conflict:

@@ -8,7 +8,16 @@ import msgspec
 
 from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.errors import DataDamaged
-from artemis.model import Instance, InstanceKey, Record, canonical, decode_instance, key_of
+from artemis.model import (
+    Instance,
+    InstanceHealth,
+    InstanceKey,
+    NativeRegistration,
+    Record,
+    canonical,
+    decode_instance,
+    key_of,
+)
 from artemis.part import SnapshotReader
 
 
@@ -22,6 +31,9 @@ class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     held_until_ms: int | None
     hidden: bool = False
     """Since format 5, because during a sweep it does not follow from the pull-outs. Left out if false."""
+    native: NativeRegistration | None = None
+    health: InstanceHealth | None = None
+    """Since format 6, like ``native``. Both are left out if both are None."""
 
 
 def rows(
@@ -47,7 +59,10 @@ def rows(
                 deadlines_ms.pop(),
                 held_until_ms.get(record.lease_id),
             )
-            yield (*fields, True) if record.lease_id in hidden else fields
+            if record.native is not None or record.health is not None:
+                yield *fields, record.lease_id in hidden, record.native, record.health
+            else:
+                yield (*fields, True) if record.lease_id in hidden else fields
 
 
 def read(reader: SnapshotReader, count: int, index: ServiceIndex) -> Iterator[tuple[Record, Instance, int | None]]:
@@ -75,6 +90,8 @@ def read(reader: SnapshotReader, count: int, index: ServiceIndex) -> Iterator[tu
                 time_of(row.ttl_ms, row.ttl_ms),
                 time_of(row.granted_ms, row.granted_ms),
                 time_of(row.deadline_ms, row.deadline_ms),
+                row.native,
+                row.health,
             )
             service.add(record)
             if row.hidden:

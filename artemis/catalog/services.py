@@ -49,7 +49,7 @@ class ServiceView:
         self._routes = routes
         self._owner = owner
         self.held = held
-        """Ids of the leases that protection holds. Their instances are silent and may be gone."""
+        """Lease ids whose lease or check protection holds. Their instances are silent and may be gone."""
 
     @property
     def service_id(self) -> str:
@@ -83,6 +83,10 @@ class ServiceView:
     def hidden(self) -> Set[int]:
         """Lease ids of the instances that lookups do not list, such as pulled-out ones (``Part.hides``)."""
         return self._hidden
+
+    def is_pulled_out(self, record: Record) -> bool:
+        """Whether a record of this view is hidden regardless of its checks. See also ``Record.failing``."""
+        return record.lease_id in self._hidden if record.health is None else record.health.pulled_out
 
     @property
     def listed(self) -> bool:
@@ -256,11 +260,18 @@ class ServiceIndex:
             self.hide(record, record.revision, hidden=True)
         if replaced is None:
             self._digest += _checksum(record)
-            self.size_bytes += len(record.encoded)
+            self.size_bytes += len(record.encoded) if record.native is None else record.size
             self.instance_count += 1
         else:
             self._digest += _checksum(record) - _checksum(replaced)
-            self.size_bytes += len(record.encoded) - len(replaced.encoded)
+            self.size_bytes += record.size - replaced.size
+
+    def replace(self, old: Record, new: Record, revision: int, *, hidden: bool) -> None:
+        """Store ``new`` instead of ``old``, which has the same key and lease."""
+        self._owned(new.place.service_id).add(new)
+        self.hide(new, revision, hidden=hidden)
+        self._digest += _checksum(new) - _checksum(old)
+        self.size_bytes += new.size - old.size
 
     def remove(self, key: InstanceKey, record: Record, revision: int) -> None:
         """Remove ``record``, which is stored under ``key``. A service without routes disappears with its last
@@ -273,7 +284,7 @@ class ServiceIndex:
         if not service._by_name and service._routes is None:
             del self._services[key.service_id]
         self.instance_count -= 1
-        self.size_bytes -= len(record.encoded)
+        self.size_bytes -= record.size
         self._digest -= _checksum(record)
 
     def rebase(self, revision: int) -> None:
@@ -299,7 +310,7 @@ class ServiceIndex:
         self._services[canonical(service._service_id)] = service
         self._digest += digest_of(records)
         self.instance_count += len(records)
-        self.size_bytes += sum([len(record.encoded) for record in records])
+        self.size_bytes += sum([record.size for record in records])
         self.hidden_count += len(service._hidden)
 
     def _owned(self, service_id: str) -> ServiceView:
@@ -325,5 +336,7 @@ def digest_of(records: Iterable[Record]) -> int:
 
 
 def _checksum(record: Record) -> int:
-    """CRC-32 of the encoded instance, seeded with the lease id and the revision."""
-    return crc32(record.encoded, (record.lease_id * 0x9E3779B1 + record.revision) & 0xFFFFFFFF)
+    """CRC-32 of the encoded instance and the native registration, seeded with the lease id and the revision."""
+    checksum = crc32(record.encoded, (record.lease_id * 0x9E3779B1 + record.revision) & 0xFFFFFFFF)
+    native = record.native
+    return checksum if native is None else crc32(native.data, crc32(native.protocol.encode(), checksum))

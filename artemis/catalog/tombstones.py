@@ -30,7 +30,7 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     at_ms: int
     """Wall clock in milliseconds since 1970."""
     silent_ms: int
-    """Lease time since the instance's last renewal or registration."""
+    """Lease time since the instance's last renewal or registration. 0 if it had no lease."""
     address: str | None
     """IP address of the client that unregistered the instance."""
 
@@ -54,7 +54,7 @@ class Tombstones(Part):
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         if state.log_format >= self.since_format:
-            silent_ms = state.clock_ms - max(renewed_ms(record), record.granted_ms)
+            silent_ms = 0 if record.permanent else state.clock_ms - max(renewed_ms(record), record.granted_ms)
             self._add(Tombstone(record.key, record.instance.ip, cause, state.at_ms, silent_ms, state.address))
 
     def _add(self, tombstone: Tombstone) -> None:

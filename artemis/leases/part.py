@@ -41,7 +41,7 @@ class Leases(Part, Generic[L]):
         return self.table.may_be_due(clock_ms)
 
     def needs_clock(self) -> bool:
-        return bool(self.table.by_id) or self.protection.active
+        return len(self.table) > 0 or self.protection.active
 
     def expire(self, state: State) -> list[L]:
         """Hold the due leases that are protected, and return the leases that expire now. The owner must drop those."""
@@ -88,6 +88,7 @@ class Leases(Part, Generic[L]):
         """Grant every lease anew with its full TTL. None counts as renewed, so protection holds none that expire."""
         leases, self.table = self.table.by_id.values(), LeaseTable[L]()
         for lease in leases:
-            _, lease.granted_ms, lease.deadline_ms = self.table.times(lease.ttl_ms, state.clock_ms)
+            if not lease.permanent:
+                _, lease.granted_ms, lease.deadline_ms = self.table.times(lease.ttl_ms, state.clock_ms)
             self.table.add(lease)
         self.protection = Protection(self.table, ProtectionState(self.protection.settings, None, {}, [], 0))

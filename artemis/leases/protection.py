@@ -25,12 +25,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Meta
 
-from artemis.leases.table import L, LeaseTable
+from artemis.leases.table import HeldLeases
 
 CHECK_MS = 1_000
 """Interval of lease time at which protection may end. The cost grows with the number of protected services."""
@@ -142,12 +142,21 @@ class ProtectionView(NamedTuple):
         return self.since_ms is not None or bool(self.services)
 
 
+class Population(Protocol):
+    """What protection counts: leases, or instances with health checks."""
+
+    held: HeldLeases
+
+    def count(self, service_id: str | None) -> int:
+        """The size of a service, or of all services."""
+
+
 class Protection:
     """Decides which leases are held. ``Leases.expire`` carries that out."""
 
     __slots__ = ("_check_ms", "_expired_of", "_expired_sum", "_expiries", "_services", "_settings", "_table", "_whole")
 
-    def __init__(self, table: LeaseTable[L], state: ProtectionState | None = None) -> None:
+    def __init__(self, table: Population, state: ProtectionState | None = None) -> None:
         self._table = table
         self._settings = ProtectionSettings() if state is None else state.settings
         self._whole: ProtectionPeriod | None = None if state is None else state.whole
@@ -226,12 +235,16 @@ class Protection:
                 self._expiries.append(Expiry(clock_ms, service_id, count))
                 self._count(service_id, count)
 
+    def review_due(self, clock_ms: int) -> bool:
+        """Whether ``review`` has work at this lease time."""
+        return self.active and clock_ms >= self._check_ms
+
     def review(self, clock_ms: int) -> list[str]:
         """End protection where it is no longer needed.
 
         Returns the services whose held leases are no longer protected.
         """
-        if not self.active or clock_ms < self._check_ms:
+        if not self.review_due(clock_ms):
             return []
         self._check_ms = clock_ms + CHECK_MS
         self._forget_before(clock_ms - self._settings.window_ms)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from artemis.leases.queues import LeaseLists, LeaseQueue
+from artemis.model import DEADLINE_MS_MAX
 
 LEASE_STAMP_ERROR_MS = 200
 """Added to every deadline, because the lease time of an entry may be older than the moment it was ordered.
@@ -24,9 +25,6 @@ Without the addition, that shortens a lease (TTL 1000)::
 
 The leader discards any lag beyond 200 ms, so no entry's lease time is older than that.
 """
-
-DEADLINE_MS_MAX = 2**63 - 1
-"""Latest deadline. An entry may carry any 64-bit TTL, and msgpack cannot write a sum beyond 64 bits."""
 
 NONE_HELD: frozenset[int] = frozenset()
 
@@ -42,6 +40,10 @@ class Lease(Protocol):
     @property
     def service_id(self) -> str:
         """The canonical id of the service for which protection counts this lease."""
+
+    @property
+    def permanent(self) -> bool:
+        """Whether this is only an id, which never expires and is not counted as a lease."""
 
 
 L = TypeVar("L", bound=Lease)
@@ -132,7 +134,7 @@ class LeaseTerm(NamedTuple):
 
 
 def term_of(lease: Lease) -> LeaseTerm:
-    return LeaseTerm(lease.ttl_ms, lease.granted_ms, renewed_ms(lease))
+    return LeaseTerm(lease.ttl_ms, lease.granted_ms, lease.granted_ms if lease.permanent else renewed_ms(lease))
 
 
 def renewed_ms(lease: Lease) -> int:
@@ -154,11 +156,22 @@ class LeaseTable(Generic[L]):
     not touch the queue.
     """
 
-    __slots__ = ("_counts", "_current_slot", "_first_slot", "_heap", "_last_times", "_slots", "by_id", "held")
+    __slots__ = (
+        "_counts",
+        "_current_slot",
+        "_first_slot",
+        "_heap",
+        "_last_times",
+        "_permanent_count",
+        "_slots",
+        "by_id",
+        "held",
+    )
 
     def __init__(self) -> None:
         self.by_id: dict[int, L] = {}
-        """Read only."""
+        """Includes the permanent ones. Read only."""
+        self._permanent_count = 0
         self.held = HeldLeases()
         self._counts: dict[str, int] = {}
         self._last_times = (0, 0, LEASE_STAMP_ERROR_MS)
@@ -170,11 +183,11 @@ class LeaseTable(Generic[L]):
         """No slot in ``_slots`` is earlier."""
 
     def __len__(self) -> int:
-        return len(self.by_id)
+        return len(self.by_id) - self._permanent_count
 
     def count(self, service_id: str | None) -> int:
         """Number of leases of a service, or of all services."""
-        return len(self.by_id) if service_id is None else self._counts.get(service_id, 0)
+        return len(self) if service_id is None else self._counts.get(service_id, 0)
 
     def times(self, ttl_ms: int, clock_ms: int) -> tuple[int, int, int]:
         """Return the TTL and the lease time, plus the deadline that a lease gets if it is granted or renewed now.
@@ -188,19 +201,28 @@ class LeaseTable(Generic[L]):
 
     def add(self, lease: L, held_until_ms: int | None = None) -> None:
         """Add a new lease, or one from a snapshot, which may be held."""
-        service_id = lease.service_id
         self.by_id[lease.lease_id] = lease
+        if not lease.ttl_ms and lease.permanent:
+            self._permanent_count += 1
+            return
+        service_id = lease.service_id
         self._counts[service_id] = self._counts.get(service_id, 0) + 1
         if held_until_ms is None:
             self._queue(lease)
         else:
             self.held.add(lease.lease_id, service_id, held_until_ms)
 
+    def replace(self, lease: L) -> None:
+        """Store another object for an existing lease, with the same service and times."""
+        self.by_id[lease.lease_id] = lease
+
     def renew(self, lease_id: int, clock_ms: int) -> bool:
         """Restart the TTL of a lease. False if the lease does not exist."""
         lease = self.by_id.get(lease_id)
         if lease is None:
             return False
+        if not lease.ttl_ms and lease.permanent:
+            return True
         # Renewals are the most frequent operation, and most can reuse the last deadline without a call.
         ttl_ms, at_ms, deadline_ms = self._last_times
         same = ttl_ms == lease.ttl_ms and at_ms == clock_ms
@@ -212,7 +234,11 @@ class LeaseTable(Generic[L]):
 
     def drop(self, lease_id: int) -> None:
         """Remove an existing lease. Its id stays queued until its slot is reached or compacted."""
-        service_id = self.by_id.pop(lease_id).service_id
+        lease = self.by_id.pop(lease_id)
+        if not lease.ttl_ms and lease.permanent:
+            self._permanent_count -= 1
+            return
+        service_id = lease.service_id
         if count := self._counts[service_id] - 1:
             self._counts[service_id] = count
         else:

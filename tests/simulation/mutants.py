@@ -21,6 +21,7 @@ import hypothesis  # imported once here instead of in the process of each test
 
 from tests.simulation import (
     mutants_of_disk,
+    mutants_of_health,
     mutants_of_identities,
     mutants_of_leases,
     mutants_of_links,
@@ -38,6 +39,7 @@ __all__ = [
     "MUTANTS",
     "hypothesis",
     "mutants_of_disk",
+    "mutants_of_health",
     "mutants_of_identities",
     "mutants_of_leases",
     "mutants_of_links",

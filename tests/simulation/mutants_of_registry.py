@@ -132,7 +132,7 @@ def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> No
 
 @mutant(
     "P2",
-    "catalog.part.Catalog._surviving",
+    "catalog.part.Catalog.surviving",
     Named(
         "property/test_registry_invariants.py"
         "::test_a_write_is_refused_exactly_if_it_would_grow_the_registry_past_its_quota",
@@ -140,7 +140,7 @@ def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> No
     ),
 )
 def count_duplicates_and_failed_conditions_towards_the_quota(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Catalog, "_surviving", lambda self, command, sizes, revision: sizes)
+    patch.setattr(Catalog, "surviving", lambda self, command, sizes, revision: sizes)
 
 
 # changes

@@ -27,10 +27,12 @@ from artemis.consensus.transport import handshake
 from artemis.consensus.transport.handshake_dialer import DialerHandshake
 from artemis.consensus.transport.local_identity import LocalIdentity
 from artemis.errors import DataDamaged
+from artemis.health.commands import CheckedRegistration, CheckResult, RegisterChecked, Report
+from artemis.health.definitions import CheckDefinition
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Edit, Manage, SetRetention
 from artemis.management.model import Author
-from artemis.model import Instance, encode_instance
+from artemis.model import Instance, NativeRegistration, encode_instance
 from artemis.outcomes import Outcome
 from artemis.registry import Registry
 from tests.simulation.disk import SimDisk
@@ -105,6 +107,11 @@ def filled(log_format: int = LOG_FORMAT) -> Registry:
     edits = tuple(example(kind) for kind in get_args(Edit) if not kind.__name__.startswith(("Delete", "End")))
     replica.propose(Manage(edits, example(Author)))
     replica.propose(PutToken(example(Token)))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
     replica.step(5_000)
     return replica.registry
 
@@ -132,7 +139,9 @@ def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     older = {name: data for name, data in stored().items() if name[:2] in {("log", number), ("snapshot", number)}}
     commands = {each.__name__ for each in COMMANDS} | FORMER_NAMES.keys()
     entries = [decode_entry(data) for (kind, _, name), data in older.items() if kind == "log" and name in commands]
-    assert {type(entry.proposals[0].command) for entry in entries} == {*COMMANDS} - later
+    assert {type(entry.proposals[0].command) for entry in entries} == {
+        each for each in COMMANDS if each.since_format < 6
+    } - later
     assert {entry.format for entry in entries} == {number}
     restored = snapshot.decode(older["snapshot", number, "state"])
     assert (restored.instance_count, restored.clock_ms) == (1, 5_000)

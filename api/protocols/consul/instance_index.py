@@ -39,7 +39,7 @@ class InstanceIndex:
         async for chunk in slices(changes):
             for change in chunk:
                 if change.type != "reload":
-                    self._update(change.instance, is_gone=change.type == "delete" and change.because != "pulled-out")
+                    self._update(change.instance, is_gone=change.removed)
                 self._revision = change.revision
 
     async def _rebuild(self) -> None:

@@ -149,8 +149,7 @@ class Applications:
         """Encode one change for the delta. Empty for an instance that the lists skip."""
         assert isinstance(change, InstanceChange)
         key = change.key
-        pulled_out = change.hidden or change.because == "pulled-out"
-        is_gone = change.type == "delete" and change.because != "pulled-out"
+        pulled_out, is_gone = change.pulled_out, change.removed
         record = None if is_gone else self._deps.node.registry.find(key)
         if record is None:
             record = Record(change.encoded, key, key.instance_id, 0, change.revision, 0, change.clock_ms, 0)

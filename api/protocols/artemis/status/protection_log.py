@@ -32,7 +32,7 @@ class ProtectionLog:
 
     def _check(self, _index: int) -> None:
         registry = self._node.registry
-        scope = registry.protected_scope
+        scope = registry.lease_protected_scope
         if scope == self._scope or not self._node.status().ready:
             return
         stats = registry.lease_stats

@@ -1,0 +1,52 @@
+"""Counts of the instances with checks, from which protection decides whether silence is a mass failure."""
+
+from __future__ import annotations
+
+from artemis.health.definitions import SILENCE_REASONS
+from artemis.leases.table import HeldLeases
+from artemis.model import Record
+
+
+def is_silence(reason: str | None) -> bool:
+    """Whether a failure may be the fault of the registry's network: nothing answered, or no report came."""
+    return reason in SILENCE_REASONS or reason == "expired"
+
+
+class Census:
+    """The ``Population`` of checked instances. It must be told of every record that is stored or dropped."""
+
+    def __init__(self) -> None:
+        self.held = HeldLeases()
+        """Held checks by check id. ``Health`` maintains them."""
+        self.held_records = HeldLeases()
+        """Lease ids of the instances with a held check, which lookups mark. Their times have no meaning."""
+        self.checked = 0
+        """Number of instances with a check."""
+        self.silent = 0
+        """Number of instances with a check that is held, or failing because of silence."""
+        self._healthy: dict[str, int] = {}
+        self._healthy_sum = 0
+
+    def count(self, service_id: str | None) -> int:
+        """Number of checked instances that no check hides, in a service or in all services."""
+        return self._healthy_sum if service_id is None else self._healthy.get(service_id, 0)
+
+    def add(self, record: Record) -> None:
+        self._count(record, 1)
+        if record.health is not None and any(check.verdict == "held" for check in record.health.checks):
+            self.held_records.add(record.lease_id, record.service_id, 0)
+
+    def remove(self, record: Record) -> None:
+        self._count(record, -1)
+        self.held_records.discard(record.lease_id, record.service_id)
+
+    def _count(self, record: Record, sign: int) -> None:
+        if record.health is None:
+            return
+        self.checked += sign
+        self.silent += sign * any(is_silence(check.reason) for check in record.health.checks)
+        if not record.failing:
+            self._healthy_sum += sign
+            self._healthy[record.service_id] = self.count(record.service_id) + sign
+            if not self._healthy[record.service_id]:
+                del self._healthy[record.service_id]

@@ -1,0 +1,97 @@
+"""Commands that register instances with checks, change their checks, and report results."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Literal
+
+import msgspec
+
+from artemis.catalog.commands import Condition, Registration
+from artemis.health.definitions import CheckDefinition, ProbeReason
+from artemis.model import InstanceKey, NativeRegistration, Record
+from artemis.part import Command
+
+RESULTS_MAX = 1_000
+"""Results that a sender puts into one ``Report`` or ``ReportTtl``."""
+
+ResultKind = Literal["pass", "warn", "fail", "remove"]
+TtlVerdict = Literal["passing", "warning", "failing"]
+
+
+class CheckedRegistration(Registration, frozen=True):
+    """An instance to register, with what a plain ``Registration`` cannot carry. ``ttl_ms`` 0 makes it permanent."""
+
+    checks: tuple[CheckDefinition, ...] = ()
+    native: NativeRegistration | None = None
+    keep_listed: bool = True
+    """If the instance is listed at the same address, its new checks begin as ``passing`` whatever their ``initial``."""
+
+
+class RegisterChecked(Command, frozen=True, tag=17):
+    """Register instances as ``Register`` does. A check keeps its id and verdict while its definition and address stay.
+
+    A plain ``Register`` drops the checks and the native registration of the instance that it replaces.
+    """
+
+    since_format = 6
+    items: tuple[CheckedRegistration, ...]
+    conditions: tuple[Condition, ...] = ()
+
+
+class CheckResult(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What the probes of one member found. It is skipped unless the check still has this ``step``."""
+
+    id: int
+    step: int
+    kind: ResultKind
+    """``remove``: a probe failed, and the check has been failing for ``remove_after_ms``."""
+    reason: ProbeReason | None = None
+    code: int = 0
+
+
+class Report(Command, frozen=True, tag=18):
+    """Results of one member's probes. With or without results, it counts the member as a prober for a while."""
+
+    since_format = 6
+    member: str
+    results: tuple[CheckResult, ...] = ()
+    alone: bool = False
+    """The member is the only voter, so its failures need no confirmation."""
+
+
+class SetChecks(Command, frozen=True, tag=19):
+    """Replace the checks and the native registration of an instance, which keeps its lease and epoch.
+
+    The outcome is ``Registered``, with a conflict unless the record still has the ``edit_token`` that is ``expected``.
+    """
+
+    since_format = 6
+    key: InstanceKey
+    expected: bytes
+    checks: tuple[CheckDefinition, ...]
+    native: NativeRegistration | None
+    keep_listed: bool = True
+    """As in ``CheckedRegistration``."""
+
+
+class TtlResult(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """An instance's report for its TTL check with this name. Without a name, it is for all its TTL checks."""
+
+    key: InstanceKey
+    name: str | None
+    verdict: TtlVerdict
+    note: str = ""
+
+
+class ReportTtl(Command, frozen=True, tag=20):
+    """Set the verdicts of TTL checks and restart their TTL."""
+
+    since_format = 6
+    results: tuple[TtlResult, ...]
+
+
+def edit_token(record: Record) -> bytes:
+    """A hash of what ``SetChecks`` overwrites, so that concurrent edits cannot undo each other."""
+    check_ids = [] if record.health is None else [check.id for check in record.health.checks]
+    return blake2b(msgspec.msgpack.encode((record.lease_id, check_ids, record.native)), digest_size=8).digest()

@@ -1,0 +1,296 @@
+"""Health checks as replicated state: which instance has which checks, and which members probe.
+
+``artemis.health.verdicts`` has the rules by which results change verdicts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from artemis.catalog.commands import Register
+from artemis.catalog.part import Catalog, unmet
+from artemis.errors import DataDamaged
+from artemis.health.commands import CheckedRegistration, RegisterChecked, Report, ReportTtl, SetChecks, edit_token
+from artemis.health.definitions import (
+    CLUSTER_CHECKS_MAX,
+    CLUSTER_PROBES_PER_SECOND_MAX,
+    CheckDefinition,
+    address_fields,
+)
+from artemis.health.table import RATE_UNIT, Check, probe_rate
+from artemis.health.verdicts import Verdicts
+from artemis.leases.protection import Protection, ProtectionState
+from artemis.model import Cause, CheckStatus, InstanceKey, Record, encode_instance, key_of
+from artemis.outcomes import Conflict, Outcome, Refused, Registered, Reported
+from artemis.part import Part, Section, SnapshotReader, State
+
+PROBER_TTL_MS = 6_000
+"""Lease time for which a member counts as a prober after its last ``Report``."""
+
+
+class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """First row of the snapshot section. Each further row has a check, its timer, and the end of its hold."""
+
+    next_id: int
+    reported_ms: dict[str, int]
+    protection: ProtectionState
+    check_count: int
+    digest: int
+
+
+class Health(Part):
+    """The part that holds the health checks. Readers find the verdicts in ``Record.health``, and the rest here."""
+
+    name = "health"
+    since_format = 6
+    commands = (RegisterChecked, Report, SetChecks, ReportTtl)
+
+    def __init__(self, state: State) -> None:
+        self._catalog = state.part(Catalog)
+        self._verdicts = Verdicts(self._catalog)
+        self._next_id = 1
+        self._reported_ms: dict[str, int] = {}
+        """Lease time of each member's last ``Report``."""
+        self._carried: frozenset[int] = frozenset()
+        """While a registration is stored, the ids of the checks that it takes over from the record that it replaces."""
+        self.table = self._verdicts.table
+        self.census = self._verdicts.census
+
+    # Queries
+
+    def checks_of(self, record: Record | None) -> list[Check]:
+        """The checks of a record that is stored now, in the order of their definitions."""
+        return self._verdicts.checks_of(record)
+
+    def definitions_of(self, record: Record | None) -> tuple[CheckDefinition, ...]:
+        """The definitions of the checks of a record that is stored now."""
+        return tuple([check.definition for check in self.checks_of(record)])
+
+    def probers(self, clock_ms: int) -> list[str]:
+        """The members that probe at this lease time, sorted."""
+        return sorted(member for member, at_ms in self._reported_ms.items() if clock_ms < at_ms + PROBER_TTL_MS)
+
+    @property
+    def protection(self) -> Protection:
+        """Protection against mass silence. Read only."""
+        return self._verdicts.protection
+
+    @property
+    def removal_suspended(self) -> bool:
+        """Whether a ``remove`` result for silence would change nothing now."""
+        return self._verdicts.removal_suspended
+
+    # Applying the log
+
+    def execute(self, command: RegisterChecked | Report | SetChecks | ReportTtl, state: State) -> Outcome:
+        match command:
+            case Report():
+                return self._report(command, state)
+            case ReportTtl():
+                return self._report_ttl(command, state)
+            case RegisterChecked():
+                return self._register(command, state)
+            case SetChecks():
+                return self._set_checks(command, state)
+
+    def advance(self, state: State) -> None:
+        if self.needs_clock():
+            self._verdicts.advance(state)
+
+    def has_work(self, clock_ms: int) -> bool:
+        return self.needs_clock() and self._verdicts.has_work(clock_ms)
+
+    def needs_clock(self) -> bool:
+        return bool(self.table.by_id) or self._verdicts.protection.active
+
+    def on_register(self, key: InstanceKey) -> None:
+        if self.table.by_id and (record := self._catalog.index.find(key)) is not None:
+            self._release(record, self._carried)
+
+    def on_remove(self, record: Record, cause: Cause, state: State) -> None:
+        self._release(record, frozenset())
+
+    def _release(self, record: Record, kept: frozenset[int]) -> None:
+        """Forget a record that is about to be replaced or removed, and all its checks except the ``kept`` ones."""
+        if record.health is not None:
+            self.census.remove(record)
+            for check in self.checks_of(record):
+                if check.id not in kept:
+                    self._verdicts.drop(check)
+
+    def _report(self, command: Report, state: State) -> Reported:
+        self._reported_ms = {member: self._reported_ms[member] for member in self.probers(state.clock_ms)}
+        self._reported_ms[command.member] = state.clock_ms
+        skipped: list[int] = []
+        for position, result in enumerate(command.results):
+            check = self.table.by_id.get(result.id)
+            if check is None or check.step != result.step or not check.definition.is_probed:
+                skipped.append(position)
+            else:
+                self._verdicts.apply_probe(check, result, command.member, state, alone=command.alone)
+        return Reported(state.revision, tuple(skipped))
+
+    def _report_ttl(self, command: ReportTtl, state: State) -> Reported:
+        skipped: list[int] = []
+        for position, result in enumerate(command.results):
+            checks = [
+                check
+                for check in self.checks_of(self._catalog.index.find(result.key))
+                if not check.definition.is_probed and result.name in (None, check.definition.name)
+            ]
+            for check in checks:
+                self._verdicts.apply_ttl(check, result, state)
+            if not checks:
+                skipped.append(position)
+        return Reported(state.revision, tuple(skipped))
+
+    def _register(self, command: RegisterChecked, state: State) -> Registered | Refused:
+        catalog, items = self._catalog, command.items
+        plain = Register(items, command.conditions)
+        encodings = [encode_instance(item.instance) for item in items]
+        sizes = [
+            len(encoded) + (0 if item.native is None else item.native.size)
+            for item, encoded in zip(items, encodings, strict=True)
+        ]
+        if reason := catalog.over_quota(plain, sizes, state):
+            return Refused(state.revision, reason)
+        if self._over_bounds(catalog.surviving(plain, [(key_of(i.instance), i.checks) for i in items], state.revision)):
+            return Refused(state.revision, "check-quota")
+        lease_ids: list[int] = []
+        created: list[bool] = []
+        conflicts: list[Conflict] = []
+        conditions = {condition.position: condition for condition in command.conditions}
+        for position, (item, encoded) in enumerate(zip(items, encodings, strict=True)):
+            replaced = catalog.index.find(key_of(item.instance))
+            conflict = unmet(conditions.get(position), replaced)
+            if conflict is not None:
+                conflicts.append(conflict)
+            lease_ids.append(self._put(item, encoded, replaced, state).lease_id if conflict is None else 0)
+            created.append(conflict is None and replaced is None)
+        catalog.leases.stats.registrations += len(items) - len(conflicts)
+        return Registered(state.revision, tuple(lease_ids), tuple(created), tuple(conflicts))
+
+    def _put(self, item: CheckedRegistration, encoded: bytes, replaced: Record | None, state: State) -> Record:
+        key = key_of(item.instance)
+        same_address = replaced is not None and address_fields(replaced.instance) == address_fields(item.instance)
+        statuses = self._match(key, item.checks, replaced if same_address else None, item.keep_listed, state)
+        self._carried = frozenset([status.id for status in statuses])
+        ttl_ms = item.ttl_ms or None
+        record = self._catalog.put(key, item.instance, encoded, ttl_ms, replaced, state, item.native, statuses)
+        self._carried = frozenset()
+        self.census.add(record)
+        for check in self.checks_of(record):
+            if check.verdict != "failing":  # a registration is a sign of life, as it is for a lease
+                self._verdicts.restart_timer(check, state)
+        return record
+
+    def _set_checks(self, command: SetChecks, state: State) -> Registered | Refused:
+        catalog = self._catalog
+        record = catalog.index.find(command.key)
+        if record is None or edit_token(record) != command.expected:
+            conflict = Conflict(0, 0, 0) if record is None else Conflict(0, record.revision, record.lease_id)
+            return Registered(state.revision, (0,), (False,), (conflict,))
+        size = replace(record, native=command.native).size
+        if size > max(record.size, catalog.quota.instance_bytes):
+            return Refused(state.revision, "instance-size")
+        if size > record.size and catalog.index.size_bytes + size - record.size > catalog.quota.bytes:
+            return Refused(state.revision, "quota")
+        if self._over_bounds([(command.key, command.checks)]):
+            return Refused(state.revision, "check-quota")
+        if (command.checks, command.native) != (self.definitions_of(record), record.native):
+            statuses = self._match(record.key, command.checks, record, command.keep_listed, state)
+            self._release(record, frozenset([status.id for status in statuses]))
+            self.census.add(catalog.set_checks(record, statuses, command.native, state))
+        return Registered(state.revision, (record.lease_id,), (False,))
+
+    def _match(
+        self,
+        key: InstanceKey,
+        definitions: Sequence[CheckDefinition],
+        former: Record | None,
+        keep_listed: bool,
+        state: State,
+    ) -> tuple[CheckStatus, ...]:
+        """Find a check for each definition among those of ``former``, the record at the same address, or add one."""
+        unmatched = self.checks_of(former)
+        stays_listed = keep_listed and former is not None and not self._catalog.index.hides(former)
+        statuses: list[CheckStatus] = []
+        for definition in definitions:
+            check = next((each for each in unmatched if each.definition == definition), None)
+            if check is None:
+                verdict = "passing" if stays_listed else definition.initial
+                status = CheckStatus(self._next_id, definition.type, definition.name, verdict, state.at_ms)
+                self._next_id += 1
+                check = Check(key, definition, status, state.clock_ms)
+                self._verdicts.add(check, state)
+            else:
+                unmatched.remove(check)
+            statuses.append(check.status)
+        return tuple(statuses)
+
+    def _over_bounds(self, replacements: Iterable[tuple[InstanceKey, Sequence[CheckDefinition]]]) -> bool:
+        """Whether giving these instances these checks adds checks or probes beyond the bounds of the cluster."""
+        added = added_rate = 0
+        for key, definitions in replacements:
+            former = self.definitions_of(self._catalog.index.find(key))
+            added += len(definitions) - len(former)
+            added_rate += probe_rate(definitions) - probe_rate(former)
+        too_many = added > 0 and len(self.table.by_id) + added > CLUSTER_CHECKS_MAX
+        too_often = added_rate > 0 and self.table.probe_rate + added_rate > CLUSTER_PROBES_PER_SECOND_MAX * RATE_UNIT
+        return too_many or too_often
+
+    # Digests, snapshots and backups
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        return {
+            "next_check_id": self._next_id,
+            "checks": self.table.digest,
+            "probers": sorted(self._reported_ms.items()),
+            "check_protection": self.protection.state(),
+        }
+
+    def freeze(self, state: State) -> Section:
+        table, reported_ms = self.table, dict(sorted(self._reported_ms.items()))
+        head = _SectionHead(self._next_id, reported_ms, self.protection.state(), len(table.by_id), table.digest)
+        due_ms, held_until_ms = self._verdicts.timers.due_ms.copy(), self.census.held.until_ms_by_id.copy()
+        return Section(_rows(head, list(table.by_id.values()), due_ms, held_until_ms))
+
+    def restore(self, reader: SnapshotReader, state: State) -> None:
+        head = reader.row(_SectionHead)
+        self._next_id, self._reported_ms = head.next_id, head.reported_ms
+        self._verdicts.protection = Protection(self.census, head.protection)
+        for _ in range(head.check_count):
+            check, due_ms, held_until_ms = reader.row(tuple[Check, int | None, int | None])
+            record = self._catalog.index.find(check.key)
+            if record is None or record.health is None or check.status not in record.health.checks:
+                raise DataDamaged(f"snapshot: check {check.id} does not match its instance")
+            self.table.put(check)
+            if check.id == record.health.checks[0].id:
+                self.census.add(record)
+            if due_ms is not None:
+                self._verdicts.timers.set(check.id, due_ms)
+            if held_until_ms is not None:
+                self.census.held.add(check.id, check.key.service_id, held_until_ms)
+        if self.table.digest != head.digest:
+            raise DataDamaged("snapshot: the digest of its checks does not match")
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        """Keep the verdicts, forget the members, and restart the times after which checks expire or remove."""
+        self._reported_ms = {}
+        for former in list(self.table.by_id.values()):
+            check = replace(former, since_ms=state.clock_ms, suspect=None, doubted=(), reported=False)
+            self.table.put(check)
+            self._verdicts.restart_timer(check, state)
+
+
+def _rows(
+    head: _SectionHead, checks: list[Check], due_ms: Mapping[int, int], held_until_ms: Mapping[int, int]
+) -> Iterator[object]:
+    yield head
+    checks.reverse()
+    while checks:
+        check = checks.pop()
+        yield check, due_ms.get(check.id), held_until_ms.get(check.id)

@@ -1,0 +1,160 @@
+"""All health checks, by id and by instance, with their timers and their digest."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import islice
+from zlib import crc32
+
+import msgspec
+
+from artemis.health.definitions import CheckDefinition
+from artemis.leases.queues import LeaseQueue
+from artemis.model import CheckStatus, InstanceKey, Verdict
+
+JOURNAL_MAX = 10_000
+"""Changes that ``CheckTable.changed_since`` remembers."""
+
+RATE_UNIT = 1_000_000
+"""``probe_rate`` of one probe per second. Rates are integers, so that their sum does not depend on their order."""
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+class Check(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """One health check of a registered instance. While its id stays, so do its definition and its target."""
+
+    key: InstanceKey
+    definition: CheckDefinition
+    status: CheckStatus
+    """What readers see. The instance's record has it too."""
+    since_ms: int
+    """Lease time at which the check got its verdict."""
+    step: int = 0
+    """Number of changes, by which a result that was meant for an earlier state is recognized."""
+    suspect: str | None = None
+    """The member that has seen the check fail, until another one confirms or overrules that."""
+    doubted: tuple[str, ...] = ()
+    """Members that were overruled, the latest last. They rank last as probers of this check."""
+    reported: bool = False
+    """Whether the instance has ever reported to this TTL check."""
+    in_outage: bool = False
+    """Whether protection has held the check during its current silence."""
+
+    @property
+    def id(self) -> int:
+        return self.status.id
+
+    @property
+    def verdict(self) -> Verdict:
+        return self.status.verdict
+
+
+def probe_rate(definitions: Iterable[CheckDefinition]) -> int:
+    """The probes that these checks need while they pass, in ``RATE_UNIT`` per second."""
+    return sum(1_000 * RATE_UNIT // max(each.interval_ms, 1) for each in definitions if each.is_probed)
+
+
+class CheckTable:
+    """Checks by id, in order of their ids. Digests are sums of checksums, as in ``ServiceIndex``."""
+
+    def __init__(self) -> None:
+        self.by_id: dict[int, Check] = {}
+        """Read only, like all attributes."""
+        self.probed_count = 0
+        """Number of checks that members probe, which are all but TTL checks."""
+        self.probe_rate = 0
+        self.outage_count = 0
+        """Number of checks with ``in_outage``."""
+        self.verdict_counts: dict[Verdict, int] = dict.fromkeys(
+            ("starting", "passing", "warning", "held", "failing"), 0
+        )
+        self.digest = 0
+        self.definitions_digest = 0
+        self.version = 0
+        """Number of changes of this object. Not replicated: a node that loads a snapshot has a new table."""
+        self._journal = deque[int](maxlen=JOURNAL_MAX)
+
+    def changed_since(self, version: int) -> set[int] | None:
+        """Ids of the checks that were added, changed or removed after ``version``. None if that is too long ago."""
+        count = self.version - version
+        return set(islice(reversed(self._journal), count)) if 0 <= count <= len(self._journal) else None
+
+    def put(self, check: Check) -> None:
+        """Add a check with an id above all others, or replace the one with its id."""
+        former = self.by_id.get(check.id)
+        if former is None:
+            self._count_definition(check, 1)
+        else:
+            self._count_state(former, -1)
+        self.by_id[check.id] = check
+        self._count_state(check, 1)
+        self._note_change(check.id)
+
+    def remove(self, check_id: int) -> None:
+        check = self.by_id.pop(check_id)
+        self._count_definition(check, -1)
+        self._count_state(check, -1)
+        self._note_change(check_id)
+
+    def _count_definition(self, check: Check, sign: int) -> None:
+        self.probed_count += sign * check.definition.is_probed
+        self.probe_rate += sign * probe_rate((check.definition,))
+        self.definitions_digest += sign * crc32(_encoder.encode((check.key, check.definition)))
+
+    def _count_state(self, check: Check, sign: int) -> None:
+        self.verdict_counts[check.verdict] += sign
+        self.outage_count += sign * check.in_outage
+        self.digest += sign * crc32(_encoder.encode(check))
+
+    def _note_change(self, check_id: int) -> None:
+        self.version += 1
+        self._journal.append(check_id)
+
+
+class Timers:
+    """At most one deadline for each check id. Postponing a deadline, as every TTL report does, is cheap."""
+
+    def __init__(self) -> None:
+        self.due_ms: dict[int, int] = {}
+        """Read only."""
+        self._queue = LeaseQueue()
+        self._queued_ms: dict[int, int] = {}
+        """The time under which each id is queued, at most its deadline. Other items of the queue are stale."""
+
+    def set(self, check_id: int, due_ms: int) -> None:
+        self.due_ms[check_id] = due_ms
+        queued_ms = self._queued_ms.get(check_id)
+        if queued_ms is None or due_ms < queued_ms:
+            self._push(check_id, due_ms)
+            self._queue.compact(self._is_current, len(self.due_ms))
+
+    def cancel(self, check_id: int) -> None:
+        if self.due_ms.pop(check_id, None) is not None:
+            del self._queued_ms[check_id]
+            self._queue.compact(self._is_current, len(self.due_ms))
+
+    def may_be_due(self, clock_ms: int) -> bool:
+        """Whether a deadline may be reached at ``clock_ms``. False is certain, True is not."""
+        return self._queue.first(clock_ms) is not None
+
+    def take(self, clock_ms: int) -> int | None:
+        """Remove and return the due id with the smallest (deadline, id), or None. All nodes get the same one."""
+        while (first := self._queue.first(clock_ms)) is not None:
+            self._queue.pop()
+            queued_ms, check_id = first
+            if not self._is_current(queued_ms, check_id):
+                continue
+            if self.due_ms[check_id] == queued_ms:
+                self.cancel(check_id)
+                return check_id
+            self._push(check_id, self.due_ms[check_id])
+        return None
+
+    def _push(self, check_id: int, due_ms: int) -> None:
+        self._queued_ms[check_id] = due_ms
+        self._queue.push(due_ms, check_id)
+
+    def _is_current(self, queued_ms: int, check_id: int) -> bool:
+        return self._queued_ms.get(check_id) == queued_ms
