@@ -27,7 +27,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants lint verify fix lock bench jepsen clean
+.PHONY: help .venv run demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants differential lint verify fix lock bench jepsen clean
 
 help:  ## what each target does
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -80,6 +80,9 @@ sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), crash
 
 mutants: $(INSTALLED)  ## every planted bug and who finds it; one of them with ARGS="--only NAME"
 	$(BIN)/python -m tests.simulation.mutants $(ARGS)
+
+differential: $(INSTALLED)  ## the same generated calls to Artemis and a real server; ARGS="consul --seconds 1200", "eureka"
+	$(BIN)/python -m tests.differential $(ARGS)
 
 lint: $(INSTALLED)  ## style, format and types; changes nothing
 	$(BIN)/ruff check .

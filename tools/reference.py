@@ -1,4 +1,4 @@
-"""Writes the table of settings into docs/configuration.md, from the code; ``--write`` changes the file."""
+"""Generates the tables of settings and of differences from Eureka and Consul; ``--write`` changes the pages."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import sys
 from pathlib import Path
 
 from artemis.api.config.table import settings
+from tools import differences
 
 PAGE = Path(__file__).parent.parent / "docs" / "configuration.md"
 BEGIN = "<!-- settings: made from api/config/settings.py by `make fix` -->\n"
 END = "<!-- end of settings -->\n"
+INTEGRATIONS = PAGE.with_name("integrations.md")
 
 
 def _code(text: str) -> str:
@@ -37,6 +39,14 @@ def updated(page: str) -> str:
     return between(page, BEGIN, END, render())
 
 
+def with_differences(page: str) -> str:
+    """The page with the current table of differences for each peer. Raises ``ValueError`` if it has lost its marks."""
+    for peer in differences.load():
+        begin = f"<!-- differences from {peer}: made from tests/differential/differences.toml by `make fix` -->\n"
+        page = between(page, begin, f"<!-- end of differences from {peer} -->\n", differences.render(peer))
+    return page
+
+
 def between(page: str, begin: str, end: str, text: str) -> str:
     """The page with ``text`` between two lines that mark its place. Raises ``ValueError`` if they are not there."""
     before, found_begin, rest = page.partition(begin)
@@ -50,15 +60,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true", help="update the page instead of comparing it")
     arguments = parser.parse_args()
-    page = PAGE.read_text(encoding="utf-8")
-    wanted = updated(page)
-    if arguments.write:
-        PAGE.write_text(wanted, encoding="utf-8")
-        return 0
-    if page != wanted:
-        print(f"{PAGE} differs from api/config/settings.py; run make fix", file=sys.stderr)
-        return 1
-    return 0
+    outdated = False
+    for path, update in ((PAGE, updated), (INTEGRATIONS, with_differences)):
+        page = path.read_text(encoding="utf-8")
+        wanted = update(page)
+        if arguments.write:
+            path.write_text(wanted, encoding="utf-8")
+        elif page != wanted:
+            print(f"{path} is outdated; run make fix", file=sys.stderr)
+            outdated = True
+    return int(outdated)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,32 @@
+"""Compare Artemis with a real Eureka or Consul server: make differential ARGS="consul --seconds 1200".
+
+The module ``tests.differential.PEER.machine`` provides ``machines(directory)``: a context manager that starts both
+servers, and yields a function that returns a new ``DifferentialMachine`` for them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import random
+import tempfile
+from pathlib import Path
+
+from tests.differential.harness import run
+from tools import differences
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Compare Artemis with a real Eureka or Consul server.")
+    parser.add_argument("peer", choices=list(differences.load()))
+    parser.add_argument("--seconds", type=float, default=60, help="start no new round after this time (default: 60)")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="default: a random one")
+    arguments = parser.parse_args()
+    module = importlib.import_module(f"tests.differential.{arguments.peer}.machine")
+    print(f"{arguments.peer}, seed {arguments.seed}", flush=True)  # noqa: T201
+    with tempfile.TemporaryDirectory() as directory, module.machines(Path(directory)) as new_machine:
+        print(run(new_machine, seed=arguments.seed, seconds=arguments.seconds))  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()
