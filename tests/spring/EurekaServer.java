@@ -1,0 +1,14 @@
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.SpringBootConfiguration;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.cloud.netflix.eureka.server.EnableEurekaServer;
+
+/** Spring Cloud's Eureka server, unchanged. */
+@SpringBootConfiguration
+@EnableAutoConfiguration
+@EnableEurekaServer
+public class EurekaServer {
+    public static void main(String[] arguments) {
+        SpringApplication.run(EurekaServer.class, arguments);
+    }
+}
