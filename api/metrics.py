@@ -27,12 +27,14 @@ from prometheus_client.registry import Collector
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
+from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.server.stalls import THRESHOLD_S
 from artemis.api.service.limits import ResourceLimit
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.watches import WatchService
 from artemis.consensus.status import UNKNOWN_MS, DurationHistogram, NodeStatus
 from artemis.consensus.tls.certificates import Certificates
@@ -239,6 +241,23 @@ def child_process_metrics(children: Sequence[ChildProcess]) -> Iterator[Metric]:
     text = "Times a child process could not be started, exited or stopped responding."
     failures = CounterMetricFamily("artemis_child_process_failures", text, labels=("process",))
     yield _labelled(failures, [(child.name, child.failures) for child in children])
+
+
+def check_metrics(node: ReplicatedRegistry, job: CheckJob) -> Iterator[Metric]:
+    """The health checks of the cluster, and this node's share of probing them."""
+    checks = GaugeMetricFamily("artemis_checks", "Health checks in the registry, by verdict.", labels=("verdict",))
+    yield _labelled(checks, node.registry.health.table.verdict_counts.items())
+    delay_text = "How long the most overdue probe of this node has been waiting to start."
+    yield from _gauges(
+        ("artemis_check_probers", "Members that probe health checks.", len(job.probers)),
+        ("artemis_check_probers_required", "Probers that it takes for a check to fail.", job.probers_required),
+        ("artemis_check_delay_seconds", delay_text, job.process.delay_ms / 1000),
+    )
+    text = "Probes of this node, by type and result. The result none means that the probing process was overloaded."
+    probes = CounterMetricFamily("artemis_check_probes", text, labels=("type", "result"))
+    yield _labelled(probes, job.process.probes.items())
+    text = "Failures that another member reported and this node could not confirm, by that member."
+    yield _labelled(CounterMetricFamily("artemis_check_overruled", text, labels=("member",)), job.overruled.items())
 
 
 def backup_metrics(found: BackupSchedule | None) -> Iterator[Metric]:

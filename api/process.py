@@ -27,12 +27,14 @@ from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
 from artemis.api.config.tls import config_error, load_certificates
 from artemis.api.jobs.backups import BackupSchedule
+from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.metrics import (
     CallbackCollector,
     EventLoopMetrics,
     HttpMetrics,
     backup_metrics,
     certificate_metrics,
+    check_metrics,
     child_process_metrics,
     dns_metrics,
     link_metrics,
@@ -187,7 +189,7 @@ def _dns(
 def _start_background_jobs(
     config: Config, node: Node, reloader: Reloader, certificates: Certificates | None, metrics: CollectorRegistry
 ) -> Iterator[asyncio.Future[None]]:
-    """Start the certificate poll and the backups, and register the collectors of the process."""
+    """Start the certificate poll, the backups and the health checks, and register the collectors of the process."""
     metrics.register(CallbackCollector(link_metrics, node.transport_counters))
     metrics.register(CallbackCollector(log_metrics, node.journal_syncs, node.commits, node.disk_bytes))
     metrics.register(CallbackCollector(certificate_metrics, certificates))
@@ -198,6 +200,10 @@ def _start_background_jobs(
         backups = BackupSchedule(node, config.backup, config.backup.dir, config.cluster_name, _now_ms)
         yield asyncio.ensure_future(backups.run())
     metrics.register(CallbackCollector(backup_metrics, backups))
+    checks = CheckJob(node, reloader.probing)
+    metrics.register(CallbackCollector(check_metrics, node, checks))
+    yield asyncio.ensure_future(reloader.probing.run())
+    yield asyncio.ensure_future(checks.run())
 
 
 def _parts(

@@ -11,8 +11,9 @@ from artemis.api.config.rules import read_private
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings, ReloadResult
 from artemis.api.config.table import ConfigError
-from artemis.api.config.tls import tls_policy
+from artemis.api.config.tls import read_check_cas, tls_policy
 from artemis.api.http.application import Application
+from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.protocols.artemis.status.deployment import of_config
 from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
@@ -42,6 +43,10 @@ class Reloader:
         self.link_tls = None if certificates is None else LinkTls(certificates, live.config.tls.members)
         self.deployment = of_config(live.config)
         self.deployment.reload = self.reload
+        self.probing = ProbingProcess(on_first_use=self.deployment.children.append)
+        self._check_cas = read_check_cas(live.config)
+        self.probing.configure(live.config.http.checks.networks, self._check_cas)
+        self.deployment.probe = self.probing.probe
         self._attached = asyncio.Event()
         self._lock = asyncio.Lock()
 
@@ -61,8 +66,9 @@ class Reloader:
             before = self._live.config
             certificates = self._certificates
             contexts = certificates and certificates.current
-            result = await asyncio.to_thread(self._live.reload, self._reload_certificates)
+            result = await asyncio.to_thread(self._live.reload, self._reload_files)
             config = self._live.config
+            self.probing.configure(config.http.checks.networks, self._check_cas)
             if certificates is not None:
                 replaced = certificates.current is not contexts
                 result = result._replace(certificates=replaced, error=certificates.error)
@@ -96,6 +102,12 @@ class Reloader:
             await asyncio.sleep(CERTIFICATE_POLL_SECONDS)
             async with self._lock:
                 await _log_failure(asyncio.to_thread(self._reload_certificates, self._live.config))
+
+    def _reload_files(self, config: Config) -> None:
+        """Read the certificate files that ``config`` names. Raises ``ConfigError``."""
+        check_cas = read_check_cas(config)
+        self._reload_certificates(config)
+        self._check_cas = check_cas
 
     def _reload_certificates(self, config: Config) -> None:
         """Raises ``ConfigError`` if ``config`` changes how the certificate is used and that cannot be applied."""

@@ -59,6 +59,17 @@ groups:
         expr: artemis_child_process_up == 0 or increase(artemis_child_process_failures_total[10m]) > 5
         for: 1m
         annotations: {summary: "the {{ $labels.process }} process of {{ $labels.instance }} is down or keeps restarting"}
+      - alert: ArtemisTooFewProbers
+        expr: artemis_check_probers < artemis_check_probers_required
+        for: 1m
+        annotations: {summary: "only {{ $value }} members probe, so no health check can fail; is check_networks set on all?"}
+      - alert: ArtemisChecksHeld
+        expr: artemis_checks{verdict="held"} > 0
+        annotations: {summary: "too many instances stopped answering together; {{ $value }} checks are held"}
+      - alert: ArtemisProbesDelayed
+        expr: artemis_check_delay_seconds > 10 or rate(artemis_check_probes_total{result="none"}[2m]) > 1
+        for: 1m
+        annotations: {summary: "{{ $labels.instance }} cannot keep up with its health checks"}
       - alert: ArtemisFewFilesLeft
         expr: process_open_fds / process_max_fds > 0.9
         annotations: {summary: "{{ $labels.instance }} has used 90 % of its file descriptors"}

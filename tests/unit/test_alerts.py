@@ -45,6 +45,9 @@ FIRING = {
     "ArtemisCertificateEnds": {"artemis_tls_not_after_seconds": f"{14 * 86_400 + 10}x30"},
     "ArtemisBackupOld": {"artemis_backup_age_seconds": "150+5x30", "artemis_backup_interval_seconds": "100x30"},
     "ArtemisChildProcessDown": {"artemis_child_process_up": "1 0x30"},
+    "ArtemisTooFewProbers": {"artemis_check_probers": "3 1x30", "artemis_check_probers_required": "2x30"},
+    "ArtemisChecksHeld": {'artemis_checks{verdict="held"}': "0 4x30", 'artemis_checks{verdict="failing"}': "9x30"},
+    "ArtemisProbesDelayed": {"artemis_check_delay_seconds": "0 11x30"},
     "ArtemisFewFilesLeft": {"process_open_fds": "5 95x30", "process_max_fds": "100x30"},
 }
 """Samples every ``STEP_S`` seconds after which an alert fires."""

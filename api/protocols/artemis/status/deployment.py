@@ -13,6 +13,8 @@ from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import flatten, format_value
 from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.service.check_results import ProbeResult
+from artemis.api.service.check_targets import CheckTarget
 
 HIDDEN = "(hidden)"
 _SECRET = re.compile(r"secret|password|token|key")
@@ -35,6 +37,8 @@ class Deployment:
 
     reload: Callable[[], Awaitable[ReloadResult]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""
+    probe: Callable[[CheckTarget], Awaitable[ProbeResult]] | None = None
+    """Probes the target of a health check once from this node, and changes nothing. Raises ``Unavailable``."""
 
     def become(self, other: Deployment) -> None:
         """Take the values of ``other`` after the settings were reloaded."""

@@ -1,0 +1,142 @@
+"""Decides which checks one member probes, and which of its results it reports. Does no IO and reads no clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import NamedTuple
+
+from artemis.api.jobs.checks.messages import Assign, Observation, Release
+from artemis.api.service.check_ranking import active_probers, is_healthy
+from artemis.api.service.check_results import ProbeResult
+from artemis.api.service.check_targets import CheckTarget
+from artemis.health.commands import RESULTS_MAX, CheckResult, ResultKind
+from artemis.health.definitions import SILENCE_REASONS
+from artemis.health.table import Check
+
+
+class ClusterFacts(NamedTuple):
+    """What decides, besides the check itself, whether a result would change the state."""
+
+    clock_ms: int
+    alone: bool
+    """This member is the only voter."""
+    removal_suspended: bool
+
+
+@dataclass(slots=True)
+class Progress:
+    """A check that this member probes, with its recent results."""
+
+    check: Check
+    token: int
+    target: CheckTarget
+    latest: ProbeResult | None = None
+    streak: int = 0
+    """Consecutive results that agree with ``latest`` on whether the probe failed."""
+    is_fresh: bool = False
+    """Whether ``latest`` arrived after the current suspicion began."""
+
+
+class Coordinator:
+    """The assignments of one member. Counts of results live here only, so they restart when a check moves."""
+
+    def __init__(self, node_id: str, resolve: Callable[[Check], CheckTarget | None]) -> None:
+        self._node_id = node_id
+        self._resolve = resolve
+        self._tokens = count()
+        self._to_consider: dict[int, None] = {}
+        """Ids of the checks that may have something to report, oldest first."""
+        self.assigned: dict[int, Progress] = {}
+        """Read only."""
+
+    def review(self, check_id: int, check: Check | None, probers: Sequence[str]) -> Assign | Release | None:
+        """Take note of a check's state, or of its removal. Returns the instruction for the probing process, if any."""
+        progress = self.assigned.get(check_id)
+        if check is None or self._node_id not in active_probers(check, probers):
+            self._to_consider.pop(check_id, None)
+            return None if self.assigned.pop(check_id, None) is None else Release(check_id)
+        if progress is None:
+            target = self._resolve(check)
+            if target is None:
+                return None
+            progress = self.assigned[check_id] = Progress(check, next(self._tokens), target)
+            return _assign(progress, immediately=check.verdict == "starting" or self._must_confirm(check))
+        former, progress.check = progress.check, check
+        if former.step == check.step:
+            return None
+        if is_healthy(former) != is_healthy(check):
+            # Results from before another member saw the instance recover would put it under suspicion again.
+            progress.latest, progress.streak = None, 0
+        progress.is_fresh = False
+        self._to_consider[check_id] = None
+        return _assign(progress, immediately=self._must_confirm(check))
+
+    def release_all(self) -> list[Release]:
+        """Give up all checks and forget their results."""
+        released = [Release(check_id) for check_id in self.assigned]
+        self.assigned.clear()
+        self._to_consider.clear()
+        return released
+
+    def observe(self, observation: Observation) -> None:
+        """Count a finished probe. One without a result neither extends nor ends a streak."""
+        progress, result = self.assigned.get(observation.check_id), observation.result
+        if progress is None or progress.token != observation.token or result is None:
+            return
+        agrees = progress.latest is not None and (progress.latest.outcome == "fail") == (result.outcome == "fail")
+        progress.latest, progress.streak, progress.is_fresh = result, progress.streak + 1 if agrees else 1, True
+        self._to_consider[observation.check_id] = None
+
+    def take_results(self, facts: ClusterFacts) -> list[CheckResult]:
+        """Return the results for the next report: only those that would change the state, up to ``RESULTS_MAX``."""
+        results: list[CheckResult] = []
+        for check_id in list(self._to_consider):
+            del self._to_consider[check_id]
+            progress = self.assigned[check_id]
+            latest = progress.latest
+            if latest is not None and (kind := self._kind_to_report(progress, latest, facts)):
+                results.append(CheckResult(check_id, progress.check.step, kind, latest.reason, latest.code))
+                if len(results) == RESULTS_MAX:
+                    break
+        return results
+
+    def retry(self, results: Iterable[CheckResult]) -> None:
+        """Consider these checks again, because their report may not have been applied."""
+        self._to_consider.update({result.id: None for result in results if result.id in self.assigned})
+
+    def _must_confirm(self, check: Check) -> bool:
+        return check.suspect not in (None, self._node_id)
+
+    def _kind_to_report(self, progress: Progress, latest: ProbeResult, facts: ClusterFacts) -> ResultKind | None:
+        check = progress.check
+        if latest.outcome != "fail":
+            return latest.outcome if _reports_pass(progress, latest) else None
+        is_silence = latest.reason in SILENCE_REASONS
+        if check.verdict == "failing":
+            after_ms = check.definition.remove_after_ms
+            is_due = after_ms is not None and facts.clock_ms >= check.since_ms + after_ms
+            return "remove" if is_due and not (is_silence and facts.removal_suspended) else None
+        if check.verdict == "held" and is_silence:
+            return None
+        if self._must_confirm(check):
+            return "fail" if progress.is_fresh else None
+        if check.suspect is not None and not facts.alone:
+            return None
+        return "fail" if progress.streak >= check.definition.failures else None
+
+
+def _reports_pass(progress: Progress, latest: ProbeResult) -> bool:
+    check = progress.check
+    if is_healthy(check) and check.suspect is not None:
+        return progress.is_fresh
+    verdict = "warning" if latest.outcome == "warn" else "passing"
+    return verdict != check.verdict and progress.streak >= check.definition.passes
+
+
+def _assign(progress: Progress, *, immediately: bool) -> Assign:
+    check = progress.check
+    return Assign(
+        check.id, progress.token, progress.target, check.definition.interval_ms, is_healthy(check), immediately
+    )

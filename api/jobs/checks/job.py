@@ -1,0 +1,152 @@
+"""The node's job for health checks: follows the applied state, assigns probes, and proposes reports."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import Counter
+from typing import NoReturn
+
+from artemis.api.jobs.checks.coordinator import ClusterFacts, Coordinator
+from artemis.api.jobs.checks.process import ProbingProcess
+from artemis.api.service.check_targets import CheckTarget, resolve_target
+from artemis.api.service.consistency import is_current
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.errors import InvalidInput, Unavailable
+from artemis.health.commands import Report
+from artemis.health.table import Check, CheckTable
+from artemis.outcomes import Reported
+
+logger = logging.getLogger(__name__)
+
+TICK_SECONDS = 0.05
+REPORT_SECONDS = 2.0
+"""Longest pause between two reports. A member counts as a prober for three times as long."""
+REPORT_TIMEOUT_MS = 2_000
+REVIEW_BATCH_SIZE = 200
+"""Checks reviewed in one event-loop iteration. A new assignment takes some tens of microseconds."""
+
+
+class CheckJob:
+    """Makes this node a prober while it votes, is current, has ``check_networks``, and its probing process responds."""
+
+    def __init__(self, node: ReplicatedRegistry, process: ProbingProcess) -> None:
+        self.process = process
+        self.overruled: Counter[str] = Counter()
+        """By member, how many of its suspicions this node has overruled."""
+        self._node = node
+        self._node_id = node.status().node_id
+        self._coordinator = Coordinator(self._node_id, self._target_of)
+        self._generation = process.generation
+        self._table: CheckTable | None = None
+        """The table whose changes up to ``_version`` are known. A snapshot replaces the object."""
+        self._version = 0
+        self._probers: list[str] = []
+        self._changed: set[int] = set()
+        """Ids of changed checks. They are reviewed before ``_backlog``, because a suspicion may be waiting."""
+        self._backlog: list[int] = []
+        """Ids that remain of a review of all checks."""
+        self._reporting: asyncio.Task[None] | None = None
+        self._reported_at = -math.inf
+        self._has_checks = asyncio.Event()
+        process.on_observation = self._coordinator.observe
+        node.on_applied(self._on_applied)
+
+    @property
+    def probers(self) -> list[str]:
+        """The members that probe, according to the applied state."""
+        registry = self._node.registry
+        return registry.health.probers(registry.clock_ms) if registry.health.table.probed_count else []
+
+    @property
+    def probers_required(self) -> int:
+        """How many probers it takes for a check to fail. 0 while no check needs probes."""
+        return min(2, len(self._voters())) if self._node.registry.health.table.probed_count else 0
+
+    async def run(self) -> NoReturn:
+        """Run until cancelled. Without checks it sleeps, and the probing process is not started."""
+        while True:
+            if not self._node.registry.health.table.probed_count:
+                self._stand_down()
+                self._has_checks.clear()
+                await self._has_checks.wait()
+            has_more = self._tick()
+            await asyncio.sleep(0 if has_more else TICK_SECONDS)
+
+    def _on_applied(self, _index: int) -> None:
+        if self._node.registry.health.table.probed_count:
+            self._has_checks.set()
+
+    def _tick(self) -> bool:
+        """Review a batch of checks, and report if that is due. Returns whether more checks wait for their review."""
+        voters = self._voters()
+        may_probe = self.process.is_enabled and self._node_id in voters
+        if may_probe:
+            self.process.start()
+        is_ready = may_probe and self.process.is_responsive and is_current(self._node.status())
+        if not is_ready or self._generation != self.process.generation:
+            self._stand_down()
+            return False
+        has_more = not self.process.is_congested and self._review()
+        self._report_if_due(alone=len(voters) == 1)
+        return has_more
+
+    def _voters(self) -> list[str]:
+        return [member.node_id for member in self._node.members().members if member.votes]
+
+    def _stand_down(self) -> None:
+        """Stop probing. Results from a time in which this member was cut off must not be reported later."""
+        self.process.send(self._coordinator.release_all())
+        self._generation, self._table = self.process.generation, None
+        self._changed, self._backlog = set(), []
+
+    def _review(self) -> bool:
+        table, probers, assigned = self._node.registry.health.table, self.probers, self._coordinator.assigned
+        changed = table.changed_since(self._version) if table is self._table else None
+        self._changed.update(changed or ())
+        if changed is None or probers != self._probers:
+            self._backlog = [*table.by_id, *(assigned.keys() - table.by_id.keys())]
+        self._table, self._version, self._probers = table, table.version, probers
+        instructions = []
+        for _ in range(min(REVIEW_BATCH_SIZE, len(self._changed) + len(self._backlog))):
+            check_id = self._changed.pop() if self._changed else self._backlog.pop()
+            if instruction := self._coordinator.review(check_id, table.by_id.get(check_id), probers):
+                instructions.append(instruction)
+        self.process.send(instructions)
+        return bool(self._changed or self._backlog)
+
+    def _target_of(self, check: Check) -> CheckTarget | None:
+        record = self._node.registry.find(check.key)
+        try:
+            return None if record is None else resolve_target(check.definition, record.instance)
+        except InvalidInput as exc:  # a node of another version has accepted it
+            logger.warning("a check of instance %r cannot be probed: %s", check.key.instance_id, exc)
+            return None
+
+    def _report_if_due(self, *, alone: bool) -> None:
+        if self._reporting is not None and not self._reporting.done():
+            return
+        registry, now = self._node.registry, asyncio.get_running_loop().time()
+        facts = ClusterFacts(registry.clock_ms, alone, registry.health.removal_suspended)
+        results = self._coordinator.take_results(facts)
+        if results or now + TICK_SECONDS > self._reported_at + REPORT_SECONDS:
+            suspects = [self._coordinator.assigned[result.id].check.suspect for result in results]
+            self._reported_at = now
+            self._reporting = asyncio.create_task(self._propose(Report(self._node_id, tuple(results), alone), suspects))
+
+    async def _propose(self, report: Report, suspects: list[str | None]) -> None:
+        try:
+            outcome = await self._node.propose(report, timeout_ms=REPORT_TIMEOUT_MS)
+        except Unavailable as exc:
+            logger.debug("the results of checks are not reported yet: %s", exc)
+            outcome = None
+        if not isinstance(outcome, Reported):
+            self._coordinator.retry(report.results)
+            self._reported_at = -math.inf
+            return
+        skipped = set(outcome.skipped)
+        for position, (result, suspect) in enumerate(zip(report.results, suspects, strict=True)):
+            overrules = result.kind in ("pass", "warn") and position not in skipped
+            if overrules and suspect is not None and suspect != self._node_id:
+                self.overruled[suspect] += 1
