@@ -20,6 +20,7 @@ from multiprocessing.process import BaseProcess
 import hypothesis  # imported once here instead of in the process of each test
 
 from tests.simulation import (
+    mutants_of_checks,
     mutants_of_disk,
     mutants_of_health,
     mutants_of_identities,
@@ -38,6 +39,7 @@ __all__ = [
     "FAST",
     "MUTANTS",
     "hypothesis",
+    "mutants_of_checks",
     "mutants_of_disk",
     "mutants_of_health",
     "mutants_of_identities",
