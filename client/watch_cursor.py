@@ -85,6 +85,8 @@ class WatchCursor:
         revision = state.revision or 0
         if because == "rebuilt" and self._revision is not None and revision >= self._revision:
             return None  # an ordinary outage: the watch continues from its revision
+        if because == "compacted" and self._revision is not None and revision < self._revision:
+            because = "rebuilt"  # nodes also call a revision compacted that their cluster has never reached
         self._revision = revision
         services = tuple(service for service in state.services if service.instances)
         return WatchState(because=because, services=services, revision=revision)

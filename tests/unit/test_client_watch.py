@@ -162,6 +162,18 @@ def test_an_outage_is_told_and_the_watch_goes_on_where_it_was(watch: Watch) -> N
     assert take(1) == [("changes", [(2, "new", "orders")], 2)]
 
 
+def test_a_revision_from_the_future_means_that_the_cluster_was_rebuilt(watch: Watch) -> None:
+    cluster = FakeCluster()
+    for _ in range(5):
+        add(cluster, "orders")
+    take = watch(cluster)
+    take(1)
+    cluster.wipe()
+    add(cluster, "stock")
+    cluster.oldest = 6  # so that revision 5 is called compacted, as a node does with one that it never reached
+    assert take(1) == [("rebuilt", [("stock", 1)], 1)]
+
+
 def test_a_cluster_that_lost_its_history_is_read_anew(watch: Watch) -> None:
     cluster = FakeCluster()
     for _ in range(5):
