@@ -247,3 +247,15 @@ def test_a_change_names_the_address_of_the_client_that_asked_for_it() -> None:
     replica.step(5_000)
     found = [(change.type, change.address) for change in replica.registry.history()]
     assert found == [("new", "10.0.0.7"), ("new", None), ("delete", None)]
+
+
+def test_a_machine_is_pulled_out_in_the_same_order_after_a_snapshot() -> None:
+    """A snapshot lists records by service, so the index of machines has another order after it."""
+    steady, restarted = Replica(), Replica()
+    for replica in (steady, restarted):
+        replica.register(*(instance(service_id, name, ip="10.0.0.1") for service_id, name in ("a1", "b1", "a2")))
+    restarted.registry = snapshot.decode(frozen_bytes(restarted.registry))
+    for replica in (steady, restarted):
+        replica.propose(Manage((Begin(Target("server", "lab", name="10.0.0.1"), "pull-out"),), Author()))
+    assert steady.registry.revision == 6
+    assert steady.registry.history() == restarted.registry.history()
