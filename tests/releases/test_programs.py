@@ -120,6 +120,7 @@ with ArtemisClient([sys.argv[1]]) as first:
     first.register(worker, ttl_ms=3000)
     with ArtemisClient([sys.argv[1]]) as second:
         second.register(worker, ttl_ms=3000)
+        time.sleep(3)  # a whole TTL, so the first worker's renewals meet the second one's registration
     deadline = time.monotonic() + 30
     while not first.lookup("workers").instances:
         assert time.monotonic() < deadline, "the instance is gone while its first worker runs"
