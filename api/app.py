@@ -94,7 +94,7 @@ def create_app(
         resources=deps.resources,
     )
     app.state.deps = deps
-    app.on_reload.append(lambda reloaded: deps.layer.authorizer.use(reloaded.access))
+    app.on_reload.append(deps.layer.use)
     app.on_drain.append(deps.layer.feed.drain)
     if site is not None:
         app.on_drain.append(site.live.end)

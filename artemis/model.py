@@ -176,7 +176,7 @@ class Record(msgspec.Struct, gc=False):
     lease_id: int
     """Also the lease epoch. Every registration gets a new one, so a renewal of an older registration fails."""
     revision: int
-    """Cluster revision of the registration."""
+    """Cluster revision of the registration, or of the last edit of its checks or native registration."""
     ttl_ms: int
     granted_ms: int
     """Time of the registration. Only for display."""

@@ -168,6 +168,15 @@ class Authorizer:
         self._log_denial(principal.address, "service", text, refused=enforced)
         return text if enforced else None
 
+    def permission_denial(self, principal: Principal | None, permission: Permission, action: str) -> str | None:
+        """Why ``principal`` may not do ``action``, which requires more than its route does, or None if it may."""
+        if principal is None or self._mode == "off" or principal.rank >= RANKS[permission]:
+            return None
+        text = f"{principal.name} may not {action}: that requires the {permission} permission"
+        enforced = self._mode == "enforce"
+        self._log_denial(principal.address, "right", text, refused=enforced)
+        return text if enforced else None
+
     def _authenticate(self, credentials: ClientCredentials) -> Principal:
         tokens = self._node.registry.tokens
         if tokens is not self._tokens:  # the table is immutable, so every change replaces it

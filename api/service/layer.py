@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.auth import Authorizer
+from artemis.api.service.checks import CheckService
 from artemis.api.service.clock import WallClock
 from artemis.api.service.cluster import ClusterService
 from artemis.api.service.consistency import ReadConsistency
@@ -39,11 +40,17 @@ class ServiceLayer:
         self.authorizer = authorizer or Authorizer(node, settings.access, now_ms)
         self.consistency = ReadConsistency(node)
         self.feed = ChangeFeed(node, memory)
-        validator = WriteValidator(settings, placement, self.authorizer)
+        self._validator = validator = WriteValidator(settings, placement, self.authorizer)
         self.registration = RegistrationService(node, settings, validator, self.consistency)
+        self.checks = CheckService(node, validator, self.consistency)
         self.discovery = DiscoveryService(node, self.consistency, placement)
         self.watches = WatchService(node, self.feed)
         self.traffic = TrafficService(node, self.consistency, self.clock)
         self.inventory = InventoryService(node, self.clock)
         self.tokens = TokenService(node, self.clock)
         self.cluster = ClusterService(node, settings, self.consistency)
+
+    def use(self, settings: HttpSettings) -> None:
+        """Apply the settings that can change while the node runs."""
+        self.authorizer.use(settings.access)
+        self._validator.checks.use(settings)

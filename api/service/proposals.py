@@ -11,6 +11,7 @@ from artemis.api.service.errors import StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.tokens import TOKENS_MAX, PutToken
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
+from artemis.health.definitions import CLUSTER_CHECKS_MAX, CLUSTER_PROBES_PER_SECOND_MAX
 from artemis.management.edits import Manage
 from artemis.management.part import SIZE_BYTES_MAX
 from artemis.outcomes import Refused
@@ -60,6 +61,9 @@ def _error_for(outcome: object, command: Command, registry: Registry) -> Artemis
             return Unavailable("the time budget ran out before the write was ordered", definite=True)
         case "instance-size", _:
             return InvalidInput("instance", f"must not exceed quota_instance_bytes = {quota.instance_bytes}")
+        case "check-quota", _:
+            limits = f"{CLUSTER_CHECKS_MAX} checks or {CLUSTER_PROBES_PER_SECOND_MAX} probes per second"
+            return InvalidInput("checks", f"the quota is reached: the cluster would exceed {limits}")
         case "quota", Manage():
             return InvalidInput("operations", f"the management plane is full: it has {SIZE_BYTES_MAX} bytes")
         case "quota", PutToken():

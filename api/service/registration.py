@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
-from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import asdict, astuple
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.service.check_specs import CHECK_METADATA
 from artemis.api.service.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.context import CallContext
 from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, StateConflict
@@ -20,6 +21,7 @@ from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.renewals import RenewalBatcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.validation import (
+    Extras,
     InstanceRef,
     InstanceSpec,
     ItemFailure,
@@ -29,12 +31,17 @@ from artemis.api.service.validation import (
 )
 from artemis.catalog.commands import Condition, Register, Registration, Unregister
 from artemis.errors import Unavailable
-from artemis.model import Instance, InstanceKey, Record, identity
+from artemis.health.commands import CheckedRegistration, RegisterChecked
+from artemis.health.definitions import CheckDefinition, address_fields
+from artemis.model import Instance, InstanceKey, NativeRegistration, Record, identity
 from artemis.outcomes import Conflict, Registered, Unregistered
 from artemis.sessions import RequestId
 
 RE_REGISTER = "Instance is not exising! Need re-register."
 """The message of the Java server, including its typo."""
+
+
+NO_EXTRAS = Extras()
 
 
 class WriteResult(Struct, frozen=True, gc=False):
@@ -71,23 +78,32 @@ class RegistrationService:
         specs: Sequence[InstanceSpec],
         policy: WritePolicy,
         expected_revision: int | None = None,
+        extras: Extras = NO_EXTRAS,
     ) -> WriteResult:
-        """Register or replace instances. Each gets a new lease."""
+        """Register or replace instances. Each gets a new epoch, and a new lease unless it is permanent."""
         accepted: list[InstanceSpec] = []
         failures: list[ItemFailure] = []
         registrations: list[Registration] = []
+        validator, all_plain = self._validator, True
         for spec in specs:
-            checked = self._validator.check(spec, policy, call.principal) or self._validator.ttl_ms(spec, policy)
+            checked: Registration | ItemFailure | int
+            if failure := validator.check(spec, policy, call.principal):
+                checked = failure
+            elif spec.checks or spec.permanent or extras is not NO_EXTRAS or CHECK_METADATA in (spec.metadata or ()):
+                checked, all_plain = validator.checked_registration(spec, policy, call.principal, extras), False
+            else:
+                checked = validator.ttl_ms(spec, policy)
             if isinstance(checked, ItemFailure):
                 failures.append(checked)
             else:
                 accepted.append(spec)
-                registrations.append(Registration(spec.to_instance(), checked))
+                registrations.append(Registration(spec.to_instance(), checked) if isinstance(checked, int) else checked)
         call.describe = partial(_audit_details, accepted, failures)
         if not accepted:
             return self._nothing_accepted(failures)
         key = _idempotency_key(call.request_id, "register", specs, expected_revision)
-        command = Register(tuple(registrations), _conditions(accepted, expected_revision))
+        conditions = _conditions(accepted, expected_revision)
+        command = Register(tuple(registrations), conditions) if all_plain else self._command(registrations, conditions)
         outcome = await propose(self._node, command, Registered, call.deadline.remaining_ms(), call.address, key)
         if not outcome.refused:
             return WriteResult(failures, outcome.revision, len(accepted), first_epoch=outcome.lease_ids[0])
@@ -124,12 +140,25 @@ class RegistrationService:
         failures += _conflicts(accepted, outcome.refused)
         return WriteResult(failures, outcome.revision, len(accepted) - len(outcome.refused))
 
-    async def register_one(self, call: CallContext, instance: Instance, ttl_ms: int, policy: WritePolicy) -> int:
-        """Register an instance and return the revision. Without a region, it joins the region of this node."""
-        spec = InstanceSpec(**asdict(instance), lease_ttl_ms=ttl_ms)
+    async def register_one(
+        self,
+        call: CallContext,
+        instance: Instance,
+        ttl_ms: int | None,
+        policy: WritePolicy,
+        *,
+        checks: Sequence[CheckDefinition] = (),
+        native: NativeRegistration | None = None,
+        keep_listed: bool = True,
+    ) -> int:
+        """Register an instance and return the revision. Without a region, it joins the region of this node.
+
+        Without ``ttl_ms`` it is permanent. ``keep_listed``: see ``CheckedRegistration``.
+        """
+        spec = InstanceSpec(**asdict(instance), lease_ttl_ms=ttl_ms, permanent=ttl_ms is None)
         if spec.region_id is None:
             spec.region_id = self._settings.region_id
-        return _revision_of(await self.register(call, (spec,), policy))
+        return _revision_of(await self.register(call, (spec,), policy, extras=Extras(checks, native, keep_listed)))
 
     async def renew_one(self, call: CallContext, key: InstanceKey, policy: WritePolicy) -> int:
         """Renew the lease of an instance and return the revision. Raises ``NotFound``."""
@@ -139,18 +168,42 @@ class RegistrationService:
         """Remove an instance and return the revision."""
         return _revision_of(await self.unregister(call, (InstanceRef(**asdict(key)),), policy))
 
-    async def update(self, call: CallContext, record: Record, instance: Instance) -> int:
-        """Replace a registered instance, keeping its TTL, and return the revision.
+    async def update(
+        self,
+        call: CallContext,
+        record: Record,
+        instance: Instance,
+        *,
+        native: NativeRegistration | UnsetType | None = UNSET,
+    ) -> int:
+        """Replace a registered instance and return the revision. It keeps its TTL and its checks, and its native
+        registration unless ``native`` is given.
 
-        Raises ``StateConflict`` if the instance was registered again or removed after ``record`` was read.
+        Raises ``StateConflict`` if the instance was registered again, edited or removed after ``record`` was read.
         """
         if denial := self._validator.denial(call.principal, instance.service_id, instance.metadata):
             raise PermissionDenied(denial)
-        command = Register((Registration(instance, record.ttl_ms),), (Condition(0, epoch=record.lease_id),))
+        checks = self._updated_checks(call, record, instance)
+        item = CheckedRegistration(instance, record.ttl_ms, checks, record.native if native is UNSET else native)
+        command = self._command((item,), (Condition(0, revision=record.revision),))
         outcome = await propose(self._node, command, Registered, call.deadline.remaining_ms(), call.address)
         if outcome.refused:
             raise StateConflict("the instance has changed at the same time; nothing was written")
         return outcome.revision
+
+    def _updated_checks(self, call: CallContext, record: Record, instance: Instance) -> tuple[CheckDefinition, ...]:
+        """The checks of ``record``, with the one that the metadata of ``instance`` asks for instead of the former."""
+        registry, former = self._node.registry, record.instance
+        checks = registry.health.definitions_of(registry.find(record.key))
+        entries = [(each.metadata or {}).get(CHECK_METADATA) for each in (former, instance)]
+        if entries[0] == entries[1] and address_fields(former) == address_fields(instance):
+            return checks  # not validated again: check_networks may have changed, which is no fault of this write
+        kept = [each for each in checks if not (entries[0] and each.name == CHECK_METADATA)]
+        updated = self._validator.checks.validated(kept, instance, clamp_ttl=True)
+        loses_checks = record.permanent and checks and not updated
+        if loses_checks and (denial := self._validator.unchecked_denial(call.principal, WritePolicy())):
+            raise PermissionDenied(denial)
+        return updated
 
     def locate(self, service_id: str, instance_id: str) -> tuple[InstanceKey, Record | None]:
         """Find an instance whose client names no region: it has the region of whichever member registered it.
@@ -176,6 +229,23 @@ class RegistrationService:
         if record is None:
             raise not_registered(*ids)
         return record
+
+    def _command(
+        self, registrations: Sequence[Registration], conditions: tuple[Condition, ...]
+    ) -> Register | RegisterChecked:
+        """The command for these registrations. A plain ``Register`` if that is enough, because older members read it.
+
+        Until all members are upgraded, a native registration is left out rather than refused. Its protocol then shows
+        the instance as it shows those that earlier releases stored.
+        """
+        items = [
+            each if isinstance(each, CheckedRegistration) else CheckedRegistration(each.instance, each.ttl_ms)
+            for each in registrations
+        ]
+        stores_native = self._node.registry.log_format >= RegisterChecked.since_format
+        if any(item.checks or not item.ttl_ms or (item.native is not None and stores_native) for item in items):
+            return RegisterChecked(tuple(items), conditions)
+        return Register(tuple([Registration(item.instance, item.ttl_ms) for item in items]), conditions)
 
     def _nothing_accepted(self, failures: Sequence[ItemFailure]) -> WriteResult:
         # A missing leader takes precedence over errors in the request (``java-http.md`` 4.2).
@@ -234,7 +304,15 @@ def _idempotency_key(
     expected = [(item.expected_revision, item.expected_epoch) for item in items]
     if expected_revision is not None or any(each != (None, None) for each in expected):
         content = (*content, expected_revision, expected)
+    health = [(bool(item.permanent), _definitions(item)) for item in items if isinstance(item, InstanceSpec)]
+    if any(permanent or checks for permanent, checks in health):
+        content = (*content, health)
     return idempotency_key(request_id, content)
+
+
+def _definitions(spec: InstanceSpec) -> list[str]:
+    """The checks of an instance for a fingerprint. Text, because an invalid number may not fit into msgpack."""
+    return [str(astuple(check.to_definition())) for check in spec.checks or ()]
 
 
 def _audit_details(accepted: Sequence[WriteItem], failures: Sequence[ItemFailure]) -> dict[str, object]:

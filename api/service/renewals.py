@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
@@ -18,6 +19,7 @@ from artemis.catalog.commands import Condition, Renew
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import InstanceKey
 from artemis.outcomes import Conflict, Renewed
+from artemis.part import Command
 
 BATCH_LEASES_MAX = 1_000
 """A batch with this many leases, about 9 kB, accepts no more heartbeats."""
@@ -27,20 +29,36 @@ SPREAD_S = 0.02
 """A batch expires this long before its first heartbeat does, so that heartbeats with earlier deadlines can join."""
 
 
-class RenewalBatch:
-    """One ``Renew`` command that collects heartbeats until it is proposed."""
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
-    def __init__(self, node: ReplicatedRegistry, deadline: float, previous: RenewalBatch | None) -> None:
-        """``deadline``: on the clock of the event loop."""
-        self.lease_ids: list[int] = []
+
+class Batch(Generic[Item, Result]):
+    """One command that collects heartbeats or TTL reports until it is proposed."""
+
+    def __init__(
+        self,
+        send: Callable[[tuple[Item, ...], int], Awaitable[Result]],
+        deadline: float,
+        previous: Batch[Item, Result] | None,
+    ) -> None:
+        """``send`` proposes the items with a timeout in milliseconds. ``deadline``: on the clock of the event loop."""
+        self.items: list[Item] = []
         self.deadline = deadline
         self.closed = False
         # A new task starts in the next event-loop iteration, so the heartbeats of this one can still join.
-        self.outcome: asyncio.Future[Renewed | ArtemisError] = asyncio.ensure_future(
-            self._propose(node, None if previous is None else previous.outcome)
+        self.outcome: asyncio.Future[Result | ArtemisError] = asyncio.ensure_future(
+            self._propose(send, None if previous is None else previous.outcome)
         )
         self.waiters: list[asyncio.Future[None]] = []
         self.outcome.add_done_callback(self._wake_waiters)
+
+    def result(self) -> Result:
+        """The outcome of the finished batch. Raises its error."""
+        outcome = self.outcome.result()
+        if isinstance(outcome, ArtemisError):
+            raise outcome.with_traceback(None)
+        return outcome
 
     def _wake_waiters(self, _outcome: object) -> None:
         for waiter in self.waiters:
@@ -49,15 +67,13 @@ class RenewalBatch:
 
     def accepts(self, deadline: float, timeout_s: float) -> bool:
         """Whether a heartbeat may join. It gives up at most a tenth of its timeout."""
-        return (
-            not self.closed
-            and len(self.lease_ids) < BATCH_LEASES_MAX
-            and self.deadline <= deadline <= self.deadline + timeout_s / 10
-        )
+        return not self.closed and self.deadline <= deadline <= self.deadline + timeout_s / 10
 
     async def _propose(
-        self, node: ReplicatedRegistry, previous: asyncio.Future[Renewed | ArtemisError] | None
-    ) -> Renewed | ArtemisError:
+        self,
+        send: Callable[[tuple[Item, ...], int], Awaitable[Result]],
+        previous: asyncio.Future[Result | ArtemisError] | None,
+    ) -> Result | ArtemisError:
         """Returns an error instead of raising it: asyncio would log it if all callers have been cancelled."""
         clock = asyncio.get_running_loop().time
         if previous is not None and not previous.done():
@@ -67,9 +83,38 @@ class RenewalBatch:
         if remaining_ms <= 0:
             return Unavailable("the time budget ran out before the write was sent", definite=True)
         try:
-            return await propose(node, Renew(tuple(self.lease_ids)), Renewed, remaining_ms)
+            return await send(tuple(self.items), remaining_ms)
         except ArtemisError as exc:
             return exc
+
+
+class Batcher(Generic[Item, Result]):
+    """Collects items into batches. A batch with ``items_max`` items accepts no more."""
+
+    def __init__(
+        self,
+        node: ReplicatedRegistry,
+        command: Callable[[tuple[Item, ...]], Command],
+        expected: type[Result],
+        items_max: int,
+    ) -> None:
+        self._send = lambda items, timeout_ms: propose(node, command(items), expected, timeout_ms)
+        self._items_max = items_max
+        self._newest: Batch[Item, Result] | None = None
+
+    def join(self, items: list[Item], timeout_ms: int) -> tuple[Batch[Item, Result], int, asyncio.Future[None]]:
+        """Add ``items`` to the open batch. Returns it, the position of the first item, and a future for its end."""
+        loop = asyncio.get_running_loop()
+        timeout_s = timeout_ms / 1000
+        deadline = loop.time() + timeout_s
+        batch = self._newest
+        if batch is None or len(batch.items) >= self._items_max or not batch.accepts(deadline, timeout_s):
+            batch = self._newest = Batch(self._send, deadline - min(SPREAD_S, timeout_s / 10), batch)
+        first = len(batch.items)
+        batch.items += items
+        # A future of its own, so that a cancelled caller does not cancel the batch. asyncio.shield is slower.
+        batch.waiters.append(waiter := loop.create_future())
+        return batch, first, waiter
 
 
 class RenewalBatcher:
@@ -77,7 +122,7 @@ class RenewalBatcher:
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
-        self._newest: RenewalBatch | None = None
+        self._batcher = Batcher[int, Renewed](node, Renew, Renewed, BATCH_LEASES_MAX)
 
     async def renew(
         self, keys: list[InstanceKey], conditions: Sequence[Condition], timeout_ms: int
@@ -105,7 +150,7 @@ class RenewalBatcher:
             command = _renewal(lease_ids, keys, unleased, conditional)
             outcome = await propose(self._node, command, Renewed, timeout_ms)
         else:
-            outcome = await self._renew_leases(loop, lease_ids, timeout_ms)
+            outcome = await self._renew_leases(lease_ids, timeout_ms)
             if not outcome.missing_leases:
                 return [], [], outcome.revision
         missing = [unleased[index] for index in outcome.missing_keys]
@@ -127,21 +172,11 @@ class RenewalBatcher:
             refused.sort(key=lambda conflict: conflict.position)
         return missing, refused, outcome.revision
 
-    async def _renew_leases(self, loop: asyncio.AbstractEventLoop, lease_ids: list[int], timeout_ms: int) -> Renewed:
+    async def _renew_leases(self, lease_ids: list[int], timeout_ms: int) -> Renewed:
         """Add ``lease_ids`` to the open batch, and return their part of its outcome."""
-        timeout_s = timeout_ms / 1000
-        deadline = loop.time() + timeout_s
-        batch = self._newest
-        if batch is None or not batch.accepts(deadline, timeout_s):
-            batch = self._newest = RenewalBatch(self._node, deadline - min(SPREAD_S, timeout_s / 10), batch)
-        first = len(batch.lease_ids)
-        batch.lease_ids += lease_ids
-        # A future of its own, so that a cancelled caller does not cancel the batch. asyncio.shield is slower.
-        batch.waiters.append(waiter := loop.create_future())
-        await waiter
-        outcome = batch.outcome.result()
-        if isinstance(outcome, ArtemisError):
-            raise outcome.with_traceback(None)
+        batch, first, done = self._batcher.join(lease_ids, timeout_ms)
+        await done
+        outcome = batch.result()
         missing = outcome.missing_leases
         if not missing:
             return outcome

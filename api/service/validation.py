@@ -13,10 +13,14 @@ from msgspec import Meta, Struct
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.auth import Authorizer, Principal
+from artemis.api.service.check_specs import CheckRules, CheckSpec
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.placement import Placement
 from artemis.api.service.text import is_blank, shown, whole_number
-from artemis.model import Instance
+from artemis.errors import InvalidInput
+from artemis.health.commands import CheckedRegistration
+from artemis.health.definitions import CheckDefinition
+from artemis.model import Instance, NativeRegistration
 from artemis.outcomes import Conflict
 
 INT32_MIN = -(2**31)
@@ -51,6 +55,8 @@ class InstanceSpec(Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
     lease_ttl_ms: Annotated[int, Meta(ge=-(2**63), le=INT64_MAX)] | None = None
     expected_revision: Expected = None
     expected_epoch: Expected = None
+    permanent: bool | None = None
+    checks: list[CheckSpec] | None = None
 
     def to_instance(self) -> Instance:
         """The instance to store. Missing ids become empty strings, which validation rejects."""
@@ -83,10 +89,19 @@ class InstanceRef(Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
     expected_epoch: Expected = None
 
 
+class Extras(Struct, frozen=True):
+    """What a protocol adds to a registration, beyond what the client of the HTTP API can send."""
+
+    checks: Sequence[CheckDefinition] = ()
+    native: NativeRegistration | None = None
+    keep_listed: bool = True
+    """See ``CheckedRegistration``."""
+
+
 WriteItem = InstanceSpec | InstanceRef
 Item = TypeVar("Item", bound=WriteItem)
 PlacementRule = Literal["region-and-zone", "region", "zone-if-given"]
-FailureReason = Literal["forbidden", "invalid", "invalid-ttl", "not-found", "condition-failed"]
+FailureReason = Literal["forbidden", "invalid", "invalid-ttl", "invalid-check", "not-found", "condition-failed"]
 
 
 class ItemFailure(NamedTuple):
@@ -111,6 +126,8 @@ class WritePolicy(Struct, frozen=True, kw_only=True):
     """The setting that holds the TTL of instances that request none."""
     clamp_ttl: bool = False
     """Move a TTL into the allowed range instead of rejecting the instance."""
+    unchecked_permanent: Literal["operate", "register"] = "operate"
+    """The permission for a permanent instance without a check, whose death nothing would notice."""
     ttl_field: str = "lease_ttl_ms"
     """The protocol's name for the TTL, for error messages."""
 
@@ -122,6 +139,7 @@ class WriteValidator:
         self._settings = settings
         self._placement = placement
         self._authorizer = authorizer
+        self.checks = CheckRules(settings)
 
     def partition(
         self, items: Sequence[Item], policy: WritePolicy, principal: Principal | None
@@ -179,6 +197,35 @@ class WriteValidator:
             return min(max(ttl_ms, least), most)
         message = f"instance.{field}: must be {least} to {most} milliseconds, not {shown(requested)}"
         return ItemFailure(spec, "invalid-ttl", message)
+
+    def checked_registration(
+        self, spec: InstanceSpec, policy: WritePolicy, principal: Principal | None, extras: Extras
+    ) -> CheckedRegistration | ItemFailure:
+        """Validate the lease and the checks of a registration that has passed ``check``."""
+        if not spec.permanent:
+            ttl_ms = self.ttl_ms(spec, policy)
+            if isinstance(ttl_ms, ItemFailure):
+                return ttl_ms
+        elif spec.lease_ttl_ms is None and (spec.metadata or {}).get(TTL_METADATA) is None:
+            ttl_ms = 0
+        else:
+            field = f"metadata.{TTL_METADATA}" if spec.lease_ttl_ms is None else policy.ttl_field
+            return ItemFailure(spec, "invalid-ttl", f"instance.{field}: cannot be combined with permanent")
+        instance = spec.to_instance()
+        definitions = [*(check.to_definition() for check in spec.checks or ()), *extras.checks]
+        try:
+            checks = self.checks.validated(definitions, instance, clamp_ttl=policy.clamp_ttl)
+        except InvalidInput as exc:
+            return ItemFailure(spec, "invalid-check", exc.message)
+        if spec.permanent and not checks and (denial := self.unchecked_denial(principal, policy)):
+            return ItemFailure(spec, "forbidden", denial)
+        return CheckedRegistration(instance, ttl_ms, checks, extras.native, extras.keep_listed)
+
+    def unchecked_denial(self, principal: Principal | None, policy: WritePolicy) -> str | None:
+        """Why ``principal`` may not leave a permanent instance without a check, or None if it may."""
+        if policy.unchecked_permanent == "register":
+            return None
+        return self._authorizer.permission_denial(principal, "operate", "have a permanent instance without a check")
 
     def _misplaced(self, item: WriteItem, policy: WritePolicy) -> str | None:
         placement = self._placement

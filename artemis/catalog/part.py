@@ -131,31 +131,35 @@ class Catalog(Part):
             return
         cause = causes[0] if hidden else causes[1]
         if health is not None:
-            self._amend(record, InstanceHealth(health.checks, hidden), record.native, cause, state)
+            self._amend(record, replace(record, health=InstanceHealth(health.checks, hidden)), cause, state)
             return
         kind: InstanceChangeType = "delete" if hidden else "new"
         publish = state.part(ChangeHistory).instance_changed
         self.index.hide(record, publish(kind, key, record.encoded, cause, False, state, record.native), hidden=hidden)
 
-    def set_checks(
+    def set_verdicts(self, record: Record, checks: tuple[CheckStatus, ...], state: State) -> Record:
+        """Publish a transition of a record's checks. The record keeps its own revision."""
+        health = InstanceHealth(checks, self._is_pulled_out(record))
+        return self._amend(record, replace(record, health=health), _cause_of(record, health), state)
+
+    def edit(
         self, record: Record, checks: tuple[CheckStatus, ...], native: NativeRegistration | None, state: State
     ) -> Record:
-        """Replace the verdicts and the native registration of a record at a new revision. Its lease and epoch stay."""
+        """Give a record other checks and another native registration, and a new revision. Its lease and epoch stay."""
         health = InstanceHealth(checks, self._is_pulled_out(record))
-        cause: Cause = "check-changed"
-        if health.failing != record.failing:
-            cause = "check-failed" if health.failing else "check-passed"
-        return self._amend(record, health, native, cause, state)
+        edited = replace(record, native=native, health=health, revision=state.revision + 1)
+        return self._amend(record, edited, _cause_of(record, health), state)
 
-    def _amend(
-        self, record: Record, health: InstanceHealth, native: NativeRegistration | None, cause: Cause, state: State
-    ) -> Record:
-        hidden = health.hidden
+    def _amend(self, record: Record, amended: Record, cause: Cause, state: State) -> Record:
+        """Store and publish ``amended``, a copy of ``record`` with ``health`` set."""
+        health = amended.health
+        hidden = health is not None and health.hidden
         unseen = hidden == self.index.hides(record)
         kind: InstanceChangeType = "change" if unseen else "delete" if hidden else "new"
         publish = state.part(ChangeHistory).instance_changed
-        revision = publish(kind, record.key, record.encoded, cause, unseen, state, native, health)
-        amended = replace(record, native=native, health=health if health.checks else None)
+        revision = publish(kind, record.key, record.encoded, cause, unseen, state, amended.native, health)
+        if health is not None and not health.checks:
+            amended.health = None
         self.leases.table.replace(amended)
         self.index.replace(record, amended, revision, hidden=hidden)
         return amended
@@ -316,6 +320,12 @@ class Catalog(Part):
             raise DataDamaged("snapshot: two records share a lease")
         if len(index) != count:
             raise DataDamaged("snapshot: holds a service twice")
+
+
+def _cause_of(record: Record, health: InstanceHealth) -> Cause:
+    if health.failing == record.failing:
+        return "check-changed"
+    return "check-failed" if health.failing else "check-passed"
 
 
 def _same_address(former: bytes, instance: Instance, encoded: bytes) -> bool:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import Literal
 
 import msgspec
 
 from artemis.catalog.commands import Condition, Registration
 from artemis.health.definitions import CheckDefinition, ProbeReason
-from artemis.model import InstanceKey, NativeRegistration, Record
+from artemis.model import InstanceKey, NativeRegistration
 from artemis.part import Command
 
 RESULTS_MAX = 1_000
@@ -63,12 +62,13 @@ class Report(Command, frozen=True, tag=18):
 class SetChecks(Command, frozen=True, tag=19):
     """Replace the checks and the native registration of an instance, which keeps its lease and epoch.
 
-    The outcome is ``Registered``, with a conflict unless the record still has the ``edit_token`` that is ``expected``.
+    The outcome is ``Registered``, with a conflict unless the record still has ``revision``. An edit gives the record a
+    new revision, so concurrent edits cannot undo each other. A transition does not.
     """
 
     since_format = 6
     key: InstanceKey
-    expected: bytes
+    revision: int
     checks: tuple[CheckDefinition, ...]
     native: NativeRegistration | None
     keep_listed: bool = True
@@ -89,9 +89,3 @@ class ReportTtl(Command, frozen=True, tag=20):
 
     since_format = 6
     results: tuple[TtlResult, ...]
-
-
-def edit_token(record: Record) -> bytes:
-    """A hash of what ``SetChecks`` overwrites, so that concurrent edits cannot undo each other."""
-    check_ids = [] if record.health is None else [check.id for check in record.health.checks]
-    return blake2b(msgspec.msgpack.encode((record.lease_id, check_ids, record.native)), digest_size=8).digest()

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from artemis.catalog.commands import Register
 from artemis.catalog.part import Catalog, unmet
 from artemis.errors import DataDamaged
-from artemis.health.commands import CheckedRegistration, RegisterChecked, Report, ReportTtl, SetChecks, edit_token
+from artemis.health.commands import CheckedRegistration, RegisterChecked, Report, ReportTtl, SetChecks
 from artemis.health.definitions import (
     CLUSTER_CHECKS_MAX,
     CLUSTER_PROBES_PER_SECOND_MAX,
@@ -190,7 +190,7 @@ class Health(Part):
     def _set_checks(self, command: SetChecks, state: State) -> Registered | Refused:
         catalog = self._catalog
         record = catalog.index.find(command.key)
-        if record is None or edit_token(record) != command.expected:
+        if record is None or record.revision != command.revision:
             conflict = Conflict(0, 0, 0) if record is None else Conflict(0, record.revision, record.lease_id)
             return Registered(state.revision, (0,), (False,), (conflict,))
         size = replace(record, native=command.native).size
@@ -203,7 +203,7 @@ class Health(Part):
         if (command.checks, command.native) != (self.definitions_of(record), record.native):
             statuses = self._match(record.key, command.checks, record, command.keep_listed, state)
             self._release(record, frozenset([status.id for status in statuses]))
-            self.census.add(catalog.set_checks(record, statuses, command.native, state))
+            self.census.add(catalog.edit(record, statuses, command.native, state))
         return Registered(state.revision, (record.lease_id,), (False,))
 
     def _match(

@@ -212,7 +212,7 @@ class Verdicts:
         record = self._record(check)
         statuses = tuple([each.status for each in self.checks_of(record)])
         self.census.remove(record)
-        self.census.add(self._catalog.set_checks(record, statuses, record.native, state))
+        self.census.add(self._catalog.set_verdicts(record, statuses, state))
 
     def checks_of(self, record: Record | None) -> list[Check]:
         """The checks of a stored record, in the order of their definitions."""

@@ -19,7 +19,6 @@ from artemis.health.commands import (
     ReportTtl,
     SetChecks,
     TtlResult,
-    edit_token,
 )
 from artemis.health.definitions import SILENCE_REASONS
 from artemis.leases.part import SetProtection
@@ -71,7 +70,7 @@ class Run:
                 verdict = pick(("passing", "passing", "warning", "failing"))
                 return ReportTtl((TtlResult(who.key, pick((None, "beat")), verdict),))
             case "edit" if record is not None:
-                return SetChecks(who.key, edit_token(record), checks, native)
+                return SetChecks(who.key, record.revision, checks, native)
             case "pull":
                 target = Target(kind="instance", region_id="lab", service_id=who.service_id, name=who.instance_id)
                 return Manage(edits=(pick((Begin, End, End))(target=target, operation="out"),), by=Author())

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from artemis import backup, snapshot
 from artemis.catalog.commands import Condition, Quota, Renew, SetQuota
 from artemis.health import part, verdicts
-from artemis.health.commands import CheckedRegistration, CheckResult, RegisterChecked, Report, SetChecks, edit_token
+from artemis.health.commands import CheckedRegistration, CheckResult, RegisterChecked, Report, SetChecks
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.management.edits import Begin, End, Manage
@@ -35,7 +35,7 @@ def pull_out(replica, who, edit=Begin):
 
 
 def set_checks(replica, who, *checks, native=None, **options):
-    return replica.propose(SetChecks(who.key, edit_token(replica.registry.find(who.key)), checks, native, **options))
+    return replica.propose(SetChecks(who.key, replica.registry.find(who.key).revision, checks, native, **options))
 
 
 def fleet(replica, count, check=PASSING_TCP):
@@ -50,7 +50,7 @@ def fleet(replica, count, check=PASSING_TCP):
 def restored(replica):
     data = b"".join(backup.encode(backup.Label("c", "n1", "1", 0), replica.registry.freeze()))
     copy = CheckedReplica()
-    copy.registry = snapshot.decode(b"".join(snapshot.encode(backup.beginning(backup.decode(data)).state)))
+    copy.registry = snapshot.decode(b"".join(snapshot.encode(backup.initial_state(backup.decode(data)).state)))
     copy.step(replica.clock_ms)
     return copy
 
@@ -202,7 +202,7 @@ def test_a_plain_registration_drops_checks_and_native_registration(replica):
 
 def test_checks_are_added_and_removed_within_one_epoch(replica):
     (epoch,) = replica.register(A)
-    stale = SetChecks(A.key, edit_token(replica.registry.find(A.key)), (TTL,), None)
+    stale = SetChecks(A.key, replica.registry.find(A.key).revision, (TTL,), None)
     assert set_checks(replica, A, TCP) == Registered(2, (epoch,), (False,))
     assert replica.propose(stale).refused
     replica.fail(A)

@@ -15,11 +15,14 @@ from msgspec import Meta, Struct, defstruct, structs
 
 from artemis import model
 from artemis.api.protocols.admin.schemas import INT64, Millis, OperationName, Revision, TargetFields
+from artemis.api.service.check_specs import CheckSpec
 from artemis.api.service.diagnosis import FindingCode
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.history import EventName, InstanceEvent, OperatorEvent
 from artemis.api.service.inventory import InstanceState
 from artemis.api.service.validation import InstanceRef, InstanceSpec
+from artemis.health import definitions
+from artemis.health.definitions import CheckType
 
 
 def derive(name: str, about: str | None, *sources: type, required: str = "", omit: str = "", **refined: Any) -> type:
@@ -89,6 +92,32 @@ _FAILURE: dict[str, Any] = {
     "current_epoch": Revision,
 }
 
+NewCheck = derive(
+    "NewCheck",
+    "A health check. While one of its checks is `starting` or `failing`, an instance is hidden.",
+    CheckSpec,
+    required="type",
+    type=CheckType,
+    url=described(str, "For `http`: a URL, or a path at the instance's address. If absent, `health_check_url`."),
+    method=Literal["GET", "HEAD"],
+    address=described(str, "For `tcp` and `grpc`: `host:port`. If absent, the instance's."),
+    service=described(str, "For `grpc`: the service to ask about. If absent, the whole server."),
+    interval_ms=described(int, "10000 if absent.", ge=definitions.INTERVAL_MS_MIN, le=definitions.INTERVAL_MS_MAX),
+    timeout_ms=described(int, "2000 if absent.", ge=definitions.TIMEOUT_MS_MIN, le=definitions.TIMEOUT_MS_MAX),
+    failures=described(int, "Failed probes in a row at one member. 2 if absent.", ge=1, le=definitions.THRESHOLD_MAX),
+    passes=described(int, "Successful probes in a row. 1 if absent.", ge=1, le=definitions.THRESHOLD_MAX),
+    initial=Literal["starting", "passing"],
+    remove_after_ms=described(
+        int,
+        "Unregister the instance when the check has failed for this long.",
+        ge=definitions.REMOVE_AFTER_MS_MIN,
+        le=definitions.DURATION_MS_MAX,
+        extra_json_schema=INT64,
+    ),
+    ttl_ms=described(
+        int, "For `ttl`: it fails without a report.", ge=1, le=definitions.DURATION_MS_MAX, extra_json_schema=INT64
+    ),
+)
 NewInstance = derive(
     "NewInstance",
     "An instance to register. Region, service and instance id identify it.",
@@ -97,6 +126,8 @@ NewInstance = derive(
     port=Port,
     status=described(str, "`up` if absent. Lookups of a service show only instances that are up."),
     lease_ttl_ms=described(int, "Renew every third of this time.", ge=1, le=31_622_400_000, extra_json_schema=INT64),
+    permanent=described(bool, "The instance has no lease. Without a check, this requires the `operate` permission."),
+    checks=described(list[NewCheck], "All must pass.", max_length=definitions.INSTANCE_CHECKS_MAX),
     **_CONDITIONAL,
 )
 InstanceKey = derive(

@@ -49,6 +49,7 @@ FAILURE_CODES: Mapping[FailureReason, Code] = {
     "forbidden": "no-permission",
     "invalid": "internal-service-error",  # not bad-request, as on the Java server
     "invalid-ttl": "bad-request",
+    "invalid-check": "bad-request",
     "not-found": "data-not-found",
     "condition-failed": "condition-failed",
 }

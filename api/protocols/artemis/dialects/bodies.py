@@ -13,11 +13,20 @@ import msgspec
 from artemis.api.http.errors import ValidationError, too_many
 from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects import schemas
-from artemis.api.protocols.artemis.dialects.lenient_json import JsonDocument, JsonObject, Naming, parse
+from artemis.api.protocols.artemis.dialects.lenient_json import FieldName, JsonDocument, JsonObject, Naming, parse
+from artemis.api.service.check_specs import CheckSpec
 from artemis.api.service.slicing import Slicer
+from artemis.api.service.text import shown
 from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX, InstanceRef, InstanceSpec, WriteItem
+from artemis.health.definitions import INSTANCE_CHECKS_MAX
 
 INT64_MIN = -(2**63)
+CHECKS_PARSED_MAX = 16
+"""More checks in one instance fail the whole request unparsed. Fewer, but too many, fail only their instance."""
+
+_CHECK_FIELDS = {name.replace("_", ""): name for name in CheckSpec.__struct_fields__}
+_CHECK_TEXTS = ("type", "name", "url", "method", "address", "service", "tls_server_name", "initial")
+_CHECK_COUNTS = ("interval_ms", "timeout_ms", "failures", "passes", "remove_after_ms", "ttl_ms")
 
 Schema = TypeVar("Schema")
 Item = TypeVar("Item")
@@ -160,7 +169,40 @@ def _instance_leniently(fields: JsonObject) -> InstanceSpec:
         lease_ttl_ms=fields.integer("lease_ttl_ms", INT64_MIN, INT64_MAX),
         expected_revision=fields.count("expected_revision", INT64_MAX),
         expected_epoch=fields.count("expected_epoch", INT64_MAX),
+        permanent=fields.flag("permanent"),
+        checks=_checks(fields),
     )
+
+
+def _checks(instance: JsonObject) -> list[CheckSpec] | None:
+    items = instance.items("checks")
+    if items is None:
+        return None
+    path = instance.path("checks")
+    if len(items) > CHECKS_PARSED_MAX:
+        raise too_many(path, INSTANCE_CHECKS_MAX, len(items))
+    return [_check(item, f"{path}[{position}]") for position, item in enumerate(items)]
+
+
+def _check(value: object, where: str) -> CheckSpec:
+    """Parse a check. An unknown field is an error, or a misspelled one would change what is probed."""
+    fields = JsonDocument(_recognise_check_field).fields(value, where)
+    for sent in value if isinstance(value, dict) else ():
+        if _recognise_check_field(sent) is None:
+            raise ValidationError(f"{where}: has no field {shown(sent)}")
+    headers = fields.texts("headers")
+    values: dict[str, Any] = {
+        **{name: fields.text(name) for name in _CHECK_TEXTS},
+        **{name: fields.flag(name) for name in ("tls", "tls_skip_verify")},
+        **{name: fields.count(name, INT64_MAX) for name in _CHECK_COUNTS},
+        "headers": None if headers is None else {name: text or "" for name, text in headers.items()},
+    }
+    return CheckSpec(**values)
+
+
+def _recognise_check_field(sent: str) -> FieldName | None:
+    name = _CHECK_FIELDS.get(sent.replace("_", "").lower())
+    return None if name is None else FieldName(name, None)
 
 
 def _key(fields: JsonObject) -> InstanceRef:

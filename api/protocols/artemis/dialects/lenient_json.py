@@ -29,7 +29,7 @@ _NAMES = (
     *("instances", "instance_keys", "discovery_config", "discovery_configs", "discovery_data", "service_id"),
     *("instance_id", "region_id", "zone_id", "group_id", "machine_name", "ip", "port", "protocol", "url"),
     *("health_check_url", "status", "metadata", "lease_ttl_ms", "expected_revision", "expected_epoch", "version"),
-    *("service_ids", "app_ids", "type", "strategy"),
+    *("service_ids", "app_ids", "type", "strategy", "permanent", "checks"),
 )
 _KNOWN = {name.replace("_", ""): name for name in _NAMES}
 _SAME_IN_BOTH = frozenset(("type", "strategy"))

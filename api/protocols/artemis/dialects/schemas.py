@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from artemis.api.service.check_specs import CheckSpec
 from artemis.api.service.validation import InstanceRef, InstanceSpec
 
 Text = str | None
@@ -53,7 +54,8 @@ def _in_camel(schema: type[S], **types: Any) -> type[S]:
     return msgspec.defstruct(schema.__name__, fields, bases=(schema,), rename="camel", kw_only=True)  # type: ignore[return-value]
 
 
-CamelInstance, CamelKey, CamelConfig = _in_camel(InstanceSpec), _in_camel(InstanceRef), _in_camel(DiscoveryConfig)
+CamelCheck, CamelKey, CamelConfig = _in_camel(CheckSpec), _in_camel(InstanceRef), _in_camel(DiscoveryConfig)
+CamelInstance = _in_camel(InstanceSpec, checks=list[CamelCheck] | None)  # type: ignore[valid-type]
 CamelWriteRequest = _in_camel(WriteRequest, instances=list[CamelInstance] | None, instance_keys=list[CamelKey] | None)  # type: ignore[valid-type]
 CamelLookupRequest = _in_camel(LookupRequest, discovery_configs=list[CamelConfig])  # type: ignore[valid-type]
 CamelServiceRequest = _in_camel(ServiceRequest, discovery_config=CamelConfig)
