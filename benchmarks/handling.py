@@ -5,7 +5,9 @@ registry in memory, whose barriers and proposals are answered in the next turn o
 answered later. Each figure is the least of several rounds, in microseconds of processor time per request.
 
 ``--against COMMIT`` measures that commit of this repository too. Each version runs in a process of its own, and their
-rounds alternate, so that both meet the same load on the machine. The ratio is the median over the pairs of rounds.
+rounds alternate, so that both meet the same load on the machine. The ratio is the median over the pairs of rounds. On a
+busy machine the fair scheduler takes preemption for work and throttles the client, which costs more. ``--cpu-clock``
+prevents that in both versions, at the price of a slower clock.
 
 Instructions are free of noise: ``valgrind --tool=callgrind python -m benchmarks handling --only heartbeat --rounds 1``.
 """
@@ -47,10 +49,12 @@ PORT = 8080
 ROOT = Path(__file__).resolve().parents[1]
 
 WORKER = """
-import asyncio, gc, os, sys, uvloop
+import asyncio, gc, os, sys, time, uvloop
 import artemis
 from benchmarks import handling
 assert artemis.__file__.startswith(os.getcwd()), artemis.__file__
+if "--cpu-clock" in sys.argv:
+    time.perf_counter = time.thread_time
 gc.set_threshold(*handling.GC_THRESHOLDS)
 for line in sys.stdin:
     name, number = line.split()
@@ -216,9 +220,9 @@ async def measure(name: str, number: int, rounds: int) -> float:
     return min(found) / number * 1e6
 
 
-def start_worker(directory: Path | str) -> subprocess.Popen[str]:
+def start_worker(directory: Path | str, options: list[str]) -> subprocess.Popen[str]:
     """Start a ``WORKER`` on the source tree in ``directory``."""
-    command = (sys.executable, "-c", WORKER)
+    command = (sys.executable, "-c", WORKER, *options)
     return subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
@@ -232,16 +236,16 @@ def measure_in(worker: subprocess.Popen[str], name: str, number: int) -> float:
     return float(line)
 
 
-def compare(commit: str, names: list[str], number: int, rounds: int) -> dict[str, float]:
+def compare(commit: str, names: list[str], number: int, rounds: int, cpu_clock: bool) -> dict[str, float]:
     """Print the cost of each request in ``commit`` and in the working tree. Returns the ratios."""
     archive = subprocess.run(("git", "archive", commit), cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         raise click.BadParameter(archive.stderr.decode().strip(), param_hint="--against")
-    ratios = {}
+    ratios, options = {}, ["--cpu-clock"] if cpu_clock else []
     with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
             files.extractall(directory, filter="data")
-        with start_worker(directory) as theirs, start_worker(ROOT) as ours:
+        with start_worker(directory, options) as theirs, start_worker(ROOT, options) as ours:
             print(f"{'':15} {commit:>9} {'this tree':>9} ratio")
             for name in names:
                 pairs = [(measure_in(theirs, name, number), measure_in(ours, name, number)) for _ in range(rounds)]
@@ -257,11 +261,13 @@ def compare(commit: str, names: list[str], number: int, rounds: int) -> dict[str
 @click.option("--rounds", type=click.IntRange(1), default=15, show_default=True)
 @click.option("--against", metavar="COMMIT", help="Measure this commit too, and print the ratios.")
 @click.option("--ratio-max", type=float, default=1.1, show_default=True, help="With --against: fail above this ratio.")
-def main(only: str | None, number: int, rounds: int, against: str | None, ratio_max: float) -> None:
+@click.option("--cpu-clock", is_flag=True, help="With --against: schedule by CPU time. For busy machines.")
+def main(only: str | None, number: int, rounds: int, against: str | None, ratio_max: float, cpu_clock: bool) -> None:
     """Measure what a request costs the event loop."""
     names = [only] if only else list(REQUESTS)
     if against is not None:
-        slower = [name for name, ratio in compare(against, names, number, rounds).items() if ratio > ratio_max]
+        ratios = compare(against, names, number, rounds, cpu_clock)
+        slower = [name for name, ratio in ratios.items() if ratio > ratio_max]
         if slower:
             raise click.ClickException(f"more than {ratio_max:g} times the cost of {against}: {', '.join(slower)}")
         return

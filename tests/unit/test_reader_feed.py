@@ -119,7 +119,8 @@ async def test_the_node_keeps_only_so_much_for_a_reader(pair: Pair, monkeypatch:
 
 async def test_only_single_ordinary_lookups_are_for_readers() -> None:
     endpoints = create_app(LoopbackCluster()["n1"], HttpSettings(), now_ms=lambda: 0).api_routes
-    assert {(each.right, each.limit) for each in endpoints.values() if each.operation in OPERATIONS} == {("read", None)}
+    lookups = [route for route in endpoints.values() if route.operation in OPERATIONS]
+    assert {(route.permission, route.rate_limit) for route in lookups} == {("read", None)}
     heads = LookupHeads(endpoints)
     lookup = b"POST /api/discovery/service HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}"
     assert heads.find(lookup)
