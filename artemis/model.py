@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from operator import attrgetter
-from typing import Literal
+from typing import ClassVar, Literal
 
 import msgspec
 
@@ -202,7 +202,8 @@ class Record(msgspec.Struct, gc=False):
         return len(self.encoded) if self.native is None else len(self.encoded) + self.native.size
 
     # Read for every registration and removal. With attrgetter, that needs no Python call.
-    service_id = property(attrgetter("place.service_id"), doc="Canonical id of the instance's service.")
+    service_id: ClassVar[str] = property(attrgetter("place.service_id"))  # type: ignore[assignment]
+    """Canonical id of the instance's service."""
 
     @property
     def key(self) -> InstanceKey:
