@@ -34,12 +34,18 @@ from jepsen_lite.powercut import ImageCluster
 from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.report import summary
 from jepsen_lite.run import Settings, run
-from tools.upgrade import install
+from tools.releases import Release, git
 
 HISTORY = "history.jsonl"
 TARGETS: tuple[Target, ...] = ("leader", "follower")
 IMAGE_BYTES = 512 * 1024 * 1024
 """Room for the snapshots and the log of the longest run. The files are sparse."""
+
+
+def _install(commit: str) -> Path:
+    """Install the version of this commit, and return its ``artemis-node``."""
+    full = git("rev-parse", "--verify", f"{commit}^{{commit}}").decode().strip()
+    return Release(full, commit).install() / "artemis-node"
 
 
 class _FragileCluster(ImageCluster, ProxiedCluster):
@@ -85,7 +91,7 @@ def run_command(
     make: Callable[..., Cluster] = ProxiedCluster if "cut" in names else Cluster
     if "disk" in names:
         make = functools.partial(_FragileCluster, image_bytes=IMAGE_BYTES)
-    cluster = make(directory, size=nodes, secure=secure, older=install(upgrade_from) if upgrade_from else None)
+    cluster = make(directory, size=nodes, secure=secure, older=_install(upgrade_from) if upgrade_from else None)
     try:
         with cluster:
             verdict = run(cluster, settings, directory / HISTORY)
