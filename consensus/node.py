@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
 from artemis.consensus.engine import Engine
@@ -35,6 +37,9 @@ from artemis.sessions import RequestId
 ANNOUNCE_SECONDS = 0.2
 """Delay between attempts to announce this member."""
 
+READY_POLL_SECONDS = 0.05
+"""How often a starting node checks whether it can make its first announcement."""
+
 ANNOUNCE_TIMEOUT_MS = 2000
 
 
@@ -44,6 +49,7 @@ class RegistryNode:
     def __init__(self, engine: Engine, loop: asyncio.AbstractEventLoop) -> None:
         self._engine = engine
         self._loop = loop
+        self._first_announcement_pending = False
 
     @property
     def registry(self) -> Registry:
@@ -82,7 +88,11 @@ class RegistryNode:
 
     def status(self) -> NodeStatus:
         """Return the current status of this node."""
-        return self._engine.readiness.status()
+        status = self._engine.readiness.status()
+        if self._first_announcement_pending and status.ready:
+            # Until then the cluster may have the default quota, and lists no address for this node.
+            return replace(status, reasons=(*status.reasons, "starting: storing this node's address and settings"))
+        return status
 
     def members(self) -> MemberList:
         """Return the members in this node's active configuration."""
@@ -114,8 +124,6 @@ class RegistryNode:
         while True:
             wanted = [command for command in wanted if not _is_applied(command, self.registry)]
             if self.status().ready:
-                if not wanted:
-                    return
                 try:
                     for command in tuple(wanted):
                         await self.propose(command, timeout_ms=ANNOUNCE_TIMEOUT_MS)
@@ -124,7 +132,11 @@ class RegistryNode:
                             log.warning("this member changed a setting of the cluster: %s", command)
                 except Unavailable as exc:
                     log.debug("not announced yet: %s", exc)
-            await asyncio.sleep(ANNOUNCE_SECONDS)
+                # Also after a failure: an older member may keep a setting from being stored until it is upgraded.
+                self._first_announcement_pending = False
+                if not wanted:
+                    return
+            await asyncio.sleep(READY_POLL_SECONDS if self._first_announcement_pending else ANNOUNCE_SECONDS)
 
 
 def _is_applied(command: Announce | ClusterSetting, registry: Registry) -> bool:
@@ -190,6 +202,7 @@ class Node(RegistryNode):
         super().__init__(engine, asyncio.get_running_loop())
         self._transport = transport
         self._queues = queues
+        self._first_announcement_pending = True
         self._announcing: asyncio.Task[None] | None = None
         self._unannounced: dict[type[ClusterSetting], ClusterSetting] = {}
         """Cluster-wide settings that the ``_announcing`` task is storing."""

@@ -11,6 +11,7 @@ import pytest
 
 from artemis.consensus import rollback_detection
 from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.registry import REGISTER, instance, instances_body
 from tests.cluster.calls import calls_on, eventually
 
 pytestmark = pytest.mark.cluster
@@ -75,3 +76,10 @@ async def test_an_older_copy_of_a_data_directory_does_not_run(tmp_path: Path) ->
         cluster.restart(victim)
         assert cluster.nodes[victim].wait(END_S) == 70
         assert "data_dir is an older copy" in cluster.nodes[victim].log_path.read_text()
+
+
+def test_a_new_cluster_is_ready_only_when_its_quota_applies(tmp_path):
+    with Cluster(tmp_path, size=1, arguments=["--quota-instances", "1"]) as cluster:
+        instances = [instance("orders", name) for name in ("a", "b")]
+        _, headers = cluster.probe("n1", "POST", REGISTER, instances_body(instances), timeout_s=10)
+        assert headers["x-artemis-outcome"] == "not-applied"
