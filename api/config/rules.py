@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import stat
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -175,5 +176,6 @@ def read_private(setting: str, path: Path) -> bytes:
     # Kubernetes mounts secrets for a non-root process as group-readable files owned by root.
     forbidden = 0o037 if owner == 0 != os.geteuid() else 0o077
     if mode & forbidden:
-        raise ConfigError(f"{key}: other users have access (mode {mode & 0o777:o}); run chmod 600 {quote(str(path))}")
+        argument = shlex.quote(str(path)) if str(path).isprintable() else quote(str(path))
+        raise ConfigError(f"{key}: other users have access (mode {mode & 0o777:o}); run chmod 600 {argument}")
     return content

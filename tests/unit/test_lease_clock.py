@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from artemis.consensus.lease_clock import REST_STEP_MS, STEP_MAX_MS, LeaseClock
+from artemis.consensus.lease_clock import IDLE_STEP_MS, STEP_MAX_MS, LeaseClock
 from artemis.consensus.settings import Timing
 from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
 
@@ -61,7 +61,7 @@ def test_a_new_leader_counts_no_more_of_the_time_without_a_leader_than_a_stamp_m
 
 def test_a_clock_that_steps_rarely_loses_no_time() -> None:
     timing = Timing()
-    assert timing.lease_step_ms <= REST_STEP_MS < STEP_MAX_MS - 2 * timing.timer_ms
+    assert timing.lease_step_ms <= IDLE_STEP_MS < STEP_MAX_MS - 2 * timing.timer_ms
 
 
 @settings(max_examples=200, deadline=None)
