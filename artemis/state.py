@@ -133,6 +133,10 @@ class RegistryState(State):
         record = self._leases.table.by_id.get(lease_id)
         return None if record is None else term_of(record)
 
+    def is_held(self, lease_id: int) -> bool:
+        """Whether a lease is overdue, and only protection keeps it."""
+        return lease_id in self._leases.table.held.until_ms_by_id
+
     def leases(self, service_id: str | None) -> int:
         """Number of leases of a service (canonical id), or of all services."""
         return self._leases.table.count(service_id)

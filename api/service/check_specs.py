@@ -18,7 +18,7 @@ from artemis.model import Instance
 CHECK_METADATA = "artemis.check"
 """Metadata key by which a client that cannot send ``checks`` asks for one. It is also the name of that check."""
 
-_METADATA_CHECKS = {kind: CheckDefinition(type=kind, name=CHECK_METADATA) for kind in ("http", "tcp", "grpc")}  # type: ignore[arg-type]
+_METADATA_CHECKS = {kind: CheckDefinition(type=kind, name=CHECK_METADATA) for kind in ("http", "tcp", "grpc")}
 
 
 class CheckSpec(Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
@@ -45,7 +45,8 @@ class CheckSpec(Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
     def to_definition(self) -> CheckDefinition:
         """The definition to validate. A missing type becomes an empty string, which validation rejects."""
         fields = {name: value for name, value in asdict(self).items() if value is not None}
-        return CheckDefinition(**fields | {"type": self.type or "", "headers": tuple((self.headers or {}).items())})
+        fields |= {"type": self.type or "", "headers": tuple((self.headers or {}).items())}
+        return CheckDefinition(**fields)
 
     def __repr__(self) -> str:
         """Leaves out the URL and the headers, which may hold secrets."""

@@ -7,10 +7,13 @@ from datetime import UTC, datetime
 from difflib import get_close_matches
 from typing import Literal, NamedTuple, cast
 
+from artemis.api.service.check_targets import describe_target
+from artemis.api.service.check_text import status_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.traffic import PULL_OUT
 from artemis.changes import InstanceChange
+from artemis.health.table import Check
 from artemis.management.model import Operation, Target
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
@@ -33,6 +36,10 @@ FindingCode = Literal[
     "unregistered",
     "removed",
     "replaced",
+    "check-starting",
+    "check-failing",
+    "check-warning",
+    "check-removed",
 ]
 
 
@@ -98,7 +105,11 @@ class Diagnosis:
         """The finding for an instance without any trace. Its name may be misspelled."""
         view = self._registry.whole_service(service)
         if view is None:
-            names, wanted, what = [each.service_id for each in self._registry.services()], service, "service"
+            names, wanted, what = (
+                [each.service_id for each in self._registry.frozen_services() if len(each)],
+                service,
+                "service",
+            )
         else:
             names = [record.instance_id for record in view.all_records]
             wanted, what = instance, f"instance of {view.service_id}"
@@ -122,7 +133,7 @@ class Diagnosis:
     def _of_record(self, record: Record, moves: Mapping[InstanceKey, str]) -> Iterator[Finding]:
         """The findings for one registered instance. ``moves`` comes from ``_latest_moves``."""
         instance, key = record.instance, record.key
-        found = [*self._elsewhere(instance), *self._pull_outs(instance, key)]
+        found = [*self._elsewhere(instance), *self._pull_outs(instance, key), *self._checks(record)]
         if not is_available(instance):
             text = f"Its status is {instance.status!r}, and most clients take only instances that are up."
             found.append(("not-up", text))
@@ -130,15 +141,40 @@ class Diagnosis:
         term = self._registry.lease(record.lease_id)
         assert term is not None
         renewed = self._time(term.renewed_ms)
-        view = self._registry.whole_service(key.service_id)
-        if view is not None and record.lease_id in view.held:
+        if self._registry.is_held(record.lease_id):
             text = f"{listed}but silent since {renewed}. Protection against mass eviction keeps it for now."
             found.append(("held", text))
         elif key in moves:
             found.append(("replaced", f"{listed}but not by the process at {moves[key]}"))
+        elif not found and record.permanent:
+            found.append(("listed", f"It is listed at {_address(instance)}, and is permanent."))
         elif not found:
             found.append(("listed", f"It is listed at {_address(instance)}, and last renewed its lease at {renewed}."))
         yield from (Finding(code, text, key) for code, text in found)
+
+    def _checks(self, record: Record) -> Iterator[tuple[FindingCode, str]]:
+        """A finding for each check that is not passing."""
+        for check in self._registry.health.checks_of(record):
+            status = check.status
+            target = describe_target(check.definition, record.instance) or status.name
+            subject = f"Its check {status.type} {target or ''}".rstrip()
+            since, why = _format_time(status.at_ms), status_text(status)
+            if status.verdict == "failing":
+                yield "check-failing", f"{subject} fails since {since}: {why}."
+            elif status.verdict == "held":
+                yield "held", f"{subject} fails since {since}: {why}. Protection against mass failure holds it for now."
+            elif status.verdict == "warning":
+                yield "check-warning", f"{subject} warns since {since}: {why}. That does not hide it."
+            elif status.verdict == "starting":
+                yield "check-starting", f"{subject} has not passed since it began at {since}.{self._obstacle(check)}"
+
+    def _obstacle(self, check: Check) -> str:
+        """Why a starting check has no verdict yet, as a sentence to append."""
+        if not check.definition.is_probed:
+            return " The instance has not reported yet."
+        if not self._registry.health.probers(self._registry.clock_ms):
+            return " No member probes now; see check_networks."
+        return "" if check.suspect is None else f" It failed at {check.suspect}, which no other member has confirmed."
 
     def _elsewhere(self, instance: Instance) -> Iterator[tuple[FindingCode, str]]:
         region_id, zone_id = self._location
@@ -193,7 +229,7 @@ class Diagnosis:
                     wanted.remove(key)
                 elif change.because == "replaced":
                     newer[key] = change
-                else:
+                elif not (change.because or "").startswith("check-"):
                     wanted.remove(key)
             if not wanted:
                 break
@@ -231,6 +267,8 @@ class Diagnosis:
             ended, renewed = _format_time(row.at_ms), _format_time(row.at_ms - row.silent_ms)
             if row.because == "expired":
                 text = f"Its lease ended at {ended}, because it was last renewed at {renewed}."
+            elif row.because == "check-removed":
+                text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
             else:
                 text = f"It was unregistered at {ended} by {row.address or 'its owner'}."
             findings[key] = Finding(cast(FindingCode, row.because), text, key)

@@ -15,11 +15,12 @@ from typing import Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 
+from artemis.api.service.check_text import verdict_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.api.service.traffic import PULL_OUT
 from artemis.catalog.tombstones import Tombstone
-from artemis.changes import Change
+from artemis.changes import Change, InstanceChange
 from artemis.management.model import GroupOperation, LogRow, Target
 from artemis.model import Cause, InstanceKey, canonical
 from artemis.registry import Registry
@@ -59,6 +60,8 @@ class InstanceEvent(NamedTuple):
     ip: str | None
     address: str | None
     in_traffic: bool
+    detail: str | UnsetType = UNSET
+    """The verdicts of the instance's checks, if they caused the event."""
 
 
 class OperatorEvent(NamedTuple):
@@ -121,7 +124,8 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
             instance.instance_id,
             instance.ip,
             change.address,
-            in_traffic=change.type != "delete" and not change.hidden,
+            in_traffic=change.listed,
+            detail=_detail_of(change),
         )
 
     def of_end(row: Tombstone) -> Event | None:
@@ -169,6 +173,12 @@ def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> Event | None:
     event: EventName = "bring-back" if row.complete else "pull-out"
     operation = None if row.operation == PULL_OUT else row.operation
     return OperatorEvent(by.at_ms, event, target, operation, by.operator_id, by.reason, by.address or None)
+
+
+def _detail_of(change: InstanceChange) -> str | UnsetType:
+    if change.health is None or not (change.because or "").startswith("check-"):
+        return UNSET
+    return "; ".join(map(verdict_text, change.health.checks)) or "no checks"
 
 
 def _time_of(change: Change, offset_ms: int) -> int:

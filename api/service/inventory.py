@@ -10,7 +10,7 @@ from heapq import merge
 from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.clock import WallClock
@@ -26,7 +26,7 @@ from artemis.api.service.slicing import (
 )
 from artemis.catalog.services import ServiceView
 from artemis.leases.table import NONE_HELD
-from artemis.model import Instance, Record, canonical, is_available
+from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
 
 ROWS_MAX = 1_000
 SUMMARY_BYTES = 600
@@ -57,11 +57,13 @@ class ServiceCounts(Struct, frozen=True):
     in_traffic: int
     up: int
     zones: list[str]
+    failing: int | UnsetType = UNSET
+    """Instances that only their checks keep out of traffic. Unset if there are none."""
 
     @property
     def is_healthy(self) -> bool:
         """Whether clients find instances and all of those are available. A service with only routes is healthy."""
-        return self.up == self.in_traffic and (self.up != 0 or self.registered == 0)
+        return not self.failing and self.up == self.in_traffic and (self.up != 0 or self.registered == 0)
 
 
 class InstanceState(NamedTuple):
@@ -75,6 +77,8 @@ class InstanceState(NamedTuple):
     lease_left_ms: int
     registered_at: int
     renewed_at: int
+    permanent: bool
+    health: InstanceHealth | None
 
 
 class _CacheEntry(NamedTuple):
@@ -147,6 +151,7 @@ class InventoryService:
         lease, view = registry.lease(record.lease_id), registry.whole_service(record.place.service_id)
         if lease is None or view is None:
             return None
+        record = view.find(record.key) or record  # its verdicts may have changed
         return InstanceState(
             in_traffic=record.lease_id not in view.hidden,
             held=record.lease_id in view.held,
@@ -156,14 +161,16 @@ class InventoryService:
             lease_left_ms=max(0, lease.renewed_ms + lease.ttl_ms - registry.clock_ms),
             registered_at=lease.granted_ms + offset_ms,
             renewed_at=lease.renewed_ms + offset_ms,
+            permanent=record.permanent,
+            health=record.health,
         )
 
     def _is_unhealthy(self, record: Record) -> bool:
-        """Whether an instance is in traffic but not available. A pull-out is intended, so it is not a problem."""
+        """Whether an instance fails a check, or is listed but not available. A pull-out is not a problem."""
         view = self._node.registry.whole_service(record.place.service_id)
-        if view is None or record.lease_id in view.hidden:
+        if view is None or view.is_pulled_out(record):
             return False
-        return not is_available(record.instance, silent=record.lease_id in view.held)
+        return record.failing or not is_available(record.instance, silent=record.lease_id in view.held)
 
     def _held(self, service_id: str) -> Set[int]:
         """The overdue leases of a service that protection keeps."""
@@ -173,15 +180,16 @@ class InventoryService:
 
 async def _count(view: ServiceView, held: Set[int]) -> ServiceCounts:
     zones: set[str] = set()
-    in_traffic = up = 0
+    in_traffic = up = failing = 0
     hidden = frozenset(view.hidden)
     async for chunk in slices(view.all_records, MEDIUM_BATCH_SIZE):
         for record in chunk:
             instance, pulled_out = record.instance, record.lease_id in hidden
             zones.add(instance.zone_id or "")
             in_traffic += not pulled_out
+            failing += record.health is not None and record.failing and not record.health.pulled_out
             up += is_available(instance, pulled_out=pulled_out, silent=record.lease_id in held)
-    return ServiceCounts(view.service_id, len(view), in_traffic, up, sorted(zones - {""}))
+    return ServiceCounts(view.service_id, len(view), in_traffic, up, sorted(zones - {""}), failing or UNSET)
 
 
 def _size_of(service_id: str, entry: _CacheEntry) -> int:

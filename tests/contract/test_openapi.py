@@ -19,6 +19,7 @@ from starlette.routing import Route
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import walk
+from tests.support.checked_api import checked_api
 from tests.support.http import ADMIN, Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -115,8 +116,21 @@ def test_every_answer_is_as_the_document_says(method: str, path: str, data: st.D
         case.validate_response(response, checks=CHECKS)
 
 
+def _compare_examples_of_checks() -> None:
+    api = checked_api(LoopbackCluster()["n1"])
+    instance = snake_instance("orders", "orders-1", region_id="lab", ip="10.0.0.7", url="http://10.0.0.7:8080/")
+    tcp, ttl = {"type": "tcp"}, {"type": "ttl", "ttl_ms": 10_000}
+    for name, check in ("listChecks", tcp), ("runChecks", tcp), ("reportCheck", ttl):
+        api.post("/api/registry/register", {"instances": [{**instance, "checks": [check]}]})
+        method, path, operation = OPERATIONS.pop(name)
+        sent = operation.get("requestBody", {"content": {"application/json": {}}})["content"]["application/json"]
+        example = operation["responses"]["200"]["content"]["application/json"]["example"]
+        assert api.send(method, path, body=sent.get("example")).json() == example, name
+
+
 def test_the_examples_are_what_a_node_answers() -> None:
     api = Api(LoopbackCluster()["n1"], SETTINGS)
+    _compare_examples_of_checks()
     for name in (
         "registerInstances",
         "getReport",

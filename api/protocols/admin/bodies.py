@@ -12,7 +12,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.snake import camel
-from artemis.api.protocols.artemis.parsing import DialectRequest
+from artemis.api.protocols.artemis.parsing import DialectRequest, select_dialect
 from artemis.api.protocols.common.responses import read_response
 
 Fields = dict[str, object]
@@ -20,12 +20,19 @@ Fields = dict[str, object]
 S = TypeVar("S", bound=msgspec.Struct)
 
 
-async def parse_body(request: DialectRequest, settings: HttpSettings, schema: type[S]) -> S:
+async def parse_body(
+    request: DialectRequest, settings: HttpSettings, schema: type[S], camel_schema: type[S] | None = None
+) -> S:
     """Parse a body strictly. Raises ``HTTPException`` (400), which names the invalid field.
 
-    Unknown fields are errors: with a misspelled ``dry_run``, a pull-out would be executed.
+    Unknown fields are errors: with a misspelled ``dry_run``, a pull-out would be executed. With ``camel_schema``,
+    the spelling of ``service_id`` selects the schema and the dialect of the response.
     """
     content = (await request.read_json(settings.body_bytes_max)).content
+    if camel_schema is not None:
+        is_camel = b'"serviceId"' in content and b'"service_id"' not in content
+        select_dialect(request, "camel" if is_camel else "snake")
+        schema = camel_schema if is_camel else schema
     try:
         return msgspec.json.decode(content, type=schema)
     except msgspec.ValidationError as exc:
@@ -33,7 +40,7 @@ async def parse_body(request: DialectRequest, settings: HttpSettings, schema: ty
         where = path.strip("`.")
         if "unknown field" in problem:
             inner = next((field.type for field in msgspec.structs.fields(schema) if field.name == where), None)
-            names = (get_args(inner)[0] if inner else schema).__struct_fields__
+            names = (get_args(inner)[0] if inner else schema).__struct_encode_fields__
             problem += f"; the fields are {', '.join(names)}"
         raise bad_request(f"{where or 'body'}: {problem[0].lower()}{problem[1:]}") from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:

@@ -13,6 +13,7 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, read_number, read_parameters
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.bodies import Fields, report, to_fields
+from artemis.api.protocols.admin.checks import check_state
 from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.artemis.dialects import DataMap
 from artemis.api.protocols.artemis.parsing import DialectRequest
@@ -113,7 +114,11 @@ def _encode_cursor(cursor: Cursor | None) -> str | None:
 
 def _instance_fields(instance: Instance, state: InstanceState) -> Fields:
     metadata = None if instance.metadata is None else DataMap(instance.metadata)
-    return to_fields({**asdict(instance), "metadata": metadata, **state._asdict()})
+    fields = {**asdict(instance), "metadata": metadata, **state._asdict()}
+    if health := fields.pop("health"):
+        fields |= {"verdict": health.verdict, "pulled_out": health.pulled_out}
+        fields["checks"] = list(map(check_state, health.checks))
+    return to_fields(fields | {"permanent": state.permanent or msgspec.UNSET})
 
 
 def _event_fields(event: InstanceEvent | OperatorEvent) -> Fields:

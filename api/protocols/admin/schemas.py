@@ -12,6 +12,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.traffic import RoutedGroup
 from artemis.auth.tokens import Permission
+from artemis.health.definitions import Outcome
+from artemis.model import Verdict
 
 INT64 = {"format": "int64"}
 """Without this format, code generators may choose 32 bits."""
@@ -49,6 +51,48 @@ class OutOfTraffic(TargetFields, kw_only=True):
     """An instance, a machine, or a zone or group of a service that is out of traffic."""
 
     orders: list[Order]
+
+
+class CheckState(Struct, kw_only=True):
+    """The verdict of a health check, and the transition that led to it."""
+
+    type: str
+    name: str | None = None
+    verdict: Verdict
+    since: Millis
+    reason: Annotated[str | None, Meta(description="Why it is not passing, such as `refused` or `status`.")] = None
+    code: Annotated[int | None, Meta(description="The HTTP or gRPC status.")] = None
+    seen_by: Annotated[list[str], Meta(description="The members whose probes caused the verdict.")]
+    note: Annotated[str | None, Meta(description="The text of a TTL report.")] = None
+    summary: Annotated[str, Meta(description="Reason, members and note, for people.")]
+
+
+class ListedCheck(CheckState, kw_only=True):
+    """A health check of an instance. Header values and the query of a URL are never shown."""
+
+    region_id: str
+    service_id: str
+    instance_id: str
+    target: Annotated[str, Meta(description="What is probed. Empty for a TTL check.")]
+    interval_ms: int | None = None
+    timeout_ms: int | None = None
+    ttl_ms: Annotated[int, Meta(extra_json_schema=INT64)] | None = None
+    remove_after_ms: Annotated[int, Meta(extra_json_schema=INT64)] | None = None
+    probers: Annotated[list[str], Meta(description="The members that probe it now.")]
+    suspected_by: Annotated[str | None, Meta(description="A member whose failure is not confirmed yet.")] = None
+
+
+class ProbedCheck(Struct, kw_only=True):
+    """The result of one probe."""
+
+    region_id: str
+    type: str
+    name: str | None = None
+    target: str
+    result: Outcome
+    reason: str | None = None
+    code: int | None = None
+    summary: str
 
 
 class RouteRule(Struct):

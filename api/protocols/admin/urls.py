@@ -10,6 +10,7 @@ from starlette.routing import BaseRoute
 from artemis.api.http.routing import GET, POST
 from artemis.api.protocols.admin import reports
 from artemis.api.protocols.admin.backups import BackupRoute
+from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.members import change_members
 from artemis.api.protocols.admin.tokens import TokenRoutes
 from artemis.api.protocols.admin.traffic import TrafficRoutes
@@ -28,6 +29,7 @@ operation = partial(Operation, root_dialects=DialectPolicy(SNAKE, JAVA))
 def routes(components: Components) -> Iterator[BaseRoute]:
     deps = components.deps
     traffic, tokens = TrafficRoutes(deps), TokenRoutes(deps)
+    checks = CheckRoutes(deps, components.deployment)
     backup = BackupRoute(deps, str(components.deployment.place["appId"] or ""))
     operations = (
         operation(POST, "/pull-out", traffic.pull_out, "operate", "pull-out", "operate", "manage"),
@@ -38,6 +40,9 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         operation(GET, "/services", partial(reports.services, deps), "read", "list-services", "history"),
         operation(GET, "/instances", partial(reports.instances, deps), "read", "list-instances", "history"),
         operation(GET, "/traffic", traffic.traffic, "read", "traffic", "history"),
+        operation(GET, "/checks", checks.checks, "read", "list-checks", "history"),
+        operation(POST, "/checks/report", checks.report, "register", "report-check", "heartbeat", "heartbeat"),
+        operation(POST, "/checks/run", checks.run, "operate", "run-checks", "operate", "manage"),
         operation(POST, "/members/change", partial(change_members, deps), "admin", "change-members", "change-members"),
         operation(GET, "/snapshot", backup.get, "admin", "snapshot", "snapshot"),
         operation(GET, "/tokens", tokens.tokens, "admin", "tokens", "tokens"),

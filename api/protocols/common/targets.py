@@ -30,8 +30,8 @@ CONSUL_FIELDS = "consul.agent"
 HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
 """Internal metadata keys, which no view shows."""
 
-UP, PULLED_OUT = "up", "pulled-out"
-"""Status of an instance that takes requests, and of one that an operator took out of traffic."""
+UP, PULLED_OUT, FAILING = "up", "pulled-out", "failing"
+"""Status of an instance that takes requests, of one that an operator pulled out, and of one that a check hides."""
 
 SkipReason = Literal["no-host", "no-port", "host-name"]
 """Why a view skips an instance: it has no usable host or port, or a host name where an IP address is required."""
@@ -53,12 +53,14 @@ class DiscoveryTarget(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def status(self) -> str:
-        """``PULLED_OUT``, or the registered status in lower case, or ``up`` if there is none."""
-        return PULLED_OUT if self.pulled_out else canonical(self.instance.status) or UP
+        """``PULLED_OUT``, ``FAILING``, the registered status in lower case, or ``up`` if there is none."""
+        if self.pulled_out:
+            return PULLED_OUT
+        return FAILING if self.record.failing else canonical(self.instance.status) or UP
 
     @property
     def is_healthy(self) -> bool:
-        return is_available(self.instance, pulled_out=self.pulled_out)
+        return not self.record.failing and is_available(self.instance, pulled_out=self.pulled_out)
 
     @property
     def address(self) -> str:
@@ -124,12 +126,13 @@ class SkippedInstances:
     ) -> list[DiscoveryTarget]:
         """Convert records to targets, skipping those without a host or with a reason in ``skip_if``.
 
-        ``out``: the lease ids of pulled-out instances.
+        ``out``: the lease ids of hidden instances.
         """
         found: list[DiscoveryTarget] = []
         skipped: dict[SkipReason, list[Instance]] = {"no-host": [], "no-port": [], "host-name": []}
         for record in records:
-            target = target_of(record, pulled_out=record.lease_id in out)
+            pulled_out = record.lease_id in out if record.health is None else record.health.pulled_out
+            target = target_of(record, pulled_out=pulled_out)
             if target is None:
                 skipped["no-host"].append(record.instance)
             elif not target.port and "no-port" in skip_if:

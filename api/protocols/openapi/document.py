@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from functools import cache
 from html import escape
 from importlib.metadata import version
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 import orjson
@@ -27,6 +27,7 @@ from artemis.api.protocols.openapi.operations import OPERATIONS, Example, Operat
 from artemis.api.protocols.openapi.schemas import Fault
 from artemis.api.service.inventory import ROWS_MAX
 from artemis.api.service.validation import INT64_MAX
+from artemis.model import Verdict
 
 Json = dict[str, object]
 
@@ -48,7 +49,8 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "history:since": ("Only events since this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
     "limit": ("How many to list at most.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
     "text": ("A part of what is looked for, in any case.", _TEXT),
-    "trouble": ("Only instances in traffic that are not up, or services that have some.", {"type": "boolean"}),
+    "trouble": ("Only instances that fail a check or are not up, or services that have some.", {"type": "boolean"}),
+    "verdict": ("Only checks with this verdict.", {**_TEXT, "enum": list(get_args(Verdict))}),
     "after": ("`next` of the page before.", _TEXT),
     "service": ("The service.", _TEXT),
     "instance": ("The instance of the service.", _TEXT),

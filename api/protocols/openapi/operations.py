@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from artemis.api.protocols.admin import schemas as admin
+from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.members import ChangeMember
 from artemis.api.protocols.admin.tokens import NewToken, TokenName
 from artemis.api.protocols.admin.traffic import BringBack, PullOut, Release
@@ -46,6 +47,18 @@ _ZONE = {"region_id": "lab", "zone_id": "zone1"}
 _NODE = {"url": "http://n1.test:8080", "zone": _ZONE}
 _MEMBER = {"votes": True, "leads": True, "connected": True, "behind": 0, "address": "n1.test:9080"}
 _MEMBERS = {"members": [{"node_id": "n1", "incarnation": 0, **_MEMBER, "url": _NODE["url"], **_ZONE}], "removed": []}
+_TCP = {"type": "tcp", "target": "10.0.0.7:8080"}
+_CHECK = {
+    **_KEY,
+    **_TCP,
+    "verdict": "starting",
+    "since": 1_700_000_000_000,
+    "seen_by": [],
+    "summary": "",
+    "interval_ms": 10_000,
+    "timeout_ms": 2_000,
+    "probers": [],
+}
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
@@ -153,6 +166,39 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             "The nodes in the zone of this node come first.",
             response("Nodes", nodes=list[schemas.Node]),
             {"nodes": [_NODE]},
+        ),
+    ),
+    "checks": (
+        Operation(
+            "listChecks",
+            "GET /api/checks",
+            "List health checks",
+            "At most 1,000, the oldest first, with their verdicts and the members that probe them.",
+            response("CheckList", checks=list[admin.ListedCheck], truncated=admin.Truncated),
+            {"checks": [_CHECK], "truncated": False},
+            ("service", "instance", "verdict", "limit", *_READ),
+        ),
+        Operation(
+            "reportCheck",
+            "POST /api/checks/report",
+            "Report to a TTL check",
+            "Sets its verdict and restarts its TTL. It does not renew a lease.",
+            response("Reported"),
+            {},
+            ("x-artemis-timeout-ms",),
+            TtlReport,
+            {**_KEY, "verdict": "passing"},
+        ),
+        Operation(
+            "runChecks",
+            "POST /api/checks/run",
+            "Probe an instance now",
+            "The responding node probes each HTTP, TCP and gRPC check once. No verdict changes.",
+            response("ProbeResults", node_id=str, results=list[admin.ProbedCheck]),
+            {"node_id": "n1", "results": [{"region_id": "lab", **_TCP, "result": "pass", "summary": ""}]},
+            (),
+            RunChecks,
+            {"service_id": "orders", "instance_id": "orders-1"},
         ),
     ),
     "traffic": (

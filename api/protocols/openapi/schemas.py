@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, get_type_hints
 from msgspec import Meta, Struct, defstruct, structs
 
 from artemis import model
-from artemis.api.protocols.admin.schemas import INT64, Millis, OperationName, Revision, TargetFields
+from artemis.api.protocols.admin.schemas import INT64, CheckState, Millis, OperationName, Revision, TargetFields
 from artemis.api.service.check_specs import CheckSpec
 from artemis.api.service.diagnosis import FindingCode
 from artemis.api.service.endpoints import PORT_MAX
@@ -39,7 +39,7 @@ def derive(name: str, about: str | None, *sources: type, required: str = "", omi
     return defstruct(name, fields, kw_only=True, namespace={"__doc__": about})
 
 
-def described(kind: type, description: str, **constraints: Any) -> Any:
+def described(kind: Any, description: str, **constraints: Any) -> Any:
     """``kind`` with a description."""
     return Annotated[kind, Meta(description=description, **constraints)]
 
@@ -69,7 +69,7 @@ def response_of(*bodies: type[Struct]) -> type:
 Name = described(str, "Compared without case.", pattern=r"\S")
 Port = Annotated[int, Meta(ge=0, le=PORT_MAX)]
 Duration = described(int, "Milliseconds.", ge=0, extra_json_schema=INT64)
-Held = described(bool, "The instance has stopped renewing, but protection keeps it registered.")
+Held = described(bool, "The instance has stopped renewing or its check is silent, but protection keeps it listed.")
 Next = described(str, "The `after` of the next page. Absent on the last one.")
 Expected = described(
     int,
@@ -157,9 +157,14 @@ RegisteredInstance = derive(
     "An instance as it was registered, whether clients see it, and its lease.",
     model.Instance,
     InstanceState,
-    required=" ".join(("service_id instance_id port", *InstanceState._fields)),
+    required=" ".join(("service_id instance_id port", *(set(InstanceState._fields) - {"permanent"}))),
+    omit="health",
     port=Port,
-    in_traffic=described(bool, "No operator has pulled it out."),
+    in_traffic=described(bool, "No operator has pulled it out, and no check hides it."),
+    permanent=described(bool, "It has no lease. `lease_ttl_ms` and `lease_left_ms` are 0."),
+    verdict=described(model.Verdict, "The worst verdict of its checks. Absent without checks."),
+    pulled_out=described(bool, "Whether an operator has pulled it out. Absent without checks."),
+    checks=list[CheckState],
     held=Held,
     revision=Revision,
     lease_epoch=Revision,
@@ -179,6 +184,7 @@ Event = derive(
     event=EventName,
     address=described(str, "IP address of the client that requested it."),
     in_traffic=described(bool, "Whether lookups list the instance since then."),
+    detail=described(str, "The verdicts of its checks, if they caused the event."),
     operation=OperationName,
 )
 Reason = derive(

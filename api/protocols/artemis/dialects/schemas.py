@@ -45,7 +45,7 @@ class ServiceRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, g
 S = TypeVar("S", bound=msgspec.Struct)
 
 
-def _in_camel(schema: type[S], **types: Any) -> type[S]:
+def in_camel(schema: type[S], **types: Any) -> type[S]:
     """Derive the camelCase variant of a schema. ``types`` overrides the types of some fields."""
     fields = [
         (field.name, types.get(field.name, field.type), msgspec.field(default=field.default))
@@ -54,11 +54,11 @@ def _in_camel(schema: type[S], **types: Any) -> type[S]:
     return msgspec.defstruct(schema.__name__, fields, bases=(schema,), rename="camel", kw_only=True)  # type: ignore[return-value]
 
 
-CamelCheck, CamelKey, CamelConfig = _in_camel(CheckSpec), _in_camel(InstanceRef), _in_camel(DiscoveryConfig)
-CamelInstance = _in_camel(InstanceSpec, checks=list[CamelCheck] | None)  # type: ignore[valid-type]
-CamelWriteRequest = _in_camel(WriteRequest, instances=list[CamelInstance] | None, instance_keys=list[CamelKey] | None)  # type: ignore[valid-type]
-CamelLookupRequest = _in_camel(LookupRequest, discovery_configs=list[CamelConfig])  # type: ignore[valid-type]
-CamelServiceRequest = _in_camel(ServiceRequest, discovery_config=CamelConfig)
+CamelCheck, CamelKey, CamelConfig = in_camel(CheckSpec), in_camel(InstanceRef), in_camel(DiscoveryConfig)
+CamelInstance = in_camel(InstanceSpec, checks=list[CamelCheck] | None)  # type: ignore[valid-type]
+CamelWriteRequest = in_camel(WriteRequest, instances=list[CamelInstance] | None, instance_keys=list[CamelKey] | None)  # type: ignore[valid-type]
+CamelLookupRequest = in_camel(LookupRequest, discovery_configs=list[CamelConfig])  # type: ignore[valid-type]
+CamelServiceRequest = in_camel(ServiceRequest, discovery_config=CamelConfig)
 
 ALL = (
     *(InstanceSpec, InstanceRef, DiscoveryConfig, WriteRequest, LookupRequest, ServiceRequest),

@@ -42,7 +42,7 @@ async def encoded_service(registry: Registry, view: ServiceView, epoch_offset_ms
 
 
 def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offset_ms: int) -> Record:
-    """A copy of ``record`` whose status says only whether it is pulled out, with its lease times in the metadata."""
+    """A copy of ``record`` whose status says only why it is hidden, with its lease times in the metadata."""
     lease = registry.lease(record.lease_id)
     renewed_ms = record.granted_ms if lease is None else lease.renewed_ms
     times = {
@@ -51,7 +51,8 @@ def _with_lease(record: Record, registry: Registry, hidden: Set[int], epoch_offs
         "ttl": str(record.ttl_ms),
     }
     instance = record.instance
-    shown = instance.replace(
-        status="down" if record.lease_id in hidden else "up", metadata={**(instance.metadata or {}), **times}
-    )
+    status = "down" if record.lease_id in hidden else "up"
+    if record.health is not None and record.failing and not record.health.pulled_out:
+        status = "unhealthy"
+    shown = instance.replace(status=status, metadata={**(instance.metadata or {}), **times})
     return msgspec.structs.replace(record, encoded=encode_instance(shown))

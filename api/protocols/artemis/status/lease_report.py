@@ -31,18 +31,19 @@ async def report(
 ) -> LeaseReport:
     """Encode the leases of ``service_ids``, or of all services if there are none.
 
-    ``legacy``: those with the ``java_registry`` mark, else the others. Leases that end meanwhile are left out.
+    ``legacy``: those with the ``java_registry`` mark, else the others. Leases that end meanwhile are left out, as are
+    pulled-out and permanent instances. The lease of an instance that a check hides is listed.
     """
-    views = [registry.service(service_id) for service_id in service_ids]
+    views = [registry.whole_service(service_id) for service_id in service_ids]
     named = {view.service_id: view.frozen() for view in views if view is not None}
     pieces: list[bytes] = []
     encoded: list[bytes] = []
     total, slicer = 0, Slicer(MEDIUM_BATCH_SIZE)
-    for view in named.values() if views else registry.services():
+    for view in named.values() if views else registry.frozen_services():
         # The list of another service is still open if there was one.
         before = b"%b%b:[" % (b"]," if total else b"", orjson.dumps(view.service_id))
-        for record in view.records:
-            term = registry.lease(record.lease_id)
+        for record in view.all_records:
+            term = None if record.permanent or view.is_pulled_out(record) else registry.lease(record.lease_id)
             if term is not None and is_legacy(record.instance.metadata) == legacy:
                 row = {
                     "creationTime": local_time(term.granted_ms + epoch_offset_ms),

@@ -1,0 +1,40 @@
+"""Describes the verdicts of health checks for people."""
+
+from __future__ import annotations
+
+from artemis.model import CheckStatus
+
+_REASONS = {
+    "refused": "connection refused",
+    "reset": "connection reset",
+    "status": "status {code}",
+    "redirect": "redirect ({code}) that is not followed",
+    "tls": "TLS handshake failed",
+    "protocol": "invalid response",
+    "not-serving": "not serving",
+    "timeout": "timeout",
+    "unreachable": "host unreachable",
+    "no-such-host": "no such host",
+    "not-allowed": "address not allowed by check_networks",
+    "expired": "no report within its TTL",
+    "reported": "reported by the instance",
+}
+
+
+def reason_text(reason: str | None, code: int) -> str:
+    """The reason of a result, such as ``status 503``. Empty without one."""
+    return "" if reason is None else _REASONS.get(reason, reason).format(code=code)
+
+
+def status_text(status: CheckStatus) -> str:
+    """Why a check has its verdict, such as ``connection refused, seen by n2 and n3``. May be empty."""
+    parts = [reason_text(status.reason, status.code)]
+    if status.reason is not None and status.seen_by:
+        parts.append(f"seen by {' and '.join(status.seen_by)}")
+    return ": ".join(filter(None, (", ".join(filter(None, parts)), status.note)))
+
+
+def verdict_text(status: CheckStatus) -> str:
+    """A check, its verdict and the reason, such as ``tcp failing (connection refused, seen by n2 and n3)``."""
+    why = status_text(status)
+    return f"{status.name or status.type} {status.verdict}" + (f" ({why})" if why else "")
