@@ -25,6 +25,7 @@ services. ``transports``, ``asgi``, ``exits`` and ``testing`` are helpers for ap
 """
 
 from artemis.client.aio import AsyncArtemisClient, AsyncRegistration
+from artemis.client.checks import Check
 from artemis.client.errors import Attempt, ClientClosed, ClusterUnavailable, ConditionFailed, NoInstance, Refused
 from artemis.client.exits import exit_on_sigterm
 from artemis.client.policy import RetryPolicy
@@ -55,6 +56,7 @@ __all__ = [
     "AsyncRegistration",
     "AsyncServiceTransport",
     "Attempt",
+    "Check",
     "ClientClosed",
     "ClusterUnavailable",
     "ConditionFailed",

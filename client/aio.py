@@ -12,6 +12,7 @@ import httpx
 
 from artemis.client.actions import HttpResponse, SendRequest
 from artemis.client.base import BorrowedTransport
+from artemis.client.checks import ReportedVerdict
 from artemis.client.errors import ClientClosed
 from artemis.client.operations import ClientOperations
 from artemis.client.registrations import RegistrationView
@@ -29,9 +30,17 @@ class AsyncRegistration(RegistrationView):
         """Stop the heartbeats and unregister the instance. A second call does nothing.
 
         Raises ``Unavailable`` if no node confirms it. The heartbeats stop all the same, so the instance expires with
-        its TTL.
+        its TTL. For a permanent instance, call it again.
         """
         await self._owner._unregister(self._lease)
+
+    async def report(self, verdict: ReportedVerdict = "passing", note: str = "", *, name: str | None = None) -> None:
+        """Set the verdict of the TTL check ``name``, or of all TTL checks of the instance, and restart its TTL.
+
+        ``note`` has at most 256 bytes, and is stored only with a new verdict. Raises ``InvalidInput``, ``Unavailable``,
+        or ``Refused`` if the registry has no such check.
+        """
+        await self._owner._report(self._lease, verdict, note, name)
 
     async def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the instance is registered, after ``register(..., wait=False)``.

@@ -18,6 +18,7 @@ from types import FrameType
 from urllib.parse import urlsplit
 
 from artemis.client.aio import AsyncArtemisClient, AsyncRegistration
+from artemis.client.checks import Check, checked_checks
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import Instance
 
@@ -37,6 +38,7 @@ def lifespan(
     port: int | None = None,
     drain_s: float = 5.0,
     ttl_ms: int | None = None,
+    checks: Sequence[Check] = (),
 ) -> Callable[[object], AbstractAsyncContextManager[None]]:
     """Create the ``lifespan`` of a Starlette or FastAPI application that registers ``instance``.
 
@@ -44,6 +46,7 @@ def lifespan(
     - ``drain_s``: how long the application keeps serving after SIGTERM has unregistered it. A second SIGTERM cuts this
       short.
     - ``ttl_ms``: TTL of the lease in milliseconds.
+    - ``checks``: health checks of the instance.
 
     Each worker process registers its own instance, with ``-<pid>`` appended to ``instance_id``. The application starts
     even if the registry is unreachable. ``client`` is closed at shutdown. Raises ``InvalidInput``.
@@ -51,6 +54,7 @@ def lifespan(
     url = urlsplit(instance.url or "")
     if not url.hostname:
         raise InvalidInput("instance.url", f"must be the URL of the application, not {instance.url!r}")
+    checks = checked_checks(checks)
     hosts = ("127.0.0.1", "::1", url.hostname)
     own_port = port or url.port or (443 if url.scheme == "https" else 80)
 
@@ -58,7 +62,7 @@ def lifespan(
     async def run(app: object) -> AsyncIterator[None]:
         own = instance.replace(instance_id=f"{instance.instance_id}-{os.getpid()}")
         async with client:
-            registering = asyncio.create_task(_register_when_listening(client, own, ttl_ms, hosts, own_port))
+            registering = asyncio.create_task(_register_when_listening(client, own, ttl_ms, checks, hosts, own_port))
             try:
                 with _SigtermDrain(registering, drain_s).installed():
                     yield
@@ -69,7 +73,12 @@ def lifespan(
 
 
 async def _register_when_listening(
-    client: AsyncArtemisClient, instance: Instance, ttl_ms: int | None, hosts: Sequence[str], port: int
+    client: AsyncArtemisClient,
+    instance: Instance,
+    ttl_ms: int | None,
+    checks: Sequence[Check],
+    hosts: Sequence[str],
+    port: int,
 ) -> AsyncRegistration:
     """Register ``instance`` as soon as ``port`` accepts connections on one of ``hosts``."""
     loop = asyncio.get_running_loop()
@@ -79,7 +88,7 @@ async def _register_when_listening(
             logger.warning("%r is not registered yet: port %d accepts no connections", instance.instance_id, port)
             warn_at = float("inf")
         await asyncio.sleep(POLL_S)
-    return await client.register(instance, ttl_ms, wait=False)
+    return await client.register(instance, ttl_ms, checks=checks, wait=False)
 
 
 async def _accepts(host: str, port: int) -> bool:

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, get_args
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -16,6 +16,7 @@ import msgspec
 from artemis.client import responses, sharing, traffic, wire
 from artemis.client.actions import HttpResponse
 from artemis.client.call import Call, ClientSession, Operation
+from artemis.client.checks import REPORT_PATH, Check, ReportedVerdict, checked_checks
 from artemis.client.leases import HeartbeatBatch, HeartbeatScheduler, Lease, LeaseEvent
 from artemis.client.nodes import NodeSelector, redact_credentials
 from artemis.client.policy import RetryBudget, RetryPolicy
@@ -93,6 +94,8 @@ class ClientCore:
         *,
         shared: bool = False,
         wait: bool = True,
+        checks: Iterable[Check] = (),
+        permanent: bool = False,
     ) -> Lease:
         """Validate the arguments of ``register`` and create a lease in the state ``registering``."""
         if not isinstance(instance, Instance):
@@ -108,9 +111,13 @@ class ClientCore:
             raise InvalidInput("shared", "cannot be combined with expected_revision or expected_epoch")
         if not wait and expected != wire.UNCONDITIONAL:
             raise InvalidInput("wait", "must be True with expected_revision or expected_epoch")
+        if permanent and (ttl_ms is not None or shared or not wait):
+            raise InvalidInput("permanent", "cannot be combined with ttl_ms, shared or wait=False")
+        ttl_ms = self._default_ttl_ms if ttl_ms is None else _checked_ttl("ttl_ms", ttl_ms)
         return Lease(
             instance=instance,
-            ttl_ms=self._default_ttl_ms if ttl_ms is None else _checked_ttl("ttl_ms", ttl_ms),
+            ttl_ms=0 if permanent else ttl_ms,
+            checks=checked_checks(checks),
             conditional=expected != wire.UNCONDITIONAL,
             shared=shared,
             state="registering",
@@ -133,6 +140,15 @@ class ClientCore:
         body = wire.encode_instances([(lease.instance, None, lease.expected) for lease in leases])
         what = f"unregistration of {describe(leases)}"
         return self._call(what, wire.UNREGISTER_PATH, _parse_batch, body, changes=True, budget_s=budget_s)
+
+    def report(self, lease: Lease, verdict: str, note: str, name: str | None) -> Call[None]:
+        """Build a report to a TTL check. Like a renewal it is idempotent, so it needs no request ID."""
+        if verdict not in get_args(ReportedVerdict):
+            raise InvalidInput("verdict", f"must be passing, warning or failing, not {verdict!r}")
+        key = {"regionId": lease.key.region_id, "serviceId": lease.key.service_id, "instanceId": lease.key.instance_id}
+        body = msgspec.json.encode({**key, "name": name, "verdict": verdict, "note": note})
+        what, retries = f"report of {describe([lease])}", self._lease_retries
+        return self._call(what, REPORT_PATH, _parse_report, body, changes=True, idempotent=True, retries=retries)
 
     def stored_registrations(self, leases: Sequence[Lease], after: str | None, budget_s: float) -> Call[InstancePage]:
         """Read one page of the registrations of ``leases``, which all belong to one service."""
@@ -373,6 +389,7 @@ def describe(leases: Sequence[Lease]) -> str:
 _parse_batch = make_parser(
     wire.RegistryResponse, lambda body, _, response: BatchResult(decode_failures(body), response)
 )
+_parse_report = make_parser(wire.BaseResponse, lambda *_: None)
 _BATCH_PATHS = {"unregister": wire.UNREGISTER_PATH, "renew": wire.HEARTBEAT_PATH}
 _LOG_MESSAGES: tuple[tuple[str, int, str], ...] = (
     ("lost", logging.WARNING, "lost the lease of"),

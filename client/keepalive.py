@@ -13,7 +13,7 @@ from artemis.client.leases import HeartbeatBatch, Lease, LeaseEvent, is_too_larg
 from artemis.client.registrar import Registrar
 from artemis.client.sharing import StoredRegistration, WorkerDetector
 from artemis.client.wire import Precondition
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
 
 logger = logging.getLogger("artemis.client")
 
@@ -185,12 +185,24 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
 
     async def _unregister(self, lease: Lease) -> None:
         self._check_context()
+        if not lease.ttl_ms:
+            if lease.state != "closed":  # closed only after a success, because no TTL would end it otherwise
+                self._check_usable()
+                await self._remove([lease], self._clock() + self._core.policy.budget_s)
+                lease.state = "closed"
+            return
         with self._lock:
             was_open = self._core.scheduler.close(lease)
         if lease.registration_done is not None:
             lease.registration_done.set()
         if was_open and not lease.shared:
             await self._write_unregistrations([lease], self._clock() + self._core.policy.budget_s)
+
+    async def _report(self, lease: Lease, verdict: str, note: str, name: str | None) -> None:
+        self._check_usable()
+        if lease.state == "closed":  # the report would count for whoever has registered the instance since
+            raise InvalidInput("registration", "is closed")
+        await self._drive(self._core.report(lease, verdict, note, name))
 
     async def _unregister_all(self, leases: Sequence[Lease], deadline: float) -> None:
         """Unregister ``leases`` in batches, halving the batch size whenever a node rejects a request as too large.

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from artemis.client.checks import Check
 from artemis.client.errors import Refused
 from artemis.client.responses import FailedInstance
 from artemis.client.results import InstanceVersion
@@ -41,6 +42,8 @@ class Lease:
 
     instance: Instance
     ttl_ms: int
+    """0 for a permanent instance, which the scheduler never holds."""
+    checks: tuple[Check, ...] = ()
     on_lost: Callable[[], object] | None = None
     on_reregistered: Callable[[], object] | None = None
     state: LeaseState = "active"
@@ -78,7 +81,7 @@ class Lease:
     @property
     def lost_at(self) -> float:
         """Time at which an active lease is lost unless it is renewed."""
-        return self.last_renewed + self.ttl_s if self.state == "active" else math.inf
+        return self.last_renewed + self.ttl_s if self.state == "active" and self.ttl_ms else math.inf
 
     @property
     def ttl_s(self) -> float:

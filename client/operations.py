@@ -7,6 +7,7 @@ from datetime import datetime
 
 from artemis.client import traffic
 from artemis.client.base import HttpT, RegistrationT, TransportT
+from artemis.client.checks import Check
 from artemis.client.errors import ClientClosed
 from artemis.client.keepalive import CLOSE_STEP_S
 from artemis.client.responses import parse_reply
@@ -29,6 +30,8 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         instance: Instance,
         ttl_ms: int | None = None,
         *,
+        checks: Iterable[Check] = (),
+        permanent: bool = False,
         expected_revision: int | None = None,
         expected_epoch: int | None = None,
         shared: bool = False,
@@ -39,6 +42,9 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         """Register ``instance`` and keep its lease alive. Returns once a quorum has stored it.
 
         - ``ttl_ms``: TTL of the lease in milliseconds; None for the client's default.
+        - ``checks``: health checks. The instance is listed only while all of them pass.
+        - ``permanent``: register without a lease. The client neither renews the instance nor unregisters it when it
+          closes. Without a check, this requires the ``operate`` permission.
         - ``expected_revision``, ``expected_epoch``: register only if the current registration has these values; 0 means
           that there is none. If a conditional registration expires, it is not registered again.
         - ``shared``: renew whichever registration of this instance exists, at any address, and never unregister it.
@@ -52,13 +58,18 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         Callbacks run on the heartbeat thread or in the event loop, so keep them short. They may be ``async def``.
 
         Raises ``InvalidInput``, ``ConditionFailed``, ``Refused`` or ``Unavailable``. After an ``Unavailable`` that is
-        not definite, the instance may still appear. It then expires with its TTL.
+        not definite, the instance may still appear. It then expires with its TTL, unless it is permanent.
         """
         self._check_usable()
         expected = Precondition(expected_revision, expected_epoch)
-        lease = self._core.new_lease(instance, ttl_ms, expected, shared=shared, wait=wait)
+        lease = self._core.new_lease(
+            instance, ttl_ms, expected, shared=shared, wait=wait, checks=checks, permanent=permanent
+        )
         registration = self._registration_type(lease, self, on_lease_lost, on_reregistered)
-        await self._register([lease], expected, wait=wait)
+        if permanent:
+            await self._write_permanent(lease, expected)
+        else:
+            await self._register([lease], expected, wait=wait)
         return registration
 
     async def register_all(
@@ -66,6 +77,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         instances: Iterable[Instance],
         ttl_ms: int | None = None,
         *,
+        checks: Sequence[Check] = (),
         shared: bool = False,
         wait: bool = True,
         on_lease_lost: Callable[[RegistrationT], object] | None = None,
@@ -76,7 +88,9 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         If one is refused, its error is raised, and those that were already registered are unregistered.
         """
         self._check_usable()
-        leases = [self._core.new_lease(instance, ttl_ms, shared=shared, wait=wait) for instance in instances]
+        leases = [
+            self._core.new_lease(instance, ttl_ms, shared=shared, wait=wait, checks=checks) for instance in instances
+        ]
         registrations = [self._registration_type(lease, self, on_lease_lost, on_reregistered) for lease in leases]
         size = self._core.scheduler.batch_max
         try:

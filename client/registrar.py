@@ -39,7 +39,8 @@ class Registrar(BaseClient[HttpT, TransportT, RegistrationT]):
             subset: Sequence[Lease], conditions: Iterable[Precondition]
         ) -> tuple[Sequence[FailedInstance], float]:
             items = [
-                (each.instance, each.ttl_ms, condition) for each, condition in zip(subset, conditions, strict=True)
+                (each.instance, each.ttl_ms, condition, each.checks)
+                for each, condition in zip(subset, conditions, strict=True)
             ]
             call = self._core.register(items, f"registration of {describe(subset)}", budget_s)
             result = await self._drive(call, interrupt)
@@ -72,6 +73,19 @@ class Registrar(BaseClient[HttpT, TransportT, RegistrationT]):
                 exc.definite = False  # the first request registered some
             raise
         return [*failed, *superseded.values()], started_at
+
+    async def _write_permanent(self, lease: Lease, expected: Precondition) -> None:
+        """Register a permanent instance. It replaces this client's lease of the same instance, if there is one."""
+        item = lease.instance, lease.ttl_ms, expected, lease.checks
+        call = self._core.register([item], f"registration of {describe([lease])}")
+        result = await self._drive(call)
+        for failure in result.failed:
+            raise replace(failure, definite=call.definite).to_error()
+        (lease.version,) = decode_versions(result.response, 1)
+        lease.state, lease.last_renewed, lease.was_registered = "active", call.applied_not_before, True
+        with self._lock:
+            if (former := self._core.scheduler.predecessor(lease)) is not None:
+                self._core.scheduler.close(former)
 
     def _first_condition(self, lease: Lease) -> Precondition:
         """The condition that holds unless another process has registered the instance of ``lease``."""
@@ -147,7 +161,7 @@ class Registrar(BaseClient[HttpT, TransportT, RegistrationT]):
             elif lease.workers is not None and short_ttl_ms < stored.lease_ttl_ms == lease.ttl_ms:
                 # A longer TTL is not ours to shorten: it may come from ``artemis register``.
                 # With the stored data, not ours: after a rolling restart that is the newer one.
-                releases.append((from_wire(stored), short_ttl_ms, Precondition(epoch=stored.lease_epoch)))
+                releases.append((from_wire(stored), short_ttl_ms, Precondition(epoch=stored.lease_epoch), lease.checks))
         await self._remove(last, deadline)
         if releases:
             # Rejections need no handling: another worker was faster, or the nodes allow no TTL this short.

@@ -31,7 +31,7 @@ class RegistrationView:
 
     @property
     def ttl_ms(self) -> int:
-        """TTL of the lease in milliseconds."""
+        """TTL of the lease in milliseconds; 0 for a permanent instance."""
         return self._lease.ttl_ms
 
     @property

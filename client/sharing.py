@@ -36,6 +36,11 @@ class StoredRegistration(wire.WireInstance, rename="camel"):
     lease_epoch: int = 0
     registered_at: int = 0
     renewed_at: int = 0
+    permanent: bool = False
+
+    def __post_init__(self) -> None:
+        if self.permanent:  # it outlasts any lease, so no worker may take it for a released one
+            self.lease_ttl_ms = 2**63 - 1
 
     @property
     def version(self) -> InstanceVersion:

@@ -85,6 +85,7 @@ class Registration(RegistrationView):
     """A registration of an ``ArtemisClient``."""
 
     unregister = blocking(AsyncRegistration.unregister)
+    report = blocking(AsyncRegistration.report)
     wait = blocking(AsyncRegistration.wait)
 
 

@@ -1,7 +1,8 @@
 """An in-memory registry for application tests. It needs the ``server`` extra.
 
 It runs the real state machine behind the real HTTP API, without ports, files or other nodes. Leases expire only when
-``advance`` is called, so a slow test loses no instance.
+``advance`` is called, so a slow test loses no instance. Nothing is probed: HTTP, TCP and gRPC checks pass until
+``set_health`` says otherwise.
 """
 
 from __future__ import annotations
@@ -16,17 +17,21 @@ from typing import Any
 import httpx
 
 from artemis.api.app import create_app
-from artemis.api.config.settings import HttpSettings
+from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.client.aio import AsyncArtemisClient
+from artemis.client.checks import ReportedVerdict
 from artemis.client.sync import ArtemisClient
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus
 from artemis.errors import InvalidInput, Unavailable
+from artemis.health.commands import CheckResult, Report, ResultKind
+from artemis.health.definitions import ProbeReason
+from artemis.health.table import Check
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.members import Announce
-from artemis.model import Member
+from artemis.model import Instance, Member
 from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
@@ -34,6 +39,13 @@ from artemis.sessions import RequestId
 
 NODE_ID = "memory"
 URL = "http://artemis.test"
+_ALL_NETWORKS = ("0.0.0.0/0", "::/0", "127.0.0.0/8", "::1/128")
+"""Checks may name any address, because none is probed."""
+_RESULTS: dict[str, tuple[ResultKind, ProbeReason | None, int]] = {
+    "passing": ("pass", None, 0),
+    "warning": ("warn", "status", 429),
+    "failing": ("fail", "refused", 0),
+}
 
 
 class MemoryRegistry:
@@ -43,7 +55,8 @@ class MemoryRegistry:
         self.available = True
         """Set to False to simulate an outage, in which no client can connect."""
         self._node = _Node()
-        self._app = httpx.ASGITransport(create_app(self._node, HttpSettings(), now_ms=lambda: int(time.time() * 1000)))
+        settings = HttpSettings(checks=CheckSettings(networks=_ALL_NETWORKS))
+        self._app = httpx.ASGITransport(create_app(self._node, settings, now_ms=lambda: int(time.time() * 1000)))
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="artemis-memory-registry", daemon=True)
         self._thread.start()
@@ -62,6 +75,15 @@ class MemoryRegistry:
         A client that still keeps such an instance registers it again with its next heartbeat.
         """
         asyncio.run_coroutine_threadsafe(self._node.advance(round(seconds * 1000)), self._loop).result()
+
+    def set_health(self, instance: Instance, verdict: ReportedVerdict, *, name: str | None = None) -> None:
+        """Give the probed check ``name`` of an instance this verdict, or all its probed checks.
+
+        Raises ``InvalidInput`` if there is no such check.
+        """
+        if verdict not in _RESULTS:
+            raise InvalidInput("verdict", f"must be passing, warning or failing, not {verdict!r}")
+        asyncio.run_coroutine_threadsafe(self._node.set_health(instance, verdict, name), self._loop).result()
 
     def close(self) -> None:
         """Stop the registry. Pending requests fail."""
@@ -133,6 +155,20 @@ class _Node:
     async def advance(self, ms: int) -> None:
         self._clock_ms += ms
         self._append(())
+        self._probe([check for check in self._probed() if check.verdict == "failing"], "remove", "refused", 0)
+
+    async def set_health(self, instance: Instance, verdict: str, name: str | None) -> None:
+        checks = [each for each in self._probed() if each.key == instance.key and name in (None, each.definition.name)]
+        if not checks:
+            raise InvalidInput("instance", "has no such HTTP, TCP or gRPC check")
+        self._probe(checks, *_RESULTS[verdict])
+
+    def _probed(self) -> list[Check]:
+        return [check for check in self.registry.health.table.by_id.values() if check.definition.is_probed]
+
+    def _probe(self, checks: Iterable[Check], kind: ResultKind, reason: ProbeReason | None, code: int) -> None:
+        if results := tuple([CheckResult(check.id, check.step, kind, reason, code) for check in checks]):
+            self._order(Report(NODE_ID, results, alone=True))
 
     def _order(
         self,
@@ -160,7 +196,10 @@ class _Node:
     async def propose(
         self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
     ) -> Outcome:
-        return self._order(command, request, timeout_ms, address)
+        outcome = self._order(command, request, timeout_ms, address)
+        if self.registry.health.table.verdict_counts["starting"]:
+            self._probe([check for check in self._probed() if check.verdict == "starting"], *_RESULTS["passing"])
+        return outcome
 
     async def barrier(self, *, timeout_ms: int) -> None:
         """Do nothing: every acknowledged write is already applied."""

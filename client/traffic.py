@@ -72,8 +72,9 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     at: int
     """Unix milliseconds."""
     event: str
-    """For instances: ``registered``, ``changed``, ``replaced``, ``expired``, ``unregistered``, ``pulled-out`` or
-    ``brought-back``. For operator actions: ``pull-out`` or ``bring-back``."""
+    """For instances: ``registered``, ``changed``, ``replaced``, ``expired``, ``unregistered``, ``pulled-out``,
+    ``brought-back``, ``check-failed``, ``check-passed``, ``check-changed`` or ``check-removed``.
+    For operator actions: ``pull-out`` or ``bring-back``."""
     region_id: str | None = None
     zone_id: str | None = None
     service_id: str | None = None
@@ -84,6 +85,8 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     reason: str | None = None
     address: str | None = None
     """IP address of the client that made the request."""
+    detail: str | None = None
+    """The verdicts of the instance's checks, if they caused the event."""
 
 
 class History(msgspec.Struct, frozen=True, rename="camel"):

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from artemis.client.checks import Check
 from artemis.model import Instance, Member
 
 REGISTER_PATH = "/artemis/api/registry/register.json"
@@ -55,8 +56,15 @@ class Precondition(NamedTuple):
 
 
 UNCONDITIONAL = Precondition()
-WriteItem = tuple[Instance, int | None, Precondition]
-"""An instance, its TTL in milliseconds, and the condition of the write."""
+WriteItem = tuple[Instance, int | None, Precondition] | tuple[Instance, int, Precondition, tuple[Check, ...]]
+"""An instance, its TTL in milliseconds (0: permanent), the condition of the write, and the checks of a registration."""
+
+
+class CheckedWireInstance(WireInstance, rename="camel", omit_defaults=True):
+    """An instance in a registration that is permanent or has checks."""
+
+    permanent: bool = False
+    checks: tuple[Check, ...] = ()
 
 
 class ResponseStatus(msgspec.Struct, rename="camel"):
@@ -175,7 +183,7 @@ _encode = msgspec.json.Encoder().encode
 def encode_instances(items: Iterable[WriteItem]) -> bytes:
     """Encode a register, heartbeat or unregister request. Instances are sent in full, because nodes validate them each
     time."""
-    return _encode({"instances": [to_wire(instance, ttl_ms, expected) for instance, ttl_ms, expected in items]})
+    return _encode({"instances": [to_wire(*item) for item in items]})
 
 
 def encode_lookup(service_ids: Iterable[str], region_id: str | None, zone_id: str | None) -> bytes:
@@ -220,6 +228,15 @@ def decode_members(response: NodesResponse) -> tuple[Member, ...]:
     )
 
 
-def to_wire(instance: Instance, ttl_ms: int | None = None, expected: Precondition = UNCONDITIONAL) -> WireInstance:
-    fields: list[Any] = [*msgspec.structs.astuple(instance), ttl_ms, expected.revision, expected.epoch]
+def to_wire(
+    instance: Instance,
+    ttl_ms: int | None = None,
+    expected: Precondition = UNCONDITIONAL,
+    checks: tuple[Check, ...] = (),
+) -> WireInstance:
+    fields: list[Any] = [*msgspec.structs.astuple(instance), ttl_ms or None, expected.revision, expected.epoch]
+    if checks or ttl_ms == 0:
+        checked = CheckedWireInstance(*fields)
+        checked.permanent, checked.checks = ttl_ms == 0, checks
+        return checked
     return WireInstance(*fields)
