@@ -67,6 +67,15 @@ def connect(
     return ArtemisClient(urls, policy=policy, token=token(), verify=verify, cert=certificate)
 
 
+def connect_to(url: str, wait_s: float) -> ArtemisClient:
+    """Return a client that sends each request once, to this member only, and waits ``wait_s`` for its response."""
+    from artemis.client import ArtemisClient, RetryPolicy
+
+    policy = RetryPolicy(budget_s=wait_s + timeout_s(), read_timeout_s=wait_s, attempts_max=1)
+    verify, certificate = _tls()
+    return ArtemisClient([url], policy=policy, token=token(), verify=verify, cert=certificate)
+
+
 def http() -> httpx.Client:
     """Return a plain HTTP client, for downloading files from one member. Prefer ``connect``, which fails over."""
     import httpx

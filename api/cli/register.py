@@ -11,8 +11,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import click
+from click.core import ParameterSource
 
 from artemis.api.cli.api_client import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
+from artemis.api.cli.checks import check_fields, check_options
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import CliCommand, combine, options, seconds
 from artemis.api.cli.output import (
@@ -91,19 +93,27 @@ def _local_address() -> str:
 @click.argument("instance", default="")
 @instance_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="How long it stays.")
+@click.option("--permanent", is_flag=True, help="Keep it until it is unregistered, instead of for --ttl.")
+@check_options
 @REQUEST_ID
-def register(service: str, instance: str, ttl: float, request_id: str | None, **given: Any) -> None:
+def register(service: str, instance: str, ttl: float, permanent: bool, request_id: str | None, **given: Any) -> None:
     """Register an INSTANCE of SERVICE that cannot do it itself. Its default name is HOSTNAME-PORT.
 
-    It stays for --ttl, and does not renew. For a program that runs here, see artemis run.
+    It stays for --ttl or is --permanent. With --check, it is listed only while its checks pass.
+    For a program that runs here, see artemis run.
 
-    Example: artemis register database db-1 --url postgres://10.0.0.9:5432/
+    Example: artemis register database db-1 --url postgres://10.0.0.9:5432/ --permanent --check tcp
     """
     fields = instance_fields(service, instance, given)
-    body = {"instances": [{**fields, "lease_ttl_ms": int(ttl * 1000)}]}
+    if permanent and click.get_current_context().get_parameter_source("ttl") != ParameterSource.DEFAULT:
+        raise click.UsageError("--permanent cannot be combined with --ttl")
+    lease = {"permanent": True} if permanent else {"lease_ttl_ms": int(ttl * 1000)}
+    checks = check_fields(given, fields["url"])
+    body = {"instances": [{**fields, **lease, **({"checks": checks} if checks else {})}]}
     reply = write("registry/register", body, request_id)
     _raise_if_rejected(reply.content)
-    text = f"registered {fields['instance_id']} of {service} for {duration(ttl * 1000)} (revision {reply.revision})"
+    how_long = "permanently" if permanent else f"for {duration(ttl * 1000)}"
+    text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
 
 

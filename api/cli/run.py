@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import connect
+from artemis.api.cli.checks import check_fields, check_options
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import CliCommand, options, seconds
 from artemis.api.cli.output import CommandError, hint
@@ -26,7 +28,7 @@ from artemis.api.cli.register import instance_fields, instance_options
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
-    from artemis.client import ArtemisClient, Instance, Registration
+    from artemis.client import ArtemisClient, Check, Instance, Registration
 
 POLL_S = 0.1
 """Interval between attempts to connect to the program's port."""
@@ -40,6 +42,7 @@ _FORWARDED_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGU
 @click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--instance", metavar="NAME", default="", help="Its name. [default: HOSTNAME-PORT]")
 @instance_options
+@check_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Its lease.")
 @click.option(
     "--drain",
@@ -57,9 +60,10 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
 
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """
-    from artemis.client import Instance
+    from artemis.client import Check, Instance
 
     fields = instance_fields(service, instance, given)
+    checks = [Check(**check) for check in check_fields(given, fields["url"])]
     signals = _queue_signals()
     try:
         child = subprocess.Popen(command)
@@ -71,7 +75,7 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
             log = logging.StreamHandler()
             log.setFormatter(logging.Formatter("artemis: %(message)s"))
             logging.getLogger("artemis.client").addHandler(log)
-        return _RegisteredProcess(child, signals, client, Instance(**fields), int(ttl * 1000), drain).wait()
+        return _RegisteredProcess(child, signals, client, Instance(**fields), int(ttl * 1000), drain, checks).wait()
 
 
 def _queue_signals() -> SimpleQueue[int]:
@@ -92,6 +96,7 @@ class _RegisteredProcess:
     _instance: Instance
     _ttl_ms: int
     _drain_s: float
+    _checks: Sequence[Check] = ()
     _registration: Registration | None = None
     _terminate_at: float | None = None
     """When to forward SIGTERM. None until one has arrived, infinity once it was forwarded."""
@@ -100,7 +105,9 @@ class _RegisteredProcess:
         """Supervise the process until it exits, and return its exit code in the shell's convention."""
         while (code := self._child.poll()) is None:
             if self._registration is None and self._terminate_at is None and self._is_listening():
-                self._registration = self._client.register(self._instance, self._ttl_ms, wait=False)
+                self._registration = self._client.register(
+                    self._instance, self._ttl_ms, checks=self._checks, wait=False
+                )
             number = self._next_signal()
             if number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
                 self._drain(self._registration)

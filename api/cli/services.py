@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
 import click
@@ -23,7 +23,7 @@ Row = Mapping[str, Any]
 def services(text: str) -> None:
     """List the services whose name contains TEXT, or all.
 
-    UP are the instances that clients find and should use. The rest is pulled out, silent or not up.
+    UP are the instances that clients find and should use. The rest is pulled out, failing, silent or not up.
 
     Example: artemis services pay
     """
@@ -100,14 +100,22 @@ def fail_not_found(service: str, instance: str) -> NoReturn:
     raise CommandError(" ".join(reason["text"] for reason in reasons), code="not-found")
 
 
-def _table(rows: Iterable[Row], *, service: bool = False) -> Iterator[str]:
-    heading = ("SERVICE", "INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE")
-    return table(*(cells if service else cells[1:] for cells in (heading, *map(_cells, rows))))
+def _table(rows: Sequence[Row], *, service: bool = False) -> Iterator[str]:
+    heading = ("SERVICE", "INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE", "CHECKS")
+    columns = slice(0 if service else 1, None if any("checks" in row for row in rows) else -1)
+    return table(*(cells[columns] for cells in (heading, *map(_cells, rows))))
 
 
 def _cells(row: Row) -> tuple[object, ...]:
-    left = duration(row["lease_left_ms"])
-    return row["service_id"], row["instance_id"], address_of(row), row.get("zone_id"), _state(row), left
+    left = "permanent" if row.get("permanent") else duration(row["lease_left_ms"])
+    checks = "; ".join(map(_check_text, row.get("checks", ())))
+    return row["service_id"], row["instance_id"], address_of(row), row.get("zone_id"), _state(row), left, checks
+
+
+def _check_text(check: Row) -> str:
+    """Describe a check. One that is not passing gets its time and reason."""
+    text = f"{check.get('name') or check['type']} {check['verdict']}"
+    return f"{text} since {time_of(check['since'])} ({check['summary']})" if check["summary"] else text
 
 
 def address_of(row: Row) -> str | None:
@@ -117,8 +125,10 @@ def address_of(row: Row) -> str | None:
 
 def _state(row: Row) -> str:
     """Summarize an instance's state in one word."""
-    if not row["in_traffic"]:
+    if row.get("pulled_out", not row["in_traffic"]):
         return "pulled-out"
+    if row.get("verdict") in ("starting", "failing", "held"):
+        return str(row["verdict"])
     return "silent" if row["held"] else (row.get("status") or "up").lower()
 
 
@@ -128,6 +138,8 @@ def _fields(row: Row) -> Iterator[str]:
     for name, value in row.items():
         if isinstance(value, dict):
             yield from (printable(f"{name}.{key}: {text}") for key, text in value.items())
+        elif name == "checks":
+            yield from (printable(f"check: {_check_text(check)}") for check in value)
         elif value not in (None, ""):
             yield printable(f"{name}: {time_of(value) if name in times else value}")
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import click
 
+from artemis.api.cli.checks import checks
 from artemis.api.cli.completion import completion
 from artemis.api.cli.config import config
 from artemis.api.cli.convert.command import convert_config
@@ -32,7 +33,7 @@ or no leader; 4 not allowed; 5 unknown, the change may still happen; 130 ended b
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Every day": (status, services, instances, find, describe, watch, wait, run, pull_out, bring_back),
-    "Instances": (register, unregister, history, why, traffic, release, listeners),
+    "Instances": (register, unregister, checks, history, why, traffic, release, listeners),
     "The cluster": (member, leader, snapshot, recover, token, tls, debug),
     "This machine": (config, convert_config, completion),
 }

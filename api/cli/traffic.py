@@ -234,7 +234,7 @@ def event_table(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
             event.get("service_id"),
             _subject(event),
             event.get("by") or event.get("address"),
-            event.get("reason"),
+            event.get("reason") or event.get("detail"),
         )
         for event in events
     ]

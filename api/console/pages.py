@@ -19,7 +19,7 @@ HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 WIDTH, HEIGHT = 240, 24
 """Size of a service's sparkline, in pixels."""
-_COUNT_CHANGES = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1}
+_COUNT_CHANGES = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1, "check-removed": -1}
 EVENT_ROWS = 15
 OVERVIEW_EVENTS = 200
 """The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
@@ -37,6 +37,10 @@ EVENT_LABELS = {
     "bring-back": "brought back",
     "pulled-out": "out of traffic",
     "brought-back": "in traffic again",
+    "check-failed": "check failed",
+    "check-passed": "check passed",
+    "check-changed": "check changed",
+    "check-removed": "removed by check",
 }
 """Display names of the events whose API names do not read well."""
 
@@ -72,8 +76,10 @@ def target_of(row: Row) -> Row:
 
 def instance_state(instance: Row) -> str:
     """Summarize an instance's state in one phrase, as ``artemis instances`` does."""
-    if not instance["in_traffic"]:
+    if instance.get("pulled_out", not instance["in_traffic"]):
         return "pulled out"
+    if instance.get("verdict") in ("starting", "failing", "held"):
+        return str(instance["verdict"])
     return "silent" if instance["held"] else (instance.get("status") or "up").lower()
 
 
@@ -124,7 +130,7 @@ async def overview(api: ApiClient, _: Query) -> PageContent:
     """The cluster's health, with the services that have the smallest share of available instances first."""
     found = await api.read("services", trouble="true", limit=ROWS_MAX)
     events = await api.read("history", limit=OVERVIEW_EVENTS)
-    troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] or 1))
+    troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] + row.get("failing", 0) or 1))
     fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
     return PageContent(fields, ("status",), "status/report")
 
@@ -189,6 +195,15 @@ async def history(api: ApiClient, query: Query) -> PageContent:
     return PageContent({"found": found}, ("history", *params.values()), build_url("history", **params))
 
 
+async def checks(api: ApiClient, query: Query) -> PageContent:
+    """Health checks and their verdicts."""
+    params = {name: text for name in ("service", "verdict") if (text := query.get(name, "").strip())}
+    found = await api.read("checks", **params, limit=200)
+    verdict = f"--verdict={params['verdict']}" if "verdict" in params else ""
+    command = ("checks", "list", params.get("service", ""), verdict)
+    return PageContent({"found": found}, command, build_url("checks", **params))
+
+
 async def traffic(api: ApiClient, query: Query) -> PageContent:
     """Active pull-outs and route rules."""
     service = query.get("service", "").strip()
@@ -222,6 +237,7 @@ PAGES: Mapping[str, Page] = {
     "find": find,
     "why": why,
     "history": history,
+    "checks": checks,
     "traffic": traffic,
     "listeners": listeners,
     "members": members,

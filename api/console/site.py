@@ -48,6 +48,7 @@ JSON_PATHS: Final = frozenset(
         "traffic",
         "tokens",
         "status/report",
+        "checks",
         "status/listeners",
     )
 )
