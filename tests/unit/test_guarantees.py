@@ -1,10 +1,11 @@
-"""``docs/guarantees.md``: every promise names tests that exist, and its numbers are those of the code."""
+"""``docs/guarantees.md``: every promise has tests in ``tests/guarantees.toml``, and its numbers match the code."""
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -21,13 +22,12 @@ from artemis.part import StateLimits
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guarantees.md"
+TESTS = tomllib.loads((ROOT / "tests" / "guarantees.toml").read_text("utf-8"))
+"""Section -> opening words of a sentence -> test ids."""
 NOT_PROMISED = "Not promised"
-LINES_MAX = 120
+WORDS_MAX = 2_500
 
-CITATION = re.compile(r"\[(tests/[^\]\s]*)\]")
-CITATIONS = re.compile(rf"(?:\s*{CITATION.pattern})+")
-MARK = "\N{SECTION SIGN}"
-SENTENCE_END = re.compile(r"[.!?](?=\s+\S)")
+SENTENCE_END = re.compile(r"(?<=[.!?]) |(?<=\.\*\*) ")
 
 
 def sections(page: str) -> dict[str, str]:
@@ -43,17 +43,13 @@ def paragraphs(text: str) -> Iterator[str]:
             yield " ".join(part.split())
 
 
-def uncited(text: str) -> Iterator[str]:
-    """Sentences of a section that no citation follows."""
-    for paragraph in paragraphs(text):
-        *cited, rest = CITATIONS.sub(MARK, paragraph).split(MARK)
-        if rest.strip():
-            yield rest.strip()
-        for piece in cited:
-            *before, last = SENTENCE_END.split(piece)
-            yield from (sentence.strip() for sentence in before)
-            if not last.rstrip().endswith("."):
-                yield last.strip()
+def sentences(text: str) -> list[str]:
+    return [sentence for paragraph in paragraphs(text) for sentence in SENTENCE_END.split(paragraph)]
+
+
+def untested(text: str, openings: Iterable[str]) -> list[str]:
+    """Sentences of a section that begin with none of ``openings``."""
+    return [sentence for sentence in sentences(text) if not sentence.startswith(tuple(openings))]
 
 
 @cache
@@ -70,34 +66,39 @@ def exists(citation: str) -> bool:
     return path.name.startswith("test_") and path.is_file() and name in names_in(path)
 
 
-def test_every_promise_names_a_test() -> None:
+def test_every_promise_has_a_test() -> None:
     promises = sections(PAGE.read_text("utf-8"))
     assert promises.pop(NOT_PROMISED), "the page says what it does not promise"
     assert len(promises) >= 8
-    missing = [sentence for text in promises.values() for sentence in uncited(text)]
-    assert not missing, missing
+    missing = [sentence for heading, text in promises.items() for sentence in untested(text, TESTS.get(heading, ()))]
+    assert not missing, f"add the opening words and the tests to tests/guarantees.toml: {missing}"
+
+
+def test_every_entry_belongs_to_one_sentence() -> None:
+    page = sections(PAGE.read_text("utf-8"))
+    for heading, entries in TESTS.items():
+        for opening, tests in entries.items():
+            assert tests, opening
+            assert sum(sentence.startswith(opening) for sentence in sentences(page[heading])) == 1, opening
 
 
 def test_every_test_named_exists() -> None:
-    cited = CITATION.findall(PAGE.read_text("utf-8"))
+    cited = {test for entries in TESTS.values() for tests in entries.values() for test in tests}
     assert len(cited) >= 40
-    gone = sorted({citation for citation in cited if not exists(citation)})
-    assert not gone, gone
+    assert not sorted(test for test in cited if not exists(test))
 
 
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("- One. [tests/a.py::test_x]\n- Two.\n  [tests/a.py::test_x] [tests/a.py::test_y]\n", []),
-        ("- One. Two. [tests/a.py::test_x]\n", ["One"]),
-        ("- One. [tests/a.py::test_x] Two.\n", ["Two."]),
-        ("- One\n  is long. [tests/a.py::test_x]\n\nA paragraph.\n", ["A paragraph."]),
-        ("- No end [tests/a.py::test_x]\n", ["No end"]),
+        ("- One is kept.\n- Two is\n  long.\n", []),
+        ("- One lasts 5.5 s. Three is new.\n", ["Three is new."]),
+        ("- Two is\n  long.\n\nA paragraph.\n", ["A paragraph."]),
         ("- See [a page](other.md).\n", ["See [a page](other.md)."]),
     ],
 )
-def test_a_sentence_without_a_citation_is_seen(text: str, found: list[str]) -> None:
-    assert list(uncited(text)) == found
+def test_a_sentence_without_a_test_is_seen(text: str, found: list[str]) -> None:
+    assert untested(text, ["One", "Two is long"]) == found
 
 
 @pytest.mark.parametrize(
@@ -121,7 +122,7 @@ def test_numbers_are_those_of_the_code() -> None:
     step = f"{timing.lease_step_ms} ms + {timing.timer_ms} ms"
     for words in (
         f"TTL + {LEASE_STAMP_ERROR_MS} ms + {step} + two commits",
-        f"its budget and {CLOCK_BEHIND_MS} ms",
+        f"its timeout plus {CLOCK_BEHIND_MS} ms",
         f"counts as {STEP_MAX_MS} ms at most",
         f"for {limits.request_window_ms // 60_000} minutes",
         f"the last {limits.requests_max:,} requests",
@@ -131,13 +132,13 @@ def test_numbers_are_those_of_the_code() -> None:
         f"older than {BEHIND_SECONDS} s",
         f"less than {LEASE_STAMP_ERROR_MS} ms",
         f"beyond {LEASE_STAMP_ERROR_MS} ms",
-        f"{limits.evictions_max:,} leases that end at once",
+        f"{limits.evictions_max:,} leases that expire at once",
         f"{protection.leases_min} leases or more, and over {protection.share_percent} %",
-        f"within {protection.window_ms // 1000} s, the rest is held",
+        f"within {protection.window_ms // 1000} s, the rest is [held]",
         f"{protection.hold_ms // 60_000} minutes after its deadline",
     ):
         assert words in text
 
 
 def test_the_page_stays_short_enough_to_be_read() -> None:
-    assert len(PAGE.read_text("utf-8").splitlines()) <= LINES_MAX
+    assert len(PAGE.read_text("utf-8").split()) <= WORDS_MAX
