@@ -24,6 +24,7 @@ pytestmark = pytest.mark.cluster
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
 PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+FENCED_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 DEADLINE_S = 60.0
 RUN = """
 import sys
@@ -132,7 +133,7 @@ def test_an_interrupted_demo_fails_and_leaves_no_process_and_no_file(terminal: C
 
 def readme_steps() -> list[tuple[str, str]]:
     """Each shell command of the README with the output shown below it."""
-    shown = [line[4:] for line in PYTHON_BLOCK.sub("", README).splitlines() if line.startswith("    ")]
+    shown = [line[4:] for line in FENCED_BLOCK.sub("", README).splitlines() if line.startswith("    ")]
     steps = [part.partition("\n") for part in "\n".join(shown).removeprefix("$ ").split("\n$ ")]
     return [(command, output) for command, _, output in steps]
 
