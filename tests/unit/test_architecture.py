@@ -125,6 +125,7 @@ BROAD_EXCEPTS = {
 
 CACHES = {
     "api/service/auth.py:__init__": "4,096 addresses",
+    "api/jobs/checks/connections.py:__init__": "50,000 addresses",
     "api/service/limits.py:__init__": "4,096 addresses",
     "api/http/cache.py:cached_header_test": "does not keep long headers",
     "api/config/table.py:_fields": "by class",

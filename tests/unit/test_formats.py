@@ -112,6 +112,76 @@ def filled(log_format: int = LOG_FORMAT) -> Registry:
         item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
         replica.propose(RegisterChecked((item,)))
         replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
+    if log_format >= 6:
+        checks = CheckDefinition(type="tcp"), CheckDefinition(type="ttl", ttl_ms=9_000)
+        item = CheckedRegistration(instance(), 0, checks, example(NativeRegistration))
+        replica.propose(RegisterChecked((item,)))
+        replica.propose(Report("n1", (CheckResult(1, 0, "fail", "status", 503),), alone=True))
     replica.step(5_000)
     return replica.registry
 

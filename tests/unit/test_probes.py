@@ -17,6 +17,7 @@ from artemis.api.jobs.checks.grpc import serving_status
 from artemis.api.jobs.checks.lag import Lag, LagMonitor
 from artemis.api.jobs.checks.prober import Prober
 from artemis.api.jobs.checks.resolver import Resolver
+from artemis.api.jobs.checks.stream import Stream
 from artemis.api.service.check_networks import CheckNetworks
 from artemis.api.service.check_results import PASS, ProbeResult
 from artemis.api.service.check_targets import CheckTarget
@@ -169,6 +170,17 @@ async def test_a_silent_server_times_out_and_the_connection_is_closed(fields):
                 await asyncio.sleep(0.01)
 
 
+async def test_a_socket_that_connects_to_itself_does_not_pass():
+    with socket.socket() as own:
+        own.bind(("127.0.0.1", 0))
+        own.connect(own.getsockname())
+
+        async def connect(address, port):
+            return (await asyncio.get_running_loop().create_connection(Stream, sock=own.dup()))[1]
+
+        assert await probe("tcp", own.getsockname()[1], connect=connect) == failed("refused")
+
+
 async def test_tcp_passes_when_connected():
     async with scripted_server(None) as server:
         assert await probe("tcp", server.port) == PASS
@@ -182,6 +194,20 @@ async def test_certificates_are_verified(type, ca, server_tls):
         assert await probe(type, server.port, tls=True, ca=ca) == failed("tls")
         assert await probe(type, server.port, tls=True, tls_server_name="db.test") == failed("tls")
         assert await probe(type, server.port, tls=True, tls_skip_verify=True) == PASS
+
+
+@pytest.mark.parametrize("greeting", [b"", b"220 ready\r\n"])
+@pytest.mark.parametrize("tls", [True, False])
+@pytest.mark.parametrize("type", ["http", "grpc"])
+async def test_a_server_that_closes_at_once_always_gives_a_result(type, tls, greeting):
+    def greet(reader, writer):
+        writer.write(greeting)
+        writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        results = await asyncio.gather(*(probe(type, port, tls=tls, tls_skip_verify=True) for _ in range(20)))
+    assert {result.reason for result in results} <= {"reset", "protocol", "tls"}
 
 
 async def test_grpc_statuses():

@@ -6,31 +6,32 @@ import asyncio
 import errno
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
 
 from artemis.api.jobs.checks.errors import ProbeFailed, failure_reason
+from artemis.api.jobs.checks.stream import Stream
 from artemis.api.service.check_networks import CheckNetworks
 from artemis.api.service.check_targets import CheckTarget
-from artemis.health.definitions import SILENCE_REASONS, TIMEOUT_MS_MAX
+from artemis.health.definitions import CLUSTER_CHECKS_MAX, SILENCE_REASONS
 
-RESPONSE_BYTES_MAX = 16 * 1024
-"""How much of a response a probe reads."""
 USER_AGENT = "artemis-check"
 
-Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Connect = Callable[[str, int], Awaitable[Stream]]
 
 
 async def connect_tcp(address: str, port: int) -> Stream:
     """Connect to an IP address. Raises ``OSError``."""
     try:
-        return await asyncio.open_connection(address, port, flags=socket.AI_NUMERICHOST, limit=RESPONSE_BYTES_MAX)
+        _, stream = await asyncio.get_running_loop().create_connection(
+            Stream, address, port, flags=socket.AI_NUMERICHOST
+        )
     except OSError as exc:
         # The error means either that the local ports are used up or that this machine has no IPv6 address.
         if exc.errno == errno.EADDRNOTAVAIL and ":" in address and not _has_ipv6_route(address, port):
             raise OSError(errno.ENETUNREACH, "no local IPv6 address") from exc
         raise
+    return stream
 
 
 def _has_ipv6_route(address: str, port: int) -> bool:
@@ -38,44 +39,33 @@ def _has_ipv6_route(address: str, port: int) -> bool:
         return datagrams.connect_ex((address, port)) == 0  # chooses a route, and sends nothing
 
 
-def send(writer: asyncio.StreamWriter, data: bytes) -> None:
-    """Write unless the connection is lost, for which uvloop would raise ``RuntimeError``. The next read reports it."""
-    if not writer.is_closing():
-        writer.write(data)
-
-
 class Connector:
     """Connects to those addresses of a target that ``check_networks`` allows."""
 
     def __init__(self, networks: CheckNetworks, ca_pem: str | None = None, connect: Connect = connect_tcp) -> None:
         """``ca_pem``: the certificates of trusted CAs, or None for those of the system."""
-        self._networks = networks
+        self._allows = lru_cache(maxsize=CLUSTER_CHECKS_MAX)(networks.allows)
         self._ca_pem = ca_pem
         self._connect = connect
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
 
-    @asynccontextmanager
-    async def open(self, target: CheckTarget, addresses: Sequence[str], deadline: float) -> AsyncIterator[Stream]:
-        """Yield a new connection, with TLS if the target has it. Raises ``ProbeFailed`` or ``OSError``.
+    async def open(self, target: CheckTarget, addresses: Sequence[str], deadline: float) -> Stream:
+        """Return a new connection, with TLS if the target has it. Raises ``ProbeFailed`` or ``OSError``.
 
         ``deadline`` is on the event loop's clock. The caller enforces it; here it is shared among the addresses.
         """
-        reader, writer = await self._connect_any(addresses, target.port, deadline)
-        transport = writer.transport
-        try:
-            if target.tls:
-                if transport.is_closing():
-                    raise ProbeFailed("reset")
-                await writer.start_tls(
-                    self.tls_context(target),
-                    server_hostname=(target.tls_server_name or target.host).removesuffix("."),
-                    ssl_handshake_timeout=2 * TIMEOUT_MS_MAX / 1000,  # never before the probe's own timeout
-                )
-            yield reader, writer
-        finally:
-            # An orderly TLS shutdown would wait for the peer, and keep the descriptor beyond the probe's timeout.
-            writer.transport.abort()
-            transport.abort()
+        stream = await self._connect_any(addresses, target.port, deadline)
+        if stream.is_connected_to_itself:
+            stream.close()
+            raise ProbeFailed("refused")
+        if target.tls:
+            server_name = (target.tls_server_name or target.host).removesuffix(".")
+            try:
+                await stream.start_tls(self.tls_context(target), server_name)
+            except BaseException:
+                stream.close()
+                raise
+        return stream
 
     def tls_context(self, target: CheckTarget) -> ssl.SSLContext:
         """The context for ``target``. It is created on first use, because loading the system's CAs is slow."""
@@ -95,7 +85,7 @@ class Connector:
         return self._contexts[key]
 
     async def _connect_any(self, addresses: Sequence[str], port: int, deadline: float) -> Stream:
-        allowed = [address for address in addresses if self._networks.allows(address)]
+        allowed = [address for address in addresses if self._allows(address)]
         if not allowed:
             raise ProbeFailed("not-allowed")
         if len(allowed) == 1:

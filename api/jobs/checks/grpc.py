@@ -7,8 +7,9 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.exceptions import H2Error
 
-from artemis.api.jobs.checks.connections import RESPONSE_BYTES_MAX, USER_AGENT, Stream, send
+from artemis.api.jobs.checks.connections import USER_AGENT
 from artemis.api.jobs.checks.errors import ProbeFailed
+from artemis.api.jobs.checks.stream import Stream
 from artemis.api.service.check_results import PASS, ProbeResult
 from artemis.api.service.check_targets import CheckTarget
 from artemis.api.service.endpoints import address_of
@@ -39,20 +40,15 @@ async def probe_grpc(target: CheckTarget, stream: Stream) -> ProbeResult:
 
 async def _call(target: CheckTarget, stream: Stream) -> tuple[dict[bytes, bytes], bytes]:
     """Return the response's headers merged with its trailers, and its body."""
-    reader, writer = stream
     connection = H2Connection(_CONFIGURATION)
     connection.initiate_connection()
     connection.send_headers(_STREAM_ID, _request_headers(target))
     connection.send_data(_STREAM_ID, _encode_request(target.service), end_stream=True)
     headers: dict[bytes, bytes] = {}
-    body, size = b"", 0
+    body = b""
     while True:
-        send(writer, connection.data_to_send())
-        data = await reader.read(RESPONSE_BYTES_MAX - size)
-        if not data:  # the connection is closed, or the response is too long
-            raise ProbeFailed("protocol" if size else "reset")
-        size += len(data)
-        for event in connection.receive_data(data):
+        stream.send(connection.data_to_send())
+        for event in connection.receive_data(await stream.read()):
             if isinstance(event, events.ConnectionTerminated):
                 raise ProbeFailed("reset")
             if getattr(event, "stream_id", None) != _STREAM_ID:

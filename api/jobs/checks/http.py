@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable
+from contextlib import closing
 from urllib.parse import quote, urljoin
 
 import httptools
 
-from artemis.api.jobs.checks.connections import RESPONSE_BYTES_MAX, USER_AGENT, Stream, send
+from artemis.api.jobs.checks.connections import USER_AGENT
 from artemis.api.jobs.checks.errors import ProbeFailed
+from artemis.api.jobs.checks.stream import Stream
 from artemis.api.service.check_results import PASS, ProbeResult
 from artemis.api.service.check_targets import CheckTarget, parse_http_url
 from artemis.api.service.endpoints import DEFAULT_PORTS
@@ -23,13 +23,13 @@ _TOO_MANY_REQUESTS = 429
 _PRINTABLE_ASCII = bytes(range(0x21, 0x7F))
 
 
-async def probe_http(target: CheckTarget, connect: Callable[[], AbstractAsyncContextManager[Stream]]) -> ProbeResult:
+async def probe_http(target: CheckTarget, connect: Callable[[], Awaitable[Stream]]) -> ProbeResult:
     """Request the target, following redirects within its origin. Raises ``ProbeFailed`` or ``OSError``."""
     path = target.path
     for _ in range(1 + REDIRECTS_MAX):
-        async with connect() as (reader, writer):
-            send(writer, _encode_request(target, path))
-            head = await _read_head(reader)
+        with closing(await connect()) as stream:
+            stream.send(_encode_request(target, path))
+            head = await _read_head(stream)
         if 200 <= head.status < 300:
             return PASS
         if head.status == _TOO_MANY_REQUESTS:
@@ -89,18 +89,14 @@ class _ResponseHead:
             self.location = None
 
 
-async def _read_head(reader: asyncio.StreamReader) -> _ResponseHead:
-    head, size = _ResponseHead(), 0
+async def _read_head(stream: Stream) -> _ResponseHead:
+    head = _ResponseHead()
     parser = head.parser = httptools.HttpResponseParser(head)
     # Health endpoints written in shell often end lines with LF alone. The connection is never reused.
     parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
     try:
         while not head.is_complete:
-            data = await reader.read(RESPONSE_BYTES_MAX - size)
-            if not data:  # the connection is closed, or the head is too long
-                raise ProbeFailed("protocol" if size else "reset")
-            size += len(data)
-            parser.feed_data(data)
+            parser.feed_data(await stream.read())
     except (httptools.HttpParserError, httptools.HttpParserUpgrade):
         if not head.is_complete:  # otherwise the error is in the body, which does not matter
             raise ProbeFailed("protocol") from None

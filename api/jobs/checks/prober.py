@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 
 from artemis.api.jobs.checks.connections import Connector
@@ -46,5 +47,5 @@ class Prober:
         connect = partial(self.connector.open, target, addresses, deadline)
         if target.type == "http":
             return await probe_http(target, connect)
-        async with connect() as stream:
+        with closing(await connect()) as stream:
             return await probe_grpc(target, stream) if target.type == "grpc" else PASS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import resource
 import socket
@@ -33,11 +34,12 @@ from artemis.api.jobs.frames import frame, read_frame
 from artemis.api.service.check_networks import CheckNetworks
 from artemis.api.service.check_results import ProbeResult
 
-TICK_SECONDS = 0.025
+TICK_SECONDS = 0.05
 """Probes start and results are sent in batches, which takes less processor time than waking up for each."""
-STARTS_PER_TICK_MAX = 100
+STARTS_PER_TICK_MAX = 200
 """Spreads a burst, such as that of many new checks, so that it does not stall the event loop."""
 HEARTBEAT_MS = 500
+GC_THRESHOLDS = (10_000, 10, 10)
 SPARE_FILES = 256
 """Descriptors for name lookups and for the probes that operators ask for."""
 
@@ -144,4 +146,7 @@ async def serve(node_fd: int) -> NoReturn:
 
 
 if __name__ == "__main__":
+    # Each batch of probes would otherwise trigger a collection, although reference counting frees nearly all of it.
+    gc.set_threshold(*GC_THRESHOLDS)
+    gc.freeze()
     uvloop.run(serve(int(sys.argv[1])))
