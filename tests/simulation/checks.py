@@ -12,6 +12,7 @@ from artemis.api.jobs.checks.schedule import ProbeSchedule
 from artemis.api.service.check_ranking import ranked_probers
 from artemis.api.service.check_results import PASS, ProbeResult
 from artemis.consensus.node import RegistryNode
+from artemis.errors import Unavailable
 from artemis.health.commands import CheckedRegistration, RegisterChecked, Report
 from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance
@@ -101,6 +102,7 @@ class CheckScenario:
         """For members that find something else, what they find for every instance."""
         self.probes = defaultdict(list)
         self.reports = []
+        self.loses_reports = False
         self.jobs = {}
         self._loops = {}
         self.cluster.on_booted.append(self._boot)
@@ -117,6 +119,8 @@ class CheckScenario:
         def record(command, **options):
             assert isinstance(command, Report)
             self.reports.append(command)
+            if self.loses_reports:
+                raise Unavailable("scripted", definite=False)
             return propose(command, **options)
 
         node.propose = record

@@ -63,7 +63,10 @@ SLOW = frozenset(
         "change-the-instances-of-a-machine-in-the-order-of-their-arrival",
         "cut-a-damaged-middle",
         "never-step-the-clock",
+        "probe-without-a-quorum",
+        "remove-an-instance-that-passes-again",
         "tag-a-frame-without-its-place",
+        "wait-an-interval-after-a-takeover",
     )
 )
 """Found, but not within about a second."""

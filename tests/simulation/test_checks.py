@@ -130,7 +130,7 @@ def test_failures_and_recoveries_are_noticed_in_time(start, name, result):
     assert not any(job.overruled for job in scenario.jobs.values())
 
 
-@pytest.mark.parametrize("after", [0, 0.5, 0.8, 0.9])
+@pytest.mark.parametrize("after", [0.8, *(pytest.param(each, marks=pytest.mark.slow) for each in (0, 0.5, 0.9))])
 @pytest.mark.parametrize("name", ["default", "nearly-equal"])
 def test_a_failure_is_noticed_in_time_when_a_prober_dies(start, name, after):
     timing = TIMINGS[name]
@@ -245,19 +245,13 @@ def test_registrations_elections_and_restarts_keep_the_verdicts(start):
 
 
 def test_a_report_that_was_lost_is_repeated_without_another_probe(start):
-    scenario = start(Timing())
-    member = followers_of(scenario.cluster)[0]
-    for other in scenario.cluster.members:
-        scenario.jobs[other].process.is_enabled = other == member
-    scenario.world.run_for(7)
-    scenario.results[99] = SILENT
-    scenario.register([99], interval_ms=3_600_000, timeout_ms=500, failures=1)
-    scenario.world.run_for(0.3)
-    scenario.cluster.network.cut(member, leader_of(scenario.cluster))
-    scenario.world.run_for(2.4)
-    scenario.cluster.network.reset(member, leader_of(scenario.cluster))
-    scenario.cluster.network.heal_all()
-    assert scenario.world.run_until_true(lambda: scenario.check(99).suspect == member, within=5)
+    scenario = start()
+    scenario.loses_reports = True
+    scenario.register([99], interval_ms=3_600_000)
+    scenario.expect_no_revision(1)
+    scenario.loses_reports = False
+    scenario.expect("passing", [99], within=0.5)
+    assert len(scenario.probes[99]) == 2
 
 
 # Promise 7: nothing fails without a quorum or without probers
@@ -332,7 +326,7 @@ def test_mass_silence_is_held_without_further_reports_until_an_answer(start):
 # Random faults
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))])
 def test_under_random_faults_healthy_instances_stay_listed_and_all_converge(start, seed):
     scenario = start(members=3 + 2 * (seed % 2))
     cluster, rng = scenario.cluster, scenario.world.stream("faults")
