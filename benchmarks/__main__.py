@@ -3,6 +3,7 @@
 import sys
 
 from benchmarks import (
+    checks,
     client_soak,
     commit,
     handling,
@@ -17,6 +18,7 @@ from benchmarks import (
 )
 
 NAMED = {
+    "checks": checks.main,
     "client-soak": client_soak.main,
     "commit": commit.main,
     "handling": handling.main,

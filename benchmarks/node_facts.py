@@ -53,6 +53,10 @@ class Metrics:
                 return float(line.split()[1])
         raise BenchmarkError(f"/metrics has no {name}")
 
+    def total(self, name: str) -> float:
+        """The sum of a metric over all its labels; 0 if it has no samples."""
+        return sum(float(line.split()[-1]) for line in self._text.splitlines() if line.startswith(f"{name}{{"))
+
     def buckets(self, name: str) -> dict[float, int]:
         """Upper bound in seconds -> how many were at most that."""
         found = {float(le): int(float(count)) for family, le, count in _BUCKET.findall(self._text) if family == name}
