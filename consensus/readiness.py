@@ -131,7 +131,7 @@ class Readiness:
 
     def _outnumbered(self) -> str | None:
         foreign = [peer for peer in self._foreign_members() if peer in self.core.voters]
-        if len(foreign) < self.core.quorum:
+        if len(foreign) < max(2, self.core.quorum):  # a single foreign node never stops anything
             return None
         return (
             f"data_dir belongs to another cluster than {', '.join(foreign)}. If theirs is the one to keep, add this"

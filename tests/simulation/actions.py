@@ -161,11 +161,12 @@ class Actions:
             cluster.start(name)
 
     def _foreign_node(self, args: _Arguments) -> None:
-        """A node of another cluster takes the address of a stopped member, until that starts again."""
-        # An empty node cannot tell which cluster is its own, and data without an id cannot either.
-        engines = self._cluster.engines()
-        if all(map(_admitted, self._cluster.machines.values())) and any(each.identities.cluster_id for each in engines):
-            self._foreign.start(args.node())
+        """The member is killed, and a node of another cluster takes its address until it starts again."""
+        cluster, name = self._cluster, args.node()
+        # An empty node could not tell which of the two clusters is its own.
+        if all(_admitted(cluster.machines[each]) for each in cluster.members):
+            cluster.kill(name)
+            self._foreign.start(name)
 
     def _remove_member(self, args: _Arguments) -> None:
         if len(self._cluster.members) > 1:

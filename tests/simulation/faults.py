@@ -213,7 +213,6 @@ class Nemesis:
 
     def _foreign_node(self) -> None:
         victim = self._victim()
-        self._actions.do("kill", node=victim)
         self._actions.do("foreign-node", node=victim)
         self._actions.later(self._duration(), "start", node=victim)
 

@@ -14,7 +14,7 @@ from tests.simulation.queues import VirtualDiskQueue
 from tests.simulation.settings import Settings
 from tests.simulation.world import World
 
-TERM = 1_000
+TERM = 100_000
 """Higher than any term of a run, so that a message of the foreign node would depose the leader."""
 
 
@@ -43,7 +43,9 @@ class ForeignNodes:
 
     def start(self, name):
         cluster = self._cluster
-        self._other = self._other or _other_cluster(cluster.settings.members)
+        if self._other is None:
+            self._other = _other_cluster(cluster.settings.members)
+            cluster.watch.on_turn.append(self._check_terms)
         if self._process is not None or name not in self._other.machines or cluster.machines[name].running:
             return
         cluster.world.note(f"a node of another cluster starts as {name}")
@@ -75,6 +77,11 @@ class ForeignNodes:
             limits=settings.limits,
             on_fatal=lambda _reason: None,
         ).start()
+
+    def _check_terms(self):
+        for engine in self._cluster.engines():
+            if TERM <= engine.core.term < 2 * TERM:
+                self._cluster.world.violate(f"{engine.node_id} has taken the term of another cluster")
 
     def end(self, name):
         if self._process is not None and self._process.name == name:

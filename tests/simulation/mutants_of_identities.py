@@ -16,7 +16,7 @@ from tests.simulation.mutant import Named, Seeds, faults, mutant
 IDENTITIES = "simulation/test_identities.py::test_"
 
 
-@mutant("J5", "credentials.rejection", Seeds(faults("foreign-node"), "stops itself|leads term|another entry"))
+@mutant("J5", "credentials.rejection", Seeds(faults("foreign-node"), "stops itself|term of another cluster"))
 def accept_nodes_of_another_cluster(patch):
     patch.setattr(credentials, "_is_foreign", lambda one, other: False)
 

@@ -289,7 +289,8 @@ def test_silence_beyond_the_allowance_is_held(replica):
     instances = fleet(replica, 20)
     for each in instances:
         replica.fail(each, "timeout")
-    assert len(replica.listed()) == len(replica.registry.service("orders").held) == 16
+    assert len(replica.listed()) == 16
+    assert len(replica.registry.service("orders").held) == 16
     assert [len(view.held) for view in replica.registry.services()] == [16]
     assert replica.registry.protected_scope == "services"
     replica.probe(instances[10], "n1", "pass")
