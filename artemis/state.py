@@ -84,6 +84,10 @@ class RegistryState(State):
         by_lease, by_check = leases.ids(canonical(service_id)), checks.ids(canonical(service_id))
         return view.with_held(by_lease | by_check if by_lease and by_check else by_lease or by_check)
 
+    def service_ids(self) -> list[str]:
+        """The canonical ids of all services. Unlike ``services``, this does not make the next writes copy them."""
+        return self._index.ids()
+
     def services(self) -> Iterable[ServiceView]:
         """Frozen views of all services with listed instances, in order of first registration."""
         views = self._index.freeze()

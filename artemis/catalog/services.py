@@ -203,6 +203,10 @@ class ServiceIndex:
     def service(self, service_id: str) -> ServiceView | None:
         return self._services.get(canonical(service_id))
 
+    def ids(self) -> list[str]:
+        """The canonical ids of all services."""
+        return list(self._services)
+
     def largest(self, count: int) -> list[tuple[str, int]]:
         """The ids and sizes of the services with the most instances."""
         return [(view.service_id, len(view)) for view in nlargest(count, self._services.values(), key=len)]

@@ -183,6 +183,28 @@ def test_only_what_does_not_exist_is_said_not_to_exist() -> None:
     asyncio.run(run())
 
 
+def test_every_name_above_an_existing_one_exists() -> None:
+    """RFC 8020: a resolver that gets NXDOMAIN for a name denies all names below it."""
+    forms = ("{}.service", "{}.service.lab", "blue.{}.service.lab", "_{}._tcp.service.lab", "_{}._blue.service")
+    services = ("orders", "eu.west.stock", "eu.down")
+    names = [form.format(service) for form in (*forms, "_{}._tcp") for service in services]
+
+    async def run() -> None:
+        node = LoopbackCluster("n1.rack")["n1.rack"]
+        await register(node, *(instance(name, "i1", "10.0.0.1", metadata={"tags": "blue"}) for name in services))
+        await register(node, instance("down", "d1", "10.0.0.1", status="down"))
+        async with name_server(node) as server:
+            for name in (*names, "n1.rack.node.lab", "0a000001.addr.lab"):
+                assert (await server.ask(f"{name}.artemis.")).answer, name
+                labels = [*name.split("."), "artemis."]
+                for above in (".".join(labels[start:]) for start in range(1, len(labels))):
+                    assert (await server.ask(above)).rcode() == dns.rcode.NOERROR, f"{above} above {name}"
+            for name in ("_none._tcp.service.lab", "est.stock.service", "stock", "green.orders.service", "n2.node.lab"):
+                assert (await server.ask(f"{name}.artemis.")).rcode() == dns.rcode.NXDOMAIN, name
+
+    asyncio.run(run())
+
+
 def test_an_instance_out_of_traffic_leaves_soon() -> None:
     async def run() -> None:
         node = LoopbackCluster()["n1"]

@@ -47,13 +47,7 @@ class NameDirectory:
         self._skipped = skipped
         self._service_suffixes = (".service", f".service.{region}")
         self._node_suffix = f".node.{region}"
-        self._empty_non_terminals = {
-            "",
-            "service",
-            region,
-            *(f"{name}.{region}" for name in ("service", "node", "addr")),
-        }
-        """Names that only have subdomains. They must exist, or resolvers would not query below them."""
+        self._fixed_names = tuple(f"{name}.{region}" for name in ("service", "node", "addr"))
 
     async def find(self, lookup: NameQuery) -> NameResult | None:
         """Resolve a name. Returns None if the version that the DNS process has cached is current."""
@@ -71,15 +65,36 @@ class NameDirectory:
                 records = await self._filters.apply(service.service_id, service.records)
                 fresh_ms = FRESH_MS + int(len(records) * FRESH_MS_PER_RECORD)
                 hosts = await self._hosts(records, tag, with_text=lookup.with_text)
-                return NameResult("present" if hosts else "missing", revision, version, fresh_ms, _encoded(hosts))
+                if hosts:
+                    return NameResult("present", revision, version, fresh_ms, _encoded(hosts))
+                # Without a version, because this result depends on other services too.
+                return NameResult("present" if await self._has_subdomains(name) else "missing", revision, 0, fresh_ms)
         member_id = status.node_id if name == "ns" else name.removesuffix(self._node_suffix)
         for member in registry.members.values():
             if member_id != name and canonical(member.node_id) == canonical(member_id):
                 return NameResult("present", revision, hosts=_encoded([_host_of(member)]))
-        exists = name in self._empty_non_terminals or (
-            name.startswith("_") and "." not in name.removesuffix(self._service_suffixes[0])
-        )
-        return NameResult("present" if exists else "missing", revision)
+        return NameResult("present" if await self._has_subdomains(name) else "missing", revision)
+
+    async def _has_subdomains(self, name: str) -> bool:
+        """Whether names below ``name`` exist. It must not be NXDOMAIN then, or resolvers would deny them (RFC 8020)."""
+        registry = self._node.registry
+        members = (canonical(member.node_id) + self._node_suffix for member in registry.members.values())
+        if name in ("", "service") or any(f".{each}".endswith(f".{name}") for each in (*self._fixed_names, *members)):
+            return True
+        ending = next(filter(name.endswith, self._service_suffixes), "")
+        stem = name.removesuffix(ending)
+        if stem.startswith("_") and "._" not in stem:
+            return True  # ``_tcp`` or a tag, below which any service may be
+        # What remains are the last labels of a service id with dots, such as ``orders`` in ``eu.orders``.
+        endings = [f".{stem}"] if ending else []
+        labels, underscore, _ = stem.rpartition("._")
+        if underscore:
+            endings.append(f".{labels}")
+        wanted = tuple(endings)
+        async for some in slices(registry.service_ids() if wanted else ()):
+            if any(each.endswith(wanted) and registry.service(each) is not None for each in some):
+                return True
+        return False
 
     def _services(self, name: str) -> Iterator[tuple[str, str | None]]:
         """Yield the (service id, tag) pairs that ``name`` could mean, best first. Ids may contain dots."""
