@@ -108,6 +108,8 @@ class NativeRegistration(msgspec.Struct, frozen=True, array_like=True, gc=False,
 
     protocol: str
     data: bytes
+    drained: bool = False
+    """The client has taken its instance out of traffic. This acts like a pull-out that ends with the registration."""
 
     @property
     def size(self) -> int:
@@ -195,6 +197,11 @@ class Record(msgspec.Struct, gc=False):
     def failing(self) -> bool:
         """Whether a check hides the instance, because it is ``starting`` or ``failing``."""
         return self.health is not None and self.health.failing
+
+    @property
+    def drained(self) -> bool:
+        """Whether the instance's own registration takes it out of traffic."""
+        return self.native is not None and self.native.drained
 
     @property
     def size(self) -> int:

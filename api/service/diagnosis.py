@@ -134,6 +134,8 @@ class Diagnosis:
         """The findings for one registered instance. ``moves`` comes from ``_latest_moves``."""
         instance, key = record.instance, record.key
         found = [*self._elsewhere(instance), *self._pull_outs(instance, key), *self._checks(record)]
+        if record.drained:
+            found.append(("pulled-out", "Its status is overridden until the override is removed or it unregisters."))
         if not is_available(instance):
             text = f"Its status is {instance.status!r}, and most clients take only instances that are up."
             found.append(("not-up", text))

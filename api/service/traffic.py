@@ -158,7 +158,7 @@ class TrafficService:
                 instances[key.service_id] += 1
                 if pulled_out:
                     gained[key.service_id] -= current.lease_id not in view.hidden
-                elif current.lease_id in view.hidden and not current.failing:
+                elif current.lease_id in view.hidden and not (current.failing or current.drained):
                     # It returns only if no other target covers it.
                     covering = registry.management.hiding(instance, key)
                     gained[key.service_id] += all(each.target.canonical == target for each in covering)

@@ -90,7 +90,7 @@ class Catalog(Part):
             self._machines.compact(table.by_id)
         key = InstanceKey(place.region_id, place.service_id, instance_id)
 
-        hidden = pulled_out = state.hides(instance, key)
+        hidden = pulled_out = state.hides(instance, key) or (native is not None and native.drained)
         health = None
         if checks:
             health = InstanceHealth(checks, pulled_out)
@@ -126,7 +126,7 @@ class Catalog(Part):
     def refresh(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
         """Hide or show a record as the parts now want it. ``causes`` are published for hiding and for showing."""
         key, health = record.key, record.health
-        hidden = state.hides(instance, key)
+        hidden = state.hides(instance, key) or record.drained
         if hidden == self._is_pulled_out(record):
             return
         cause = causes[0] if hidden else causes[1]
@@ -146,9 +146,15 @@ class Catalog(Part):
         self, record: Record, checks: tuple[CheckStatus, ...], native: NativeRegistration | None, state: State
     ) -> Record:
         """Give a record other checks and another native registration, and a new revision. Its lease and epoch stay."""
-        health = InstanceHealth(checks, self._is_pulled_out(record))
-        edited = replace(record, native=native, health=health, revision=state.revision + 1)
-        return self._amend(record, edited, _cause_of(record, health), state)
+        edited = replace(record, native=native, revision=state.revision + 1)
+        pulled_out = self._is_pulled_out(record)
+        if edited.drained != record.drained:
+            pulled_out = edited.drained or state.hides(record.instance, record.key)
+        health = edited.health = InstanceHealth(checks, pulled_out)
+        cause = _cause_of(record, health)
+        if pulled_out != self._is_pulled_out(record):
+            cause = "pulled-out" if pulled_out else "brought-back"
+        return self._amend(record, edited, cause, state)
 
     def _amend(self, record: Record, amended: Record, cause: Cause, state: State) -> Record:
         """Store and publish ``amended``, a copy of ``record`` with ``health`` set."""
