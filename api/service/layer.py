@@ -11,6 +11,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.cluster import ClusterService
 from artemis.api.service.consistency import ReadConsistency
 from artemis.api.service.discovery import DiscoveryService
+from artemis.api.service.eureka import EurekaService
 from artemis.api.service.feed import ChangeFeed
 from artemis.api.service.inventory import InventoryService
 from artemis.api.service.limits import ResourceLimit
@@ -46,6 +47,7 @@ class ServiceLayer:
         self.discovery = DiscoveryService(node, self.consistency, placement)
         self.watches = WatchService(node, self.feed)
         self.traffic = TrafficService(node, self.consistency, self.clock)
+        self.eureka = EurekaService(node, self.registration, self.traffic, validator, self.authorizer, self.clock)
         self.inventory = InventoryService(node, self.clock)
         self.tokens = TokenService(node, self.clock)
         self.cluster = ClusterService(node, settings, self.consistency)

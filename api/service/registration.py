@@ -150,15 +150,18 @@ class RegistrationService:
         checks: Sequence[CheckDefinition] = (),
         native: NativeRegistration | None = None,
         keep_listed: bool = True,
+        expected_revision: int | None = None,
     ) -> int:
         """Register an instance and return the revision. Without a region, it joins the region of this node.
 
-        Without ``ttl_ms`` it is permanent. ``keep_listed``: see ``CheckedRegistration``.
+        Without ``ttl_ms`` it is permanent. ``keep_listed``: see ``CheckedRegistration``. Raises ``StateConflict``
+        unless the stored instance has ``expected_revision``, where 0 means that there is none.
         """
         spec = InstanceSpec(**asdict(instance), lease_ttl_ms=ttl_ms, permanent=ttl_ms is None)
         if spec.region_id is None:
             spec.region_id = self._settings.region_id
-        return _revision_of(await self.register(call, (spec,), policy, extras=Extras(checks, native, keep_listed)))
+        extras = Extras(checks, native, keep_listed)
+        return _revision_of(await self.register(call, (spec,), policy, expected_revision, extras))
 
     async def renew_one(self, call: CallContext, key: InstanceKey, policy: WritePolicy) -> int:
         """Renew the lease of an instance and return the revision. Raises ``NotFound``."""
@@ -264,6 +267,8 @@ def _revision_of(result: WriteResult) -> int:
     for item, reason, message, _ in result.failures:
         if reason == "not-found":
             raise not_registered(item.service_id or "", item.instance_id or "")
+        if reason == "condition-failed":
+            raise StateConflict(message)
         raise PermissionDenied(message) if reason == "forbidden" else Rejected(message)
     return result.revision
 

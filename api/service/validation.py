@@ -30,7 +30,7 @@ INT64_MAX = 2**63 - 1
 TTL_METADATA = "lease_ttl_ms"
 JAVA_REGISTRY_METADATA = "java_registry"
 EUREKA_FIELDS = "eureka.instance"
-"""Metadata key under which the fields are stored that only Eureka clients know."""
+"""Metadata key under which version 0.2.0 stored the fields that only Eureka clients know."""
 
 Expected = Annotated[int, Meta(ge=0, le=INT64_MAX)] | None
 """The revision or lease epoch on which a write is conditional. 0: the instance must not exist."""

@@ -112,6 +112,22 @@ def test_a_limited_token_gives_an_instance_no_name_of_another_service() -> None:
     assert [each["errorCode"] for each in answer["failedInstances"]] == ["no-permission"]
 
 
+def test_a_client_of_eureka_overrides_the_status_of_its_own_instances_only() -> None:
+    site = Site()
+    limited, operator = bearer(site.token("register", "shop-")), bearer(site.token("operate"))
+    place = {"@class": "com.netflix.appinfo.MyDataCenterInfo", "name": "MyOwn"}
+    for app in ("shop-cart", "payments"):
+        sent = {"app": app, "hostName": "i1", "ipAddr": "10.0.0.1", "dataCenterInfo": place}
+        assert site.ask(f"/eureka/apps/{app}", {"instance": sent}, **operator).status_code == 204
+    site.ask(REGISTER, {"instances": [camel_instance("shop-java", "i1")]}, **operator)
+    # An override of another protocol's instance is a pull-out, which outlasts the instance.
+    for app, status in (("shop-cart", 200), ("payments", 403), ("shop-java", 403)):
+        for method, value in (("PUT", "UP"), ("PUT", "OUT_OF_SERVICE"), ("DELETE", "UP")):
+            path = f"/eureka/apps/{app}/i1/status?value={value}"
+            assert site.ask(path, method=method, **limited).status_code == status, (method, path)
+            assert site.ask(path, method=method, **operator).status_code == 200
+
+
 def test_a_limited_token_changes_no_other_service_as_a_client_of_consul() -> None:
     site = Site(http=HttpSettings(consul=True))
     limited, every = bearer(site.token("register", "shop-")), bearer(site.token("admin"))

@@ -79,17 +79,17 @@ def test_an_instance_leaves_traffic_and_returns() -> None:
     api = Api(LoopbackCluster()["n1"])
     register(api)
     delta = "/eureka/apps/delta?consistency=linearizable"
-    for method, path, action, status in (
-        ("PUT", f"{ORDERS}/{ID}/status?value=OUT_OF_SERVICE", "MODIFIED", "OUT_OF_SERVICE"),
-        ("DELETE", f"{ORDERS}/{ID}/status", "ADDED", "UP"),
-        ("PUT", f"{ORDERS}/{ID}/status?value=DOWN", "MODIFIED", "OUT_OF_SERVICE"),
-        ("PUT", f"{ORDERS}/{ID}/status?value=UP", "ADDED", "UP"),
+    for method, path, status in (
+        ("PUT", f"{ORDERS}/{ID}/status?value=OUT_OF_SERVICE", "OUT_OF_SERVICE"),
+        ("DELETE", f"{ORDERS}/{ID}/status", "UP"),
+        ("PUT", f"{ORDERS}/{ID}/status?value=DOWN", "DOWN"),
+        ("PUT", f"{ORDERS}/{ID}/status?value=UP", "UP"),
     ):
         assert api.send(method, path).status_code == 200
         for found in (listed(api, delta), listed(api)):
             (shown,) = found["application"][0]["instance"]
             assert (found["apps__hashcode"], shown["status"]) == (f"{status}_1_", status)
-            assert shown["actionType"] in (action, "ADDED")
+            assert shown["actionType"] == "MODIFIED"
         assert ("service" in api.get("/api/discovery/service?service_id=orders").json()) == (status == "UP")
         # It is to stay alive, and what it reports does not bring it back.
         assert api.send("PUT", f"{ORDERS}/{ID}?status=UP").status_code == 200
@@ -131,7 +131,6 @@ def test_other_clients_find_what_was_registered_here() -> None:
     api = Api(cluster["n1"])
     register(api, homePageUrl="")
     found = api.get("/api/discovery/service?service_id=orders").json()["service"]["instances"]
-    kept = found[0]["metadata"].pop("eureka.instance")
     assert found == [
         {
             "region_id": "",
@@ -147,7 +146,6 @@ def test_other_clients_find_what_was_registered_here() -> None:
             "metadata": {"zone": "z1", "a_b $1ü😀": "<&>\n"},
         }
     ]
-    assert "h1.test:8080/info" in kept
     cluster.advance(59_000)
     assert listed(api)["application"]
     cluster.advance(2_000)
@@ -232,11 +230,11 @@ def test_xml_means_the_same() -> None:
 def test_single_things_are_found_by_name() -> None:
     api = Api(LoopbackCluster()["n1"])
     register(api)
-    register(api, app="stock", instanceId="s1", status="DOWN", vipAddress=None)
+    register(api, app="stock", instanceId="s1", status="DOWN", vipAddress=None, secureVipAddress="stock")
     (instance,) = api.get("/eureka/apps/orders", accept="application/json").json()["application"]["instance"]
     for path in (f"/eureka/apps/orders/{ID}", f"/eureka/instances/{ID.upper()}"):
         assert api.get(path, accept="application/json").json() == {"instance": instance}
-    for path, ids in (("vips/SHOP", [ID]), ("vips/stock", ["s1"]), ("svips/orders", [ID]), ("svips/shop", [])):
+    for path, ids in (("vips/SHOP", [ID]), ("vips/stock", []), ("svips/stock", ["s1"]), ("svips/shop", [])):
         found = listed(api, f"/eureka/{path}")
         assert found["versions__delta"] == "-1"
         assert [each["instanceId"] for one in found["application"] for each in one["instance"]] == ids
@@ -247,11 +245,15 @@ def test_single_things_are_found_by_name() -> None:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"ipAddr": None}, "instance: Expected `str`, got `null` - at `$.ipAddr`"),
-        ({"instanceId": " "}, "instance.instanceId, instance.hostName: one of them must not be blank"),
-        ({"dataCenterInfo": {"name": "MyOwn"}}, "instance: Object missing required field `@class`"),
-        ({"dataCenterInfo": None}, "instance.dataCenterInfo: is required, with @class and name"),
-        ({"port": {"$": 70000, "@enabled": True}}, "instance.port: must be 0 to 65535, not 70000"),
+        ({"ipAddr": None}, "instance.ipAddr: is required"),
+        ({"instanceId": " "}, "instance.instanceId: must not be blank"),
+        ({"dataCenterInfo": {"name": "MyOwn"}}, "instance.dataCenterInfo.@class: is required"),
+        ({"dataCenterInfo": None}, "instance.dataCenterInfo: is required"),
+        (
+            {"dataCenterInfo": {**INSTANCE["dataCenterInfo"], "name": "hall-two"}},
+            "instance.dataCenterInfo.name: must be one of MyOwn, Amazon, Netflix, not 'hall-two'",
+        ),
+        ({"port": {"$": 70000, "@enabled": True}}, "instance.port.$: must be an integer from 0 to 65535"),
         ({"metadata": {"a": {}}}, "instance.metadata.'a': must be a string"),
     ],
 )

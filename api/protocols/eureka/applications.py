@@ -7,33 +7,34 @@ only counts, an incomplete delta could go unnoticed, so it is never sent.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
+from functools import partial
 from typing import NamedTuple
 
 import orjson
 
-from artemis.api.http.cache import ServiceEncoder
+from artemis.api.http.cache import EncodeRows, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.protocols.common.list_cache import LineBatch, Piece, ServiceFrame, join_list
 from artemis.api.protocols.common.selection import encode_lines
-from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, DiscoveryTarget
+from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
-from artemis.api.protocols.eureka.instances import STATUSES, Action, Json, describe, status_of
+from artemis.api.protocols.eureka.instances import Action, Json, ListedInstance, describe, listed
+from artemis.api.service.eureka_fields import PROTOCOL, STATUSES
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, weight
 from artemis.catalog.services import ServiceView
 from artemis.changes import Change, InstanceChange
-from artemis.model import ChangeType, InstanceKey, Record
+from artemis.model import InstanceKey, Record
 
-VIEW = "eureka"
 DELTA_MS = 180_000
 DELTA_CACHE_S = 1.0
 """How long a delta is cached. Thousands of clients poll it, and building it scans all recent changes."""
 RESYNC = "RESYNC_1_"
 """A hash that matches no list, so that clients fetch everything."""
 
-_ACTIONS: dict[ChangeType, Action] = {"new": "ADDED", "change": "MODIFIED", "delete": "DELETED"}
+Filter = Callable[[ListedInstance], bool]
 
 
 class WireFormat(NamedTuple):
@@ -95,14 +96,17 @@ class Applications:
         self._codes = ServiceEncoder(self._status_codes, lists_hidden=True)
         """Encodes each instance as one byte, the index of its status, for the hash."""
 
-    def _lines(self, records: Iterable[Record], out: Set[int]) -> bytes:
-        return b"".join([self._line(target, "ADDED") for target in self._views.skipped.targets(VIEW, records, out)])
+    def _listed(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None) -> Iterable[ListedInstance]:
+        return filter(wanted, listed(records, hidden, self._views.skipped))
 
-    def _line(self, target: DiscoveryTarget, action: Action) -> bytes:
+    def _lines(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None = None) -> bytes:
+        return b"".join([self._line(each) for each in self._listed(records, hidden, wanted)])
+
+    def _line(self, shown: ListedInstance, action: Action | None = None) -> bytes:
         if self._offset_ms is None:
             # Fixed once: the offset jitters, and equal states must produce equal responses.
             self._offset_ms = self._deps.layer.clock.offset_ms()
-        return self.wire_format.instance(describe(target, target.record.granted_ms + self._offset_ms, action))
+        return self.wire_format.instance(describe(shown, shown.record.granted_ms + self._offset_ms, action))
 
     def joined(self, before: bytes, batches: AsyncIterator[LineBatch], after: bytes) -> AsyncIterator[Piece]:
         return join_list(before, batches, self.wire_format.application, after, separator=self.wire_format.separator)
@@ -118,6 +122,22 @@ class Applications:
             head, encode_lines(self._views.line_cache, self.lines, services), self.wire_format.tail
         ):
             yield piece
+
+    async def matching(self, wanted: Filter) -> AsyncIterator[Piece]:
+        """Produce a list of the ``wanted`` instances, with their own hash and, as in Eureka, without a version."""
+        services = await self._deps.layer.discovery.services_with_pulled_out()
+        counts, found = Counter[int](), set[str]()
+        async for batch in self._filtered(partial(self._status_codes, wanted=wanted), services):
+            for name, codes in batch:
+                counts.update(codes)
+                found.add(name)
+        lines = self._filtered(partial(self._lines, wanted=wanted), [it for it in services if it.service_id in found])
+        async for piece in self.joined(self.wire_format.head(-1, _hash_of(counts)), lines, self.wire_format.tail):
+            yield piece
+
+    def _filtered(self, rows: EncodeRows, services: Sequence[ServiceView]) -> AsyncIterator[LineBatch]:
+        # Passing a filter keeps the results of this one-off encoder out of the cache.
+        return encode_lines(self._views.line_cache, ServiceEncoder(rows, lists_hidden=True), services, lambda _: True)
 
     async def changed(self) -> AsyncIterator[Piece]:
         """Produce the delta: the current state of each instance that changed in the last minutes."""
@@ -148,23 +168,36 @@ class Applications:
     def _change(self, change: Change) -> bytes:
         """Encode one change for the delta. Empty for an instance that the lists skip."""
         assert isinstance(change, InstanceChange)
-        key = change.key
-        pulled_out, is_gone = change.pulled_out, change.removed
-        record = None if is_gone else self._deps.node.registry.find(key)
-        if record is None:
-            record = Record(change.encoded, key, key.instance_id, 0, change.revision, 0, change.clock_ms, 0)
-        action = _ACTIONS[change.type] if is_gone or not pulled_out else "MODIFIED"
-        out = {record.lease_id} if pulled_out else frozenset[int]()
-        return b"".join([self._line(each, action) for each in self._views.skipped.targets(VIEW, [record], out)])
+        registry, key = self._deps.node.registry, change.key
+        service = None if change.removed else registry.whole_service(key.service_id)
+        record = None if service is None else service.find(key)
+        if service is not None and record is not None:
+            hidden, action = service.hidden, _action_of(change)
+        else:
+            lease = 0, change.revision, 0, change.clock_ms, 0
+            record = Record(change.encoded, key, key.instance_id, *lease, change.native, change.health)
+            hidden, action = frozenset(), "DELETED"
+        return b"".join([self._line(each, action) for each in self._listed((record,), hidden, None)])
 
     async def _hash(self, services: Sequence[ServiceView]) -> str:
         """Compute ``apps__hashcode`` for ``services``."""
-        counts = [0] * len(STATUSES)
+        counts = Counter[int]()
         async for batch in encode_lines(self._views.line_cache, self._codes, services):
             codes = b"".join([each for _, each in batch])
-            counts = [count + codes.count(code) for code, count in enumerate(counts)]
-        return "".join([f"{status}_{count}_" for status, count in zip(STATUSES, counts, strict=True) if count])
+            counts.update({code: codes.count(code) for code in range(len(STATUSES))})
+        return _hash_of(counts)
 
-    def _status_codes(self, records: Iterable[Record], out: Set[int]) -> bytes:
-        targets = self._views.skipped.targets(VIEW, records, out)
-        return bytes([STATUSES.index(status_of(target.status)) for target in targets])
+    def _status_codes(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None = None) -> bytes:
+        return bytes([STATUSES.index(each.status) for each in self._listed(records, hidden, wanted)])
+
+
+def _hash_of(counts: Counter[int]) -> str:
+    """``apps__hashcode`` for the number of instances by the index of their status."""
+    return "".join([f"{status}_{counts[code]}_" for code, status in enumerate(STATUSES) if counts[code]])
+
+
+def _action_of(change: InstanceChange) -> Action | None:
+    """The action for a change of an instance that is still registered. None: that of its last Eureka write."""
+    if change.native is not None and change.native.protocol == PROTOCOL:
+        return None
+    return "ADDED" if change.type == "new" else "MODIFIED"

@@ -20,17 +20,18 @@ from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.lenient_json import parse
 from artemis.api.protocols.common.list_cache import LineBatch, Piece
 from artemis.api.protocols.common.selection import encode_lines, view_options, wait_for_read
-from artemis.api.protocols.common.single_writes import LENIENT_POLICY, set_pulled_out, single_write, written
+from artemis.api.protocols.common.single_writes import single_write, written
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.applications import DELTA_CACHE_S, JSON, XML, Applications
-from artemis.api.protocols.eureka.instances import STATUSES, EurekaFields, eureka_fields_of, read_instance
+from artemis.api.protocols.eureka.decoding import decode_instance, signed_number
+from artemis.api.protocols.eureka.instances import ListedInstance
+from artemis.api.service.eureka_fields import STATUSES, Status, status_named
 from artemis.api.service.registration import not_registered
-from artemis.api.service.text import shown, whole_number
-from artemis.model import Instance, Record, canonical
+from artemis.api.service.text import shown
+from artemis.api.service.validation import INT64_MAX
+from artemis.model import canonical
 
-OUT_OF_SERVICE = "out-of-service"
-"""Name of the pull-out in the operation log."""
 ROOT_FIELD = "instance"
 """The only field in the body of a registration."""
 
@@ -41,7 +42,7 @@ class EurekaRoutes:
     def __init__(self, deps: Dependencies, views: Views) -> None:
         self._deps = deps
         self._views = views
-        self._registration = deps.layer.registration
+        self._writes = deps.layer.eureka
         self._discovery = deps.layer.discovery
         self._json = Applications(deps, views, JSON)
         self._xml = Applications(deps, views, XML)
@@ -55,50 +56,41 @@ class EurekaRoutes:
             body = parse(await request.read_json(bytes_max))
         if not isinstance(body, dict) or ROOT_FIELD not in body:
             raise bad_request(f"{ROOT_FIELD}: is required")
-        instance, ttl_ms = read_instance(body[ROOT_FIELD], request.path_values[0])
-        _, current = self._registration.locate(request.path_values[0], instance.instance_id)
-        instance = instance.replace(region_id=None if current is None else current.instance.region_id)
-        call = single_write(self._deps, request)
-        revision = await self._registration.register_one(call, instance, ttl_ms, LENIENT_POLICY)
+        instance, fields = decode_instance(body[ROOT_FIELD], request.path_values[0], is_xml=request.is_xml)
+        revision = await self._writes.register(single_write(self._deps, request), instance, fields)
         return written(self._deps, revision, HTTPStatus.NO_CONTENT)
 
     async def renew(self, request: ApiRequest) -> ApiResponse:
-        """Renew the lease of one instance."""
-        key, record = self._registration.locate(*request.path_values)
-        stored = None if record is None else eureka_fields_of(record.instance)
-        sent = whole_number(dict(request.query).get("lastDirtyTimestamp", ""))
-        if stored is not None and sent is not None and sent > stored.last_dirty_timestamp:
-            # The client has changed its instance and that registration was lost, so make it register again.
-            raise not_registered(key.service_id, key.instance_id)
-        call = single_write(self._deps, request)
-        return written(self._deps, await self._registration.renew_one(call, key, LENIENT_POLICY))
+        """Renew the lease of one instance. As in Eureka, the parameters ``status`` and ``overriddenstatus`` have no
+        effect."""
+        call, (app, instance_id) = single_write(self._deps, request), request.path_values
+        return written(self._deps, await self._writes.renew(call, app, instance_id, _last_dirty_timestamp(request)))
 
     async def unregister(self, request: ApiRequest) -> ApiResponse:
-        record, call = await self._require(request), single_write(self._deps, request)
-        return written(self._deps, await self._registration.unregister_one(call, record.key, LENIENT_POLICY))
+        call, (app, instance_id) = single_write(self._deps, request), request.path_values
+        return written(self._deps, await self._writes.unregister(call, app, instance_id))
 
     async def override_status(self, request: ApiRequest) -> ApiResponse:
-        """Take one instance out of traffic, whatever status it reports, or bring it back with ``UP``."""
-        value = dict(request.query).get("value", "")
-        if value.upper() not in STATUSES:
-            raise bad_request(f"value: must be one of {', '.join(STATUSES)}, not {shown(value)}")
-        return await self._override(request, pulled_out=value.upper() != "UP")
+        """Set the status of one instance. Any other than ``UP`` takes it out of traffic in all protocols."""
+        call, (app, instance_id) = single_write(self._deps, request), request.path_values
+        status, timestamp = _status(_parameter(request, "value") or ""), _last_dirty_timestamp(request)
+        return written(self._deps, await self._writes.override_status(call, app, instance_id, status, timestamp))
 
     async def remove_override(self, request: ApiRequest) -> ApiResponse:
-        """Remove the override, so that the status that the instance reports applies again."""
-        return await self._override(request, pulled_out=False)
-
-    async def _override(self, request: ApiRequest, *, pulled_out: bool) -> ApiResponse:
-        record = await self._require(request)
-        return await set_pulled_out(self._deps, request, record.key, OUT_OF_SERVICE, pulled_out=pulled_out)
+        """Remove the override. The status is then ``value``, or the one that the instance reported."""
+        call, (app, instance_id) = single_write(self._deps, request), request.path_values
+        value, timestamp = _parameter(request, "value"), _last_dirty_timestamp(request)
+        status = None if value is None else _status(value)
+        return written(self._deps, await self._writes.remove_override(call, app, instance_id, status, timestamp))
 
     async def put_metadata(self, request: ApiRequest) -> ApiResponse:
         """Add the query parameters to the metadata of one instance."""
-        record = await self._require(request)
-        added = {name: value for name, value in request.query if option_named(name) is None}
-        instance = record.instance.replace(metadata={**(record.instance.metadata or {}), **added})
-        call = single_write(self._deps, request)
-        return written(self._deps, await self._registration.update(call, record, instance))
+        call, (app, instance_id) = single_write(self._deps, request), request.path_values
+        added: dict[str, str] = {}
+        for name, value in request.query:
+            if option_named(name) is None:
+                added.setdefault(name, value)
+        return written(self._deps, await self._writes.add_metadata(call, app, instance_id, added))
 
     async def applications(self, request: ApiRequest) -> ApiResponse:
         return await self._list(request, "apps", self._lists(request).all)
@@ -140,23 +132,19 @@ class EurekaRoutes:
 
     async def by_vip(self, request: ApiRequest) -> ApiResponse:
         """The instances with a virtual address."""
-        return await self._by_address(request, lambda stored: stored.vip_address)
+        return await self._by_address(request, secure=False)
 
     async def by_secure_vip(self, request: ApiRequest) -> ApiResponse:
         """The instances with a secure virtual address."""
-        return await self._by_address(request, lambda stored: stored.secure_vip_address)
+        return await self._by_address(request, secure=True)
 
-    async def _by_address(self, request: ApiRequest, address_of: Callable[[EurekaFields], str | None]) -> ApiResponse:
+    async def _by_address(self, request: ApiRequest, *, secure: bool) -> ApiResponse:
         wanted = canonical(request.path_values[0])
 
-        def has_address(instance: Instance) -> bool:
-            stored = eureka_fields_of(instance)
-            addresses = (stored and address_of(stored)) or instance.service_id
-            return wanted in canonical(addresses).split(",")
+        def has_address(listed: ListedInstance) -> bool:
+            return wanted in listed.fields.virtual_addresses(secure=secure)
 
-        lists = self._lists(request)
-        head, tail = lists.wire_format.head(-1, ""), lists.wire_format.tail
-        return await self._list(request, None, lambda: lists.joined(head, self._matching(request, has_address), tail))
+        return await self._list(request, None, lambda: self._lists(request).matching(has_address))
 
     async def _matching(
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
@@ -192,13 +180,27 @@ class EurekaRoutes:
             rest=found.rest,
         )
 
-    async def _require(self, request: ApiRequest) -> Record:
-        """The instance that the path names. Raises ``NotFound``."""
-
-        async def find() -> Record | None:
-            return self._registration.locate(*request.path_values)[1]
-
-        return await self._registration.require(find, *map(canonical, request.path_values))
-
     def _lists(self, request: ApiRequest) -> Applications:
         return self._json if b"json" in request.raw_headers.get(b"accept", b"").lower() else self._xml
+
+
+def _parameter(request: ApiRequest, name: str) -> str | None:
+    """The first value of a query parameter."""
+    return next((value for sent, value in request.query if sent == name), None)
+
+
+def _status(value: str) -> Status:
+    status = status_named(value)
+    if status is None:
+        raise bad_request(f"value: must be one of {', '.join(STATUSES)}, not {shown(value)}")
+    return status
+
+
+def _last_dirty_timestamp(request: ApiRequest) -> int | None:
+    text = _parameter(request, "lastDirtyTimestamp")
+    if not text:
+        return None
+    timestamp = signed_number(text)
+    if timestamp is None or abs(timestamp) > INT64_MAX:
+        raise bad_request(f"lastDirtyTimestamp: must be a time in milliseconds, not {shown(text)}")
+    return timestamp

@@ -24,9 +24,11 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         Operation(GET, INSTANCE, eureka.instance, "read", "eureka-instance", "service"),
         Operation(PUT, INSTANCE, eureka.renew, "register", "eureka-renew", "heartbeat", "heartbeat"),
         Operation(DELETE, INSTANCE, eureka.unregister, "register", "eureka-unregister", "unregister", "unregister"),
-        Operation(PUT, f"{INSTANCE}/status", eureka.override_status, "operate", "eureka-status", "operate", "register"),
         Operation(
-            DELETE, f"{INSTANCE}/status", eureka.remove_override, "operate", "eureka-status", "operate", "register"
+            PUT, f"{INSTANCE}/status", eureka.override_status, "register", "eureka-status", "operate", "register"
+        ),
+        Operation(
+            DELETE, f"{INSTANCE}/status", eureka.remove_override, "register", "eureka-status", "operate", "register"
         ),
         Operation(
             PUT, f"{INSTANCE}/metadata", eureka.put_metadata, "register", "eureka-metadata", "register", "register"
