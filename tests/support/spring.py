@@ -49,6 +49,9 @@ EUREKA_SERVER = {
     "eureka.server.wait-time-in-ms-when-sync-empty": "0",
     # The cache of a virtual address is not invalidated by every write that concerns it, so nothing may be cached.
     "eureka.server.response-cache-auto-expiration-in-seconds": "0",
+    # A delta has every change, not only the last of each instance, so three minutes of a test would be megabytes.
+    "eureka.server.retention-time-in-m-s-in-delta-queue": "5000",
+    "eureka.server.delta-retention-timer-interval-in-ms": "1000",
     "eureka.dashboard.enabled": "false",
     "logging.level.root": "error",
 }
