@@ -17,6 +17,7 @@ from typing import Any
 import httpx
 
 from artemis.api.app import create_app
+from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.checks import ReportedVerdict
@@ -39,7 +40,7 @@ from artemis.sessions import RequestId
 
 NODE_ID = "memory"
 URL = "http://artemis.test"
-_ALL_NETWORKS = ("0.0.0.0/0", "::/0", "127.0.0.0/8", "::1/128")
+_ALL_NETWORKS = tuple(map(IpNetwork, ("0.0.0.0/0", "::/0", "127.0.0.0/8", "::1/128")))
 """Checks may name any address, because none is probed."""
 _RESULTS: dict[str, tuple[ResultKind, ProbeReason | None, int]] = {
     "passing": ("pass", None, 0),

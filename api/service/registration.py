@@ -6,6 +6,7 @@ rejected items in their result. The ``*_one`` methods serve protocols that write
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
@@ -20,6 +21,7 @@ from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, Sta
 from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.renewals import RenewalBatcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE
 from artemis.api.service.validation import (
     Extras,
     InstanceRef,
@@ -32,7 +34,7 @@ from artemis.api.service.validation import (
 from artemis.catalog.commands import Condition, Register, Registration, Unregister
 from artemis.errors import Unavailable
 from artemis.health.commands import CheckedRegistration, RegisterChecked
-from artemis.health.definitions import CheckDefinition, address_fields
+from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition, address_fields
 from artemis.model import Instance, InstanceKey, NativeRegistration, Record, identity
 from artemis.outcomes import Conflict, Registered, Unregistered
 from artemis.sessions import RequestId
@@ -84,13 +86,16 @@ class RegistrationService:
         accepted: list[InstanceSpec] = []
         failures: list[ItemFailure] = []
         registrations: list[Registration] = []
-        validator, all_plain = self._validator, True
+        validator, checked_count = self._validator, 0
         for spec in specs:
             checked: Registration | ItemFailure | int
             if failure := validator.check(spec, policy, call.principal):
                 checked = failure
             elif spec.checks or spec.permanent or extras is not NO_EXTRAS or CHECK_METADATA in (spec.metadata or ()):
-                checked, all_plain = validator.checked_registration(spec, policy, call.principal, extras), False
+                checked = validator.checked_registration(spec, policy, call.principal, extras)
+                checked_count += 1
+                if not checked_count % HEAVY_BATCH_SIZE:
+                    await asyncio.sleep(0)
             else:
                 checked = validator.ttl_ms(spec, policy)
             if isinstance(checked, ItemFailure):
@@ -103,7 +108,9 @@ class RegistrationService:
             return self._nothing_accepted(failures)
         key = _idempotency_key(call.request_id, "register", specs, expected_revision)
         conditions = _conditions(accepted, expected_revision)
-        command = Register(tuple(registrations), conditions) if all_plain else self._command(registrations, conditions)
+        command = (
+            self._command(registrations, conditions) if checked_count else Register(tuple(registrations), conditions)
+        )
         outcome = await propose(self._node, command, Registered, call.deadline.remaining_ms(), call.address, key)
         if not outcome.refused:
             return WriteResult(failures, outcome.revision, len(accepted), first_epoch=outcome.lease_ids[0])
@@ -317,7 +324,7 @@ def _idempotency_key(
 
 def _definitions(spec: InstanceSpec) -> list[str]:
     """The checks of an instance for a fingerprint. Text, because an invalid number may not fit into msgpack."""
-    return [str(astuple(check.to_definition())) for check in spec.checks or ()]
+    return [str(astuple(check.to_definition())) for check in (spec.checks or ())[: INSTANCE_CHECKS_MAX + 1]]
 
 
 def _audit_details(accepted: Sequence[WriteItem], failures: Sequence[ItemFailure]) -> dict[str, object]:

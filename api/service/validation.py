@@ -19,7 +19,7 @@ from artemis.api.service.placement import Placement
 from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.errors import InvalidInput
 from artemis.health.commands import CheckedRegistration
-from artemis.health.definitions import CheckDefinition
+from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.model import Instance, NativeRegistration
 from artemis.outcomes import Conflict
 
@@ -211,6 +211,10 @@ class WriteValidator:
         else:
             field = f"metadata.{TTL_METADATA}" if spec.lease_ttl_ms is None else policy.ttl_field
             return ItemFailure(spec, "invalid-ttl", f"instance.{field}: cannot be combined with permanent")
+        if (count := len(spec.checks or ())) > INSTANCE_CHECKS_MAX:  # before any is converted: there may be very many
+            return ItemFailure(
+                spec, "invalid-check", f"checks: an instance may have {INSTANCE_CHECKS_MAX} checks, not {count}"
+            )
         instance = spec.to_instance()
         definitions = [*(check.to_definition() for check in spec.checks or ()), *extras.checks]
         try:

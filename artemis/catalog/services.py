@@ -268,7 +268,8 @@ class ServiceIndex:
             self.instance_count += 1
         else:
             self._digest += _checksum(record) - _checksum(replaced)
-            self.size_bytes += record.size - replaced.size
+            plain = record.native is None and replaced.native is None  # saves two calls
+            self.size_bytes += len(record.encoded) - len(replaced.encoded) if plain else record.size - replaced.size
 
     def replace(self, old: Record, new: Record, revision: int, *, hidden: bool) -> None:
         """Store ``new`` instead of ``old``, which has the same key and lease."""

@@ -13,7 +13,9 @@ from websockets.frames import CloseCode
 from artemis.api.config.settings import HttpSettings, PushSettings
 from artemis.api.http import sockets
 from artemis.api.protocols.artemis.push import reloads
+from artemis.health.commands import CheckedRegistration, RegisterChecked, ReportTtl, TtlResult
 from artemis.part import StateLimits
+from tests.support.checks import TTL
 from tests.support.cycles import freed_at_once
 from tests.support.http import NOW_MS
 from tests.support.java_client.websocket import WebSocket
@@ -106,6 +108,18 @@ async def test_a_canary_that_leaves_is_followed_by_a_reload(path: str) -> None:
             cluster.advance(60_000)
             assert [brief(await talk.hear())[2] for _ in range(2)] == ["expired", "reload"]
             assert site.metric("artemis_push_reloads_total", cause="canary") == 3
+
+
+@played
+async def test_a_failing_check_is_pushed_as_a_deletion_and_a_warning_not_at_all() -> None:
+    node, checked = LoopbackCluster("n1")["n1"], instance("svc1", "i1")
+    async with serving(node) as site, site.open(CHANGES) as talk:
+        await talk.subscribe("svc1")
+        await node.propose(RegisterChecked((CheckedRegistration(checked, 0, (TTL,)),)), timeout_ms=1_000)
+        for verdict in "passing", "warning", "failing", "passing":
+            await node.propose(ReportTtl((TtlResult(checked.key, None, verdict),)), timeout_ms=1_000)
+        pushes = [await talk.hear() for _ in range(3)]
+        assert [(push["changeType"], push["version"]) for push in pushes] == [("new", 2), ("delete", 4), ("new", 5)]
 
 
 @played

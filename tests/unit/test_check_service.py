@@ -53,6 +53,7 @@ def names(node):
         ({"checks": [CheckSpec()]}, "checks[0].type: must be"),
         ({"checks": [CheckSpec(type="tcp"), CheckSpec(type="tcp", interval_ms=2**70)]}, "checks[1].interval_ms: "),
         ({"checks": [CheckSpec(type="tcp", address="192.0.2.1:80")]}, "checks[0].address: 192.0.2.1"),
+        ({"checks": [CheckSpec(type="tcp")] * 9}, "checks: an instance may have 4 checks, not 9"),
         ({"checks": [CheckSpec(type="ttl", ttl_ms=5)]}, "checks[0].ttl_ms: must be 1000 to"),
         ({"metadata": {"artemis.check": "udp"}}, "metadata.artemis.check: must be http, tcp or grpc"),
         ({"metadata": {"artemis.check": "http"}}, "metadata.artemis.check: url is required"),
@@ -92,6 +93,12 @@ async def test_a_permanent_instance_without_a_check_requires_operate(node):
         await layer.checks.remove(owner, KEY, "beat", POLICY)
     with pytest.raises(PermissionDenied):
         await layer.checks.report(call(principal=Principal("127.0.0.1", RANKS["read"])), KEY, None, "passing")
+
+
+async def test_until_all_members_are_upgraded_a_native_registration_is_left_out():
+    node = LoopbackCluster("n1", log_format=5)["n1"]
+    await layer_of(node).registration.register_one(call(), INSTANCE, 9_000, POLICY, native=NATIVE)
+    assert node.registry.find(KEY).native is None
 
 
 async def test_a_request_id_covers_the_checks(layer):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from pathlib import Path
 
 import pytest
 
@@ -98,3 +100,9 @@ def test_invalid_arguments_name_their_field(client, options, message):
     with pytest.raises((InvalidInput, Refused), match=message):
         client.register(DB, **options)
     assert not is_listed(client)
+
+
+def test_the_example_in_the_manual_runs():
+    page = (Path(__file__).parents[2] / "docs" / "health-checks.md").read_text("utf-8")
+    (block,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    exec(block, {})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, cast, get_args
+from typing import Annotated, get_args
 
 import msgspec
 from msgspec import Meta
@@ -72,7 +72,7 @@ class CheckRoutes:
         ids = canonical(given.get("service")), canonical(given.get("instance"))
 
         async def query() -> Fields:
-            views, truncated = await self._checks.find(CheckQuery(*ids, cast(Verdict | None, verdict), limit))
+            views, truncated = await self._checks.find(CheckQuery(*ids, verdict, limit))
             return {"checks": [to_fields(_listed(view)) for view in views], "truncated": truncated}
 
         return await report(self._deps, request, query)
