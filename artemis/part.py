@@ -110,6 +110,9 @@ class Part:
     def on_register(self, key: InstanceKey) -> None:
         """Called before an instance is stored or replaced."""
 
+    def on_replace_checked(self, record: Record) -> None:
+        """Called before a registration replaces a record that has checks. Other registrations do not pay for it."""
+
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         """Called before an instance is removed."""
 
@@ -158,7 +161,8 @@ class State:
         for kind in parts:
             self._parts[kind] = kind(self)
         self.hiding_parts = self._overriding("hides")
-        self.observing_parts = self._overriding("on_register", "on_remove")
+        self.registering_parts = self._overriding("on_register")
+        self.observing_parts = self._overriding("on_replace_checked", "on_remove")
 
     def part(self, kind: type[P]) -> P:
         """The part of this class."""

@@ -79,13 +79,16 @@ class Catalog(Part):
     ) -> Record:
         """Store an instance with a new lease, or none if ``ttl_ms`` is None. ``replaced``: the record with its key."""
         leases, table = self.leases, self.leases.table
-        for part in state.observing_parts:
+        for part in state.registering_parts:
             part.on_register(key)
         # Reuse the strings of the stored key, so that the ring of changes does not keep copies of them.
         if replaced is None:
             place, instance_id = self.index.place_of(key), key.instance_id
         else:
             place, instance_id = replaced.place, replaced.instance_id
+            if replaced.health is not None:
+                for part in state.observing_parts:
+                    part.on_replace_checked(replaced)
             table.drop(replaced.lease_id)
             self._machines.compact(table.by_id)
         key = InstanceKey(place.region_id, place.service_id, instance_id)

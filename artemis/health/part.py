@@ -106,9 +106,8 @@ class Health(Part):
     def needs_clock(self) -> bool:
         return bool(self.table.by_id) or self._verdicts.protection.active
 
-    def on_register(self, key: InstanceKey) -> None:
-        if self.table.by_id and (record := self._catalog.index.find(key)) is not None:
-            self._release(record, self._carried)
+    def on_replace_checked(self, record: Record) -> None:
+        self._release(record, self._carried)
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         self._release(record, frozenset())
