@@ -16,13 +16,13 @@ MODEL = Named("property/test_health_model.py::test_the_properties_hold_after_eve
 TESTS = "unit/test_check_state.py::"
 
 
-@mutant("health", "verdicts.Verdicts.apply_probe", MODEL)
+@mutant("P9", "verdicts.Verdicts.apply_probe", MODEL)
 def believe_one_member(patch: pytest.MonkeyPatch) -> None:
     guarded = Verdicts.apply_probe
     patch.setattr(Verdicts, "apply_probe", lambda self, *arguments, alone: guarded(self, *arguments, alone=True))
 
 
-@mutant("health", "health.part.Health._report", MODEL)
+@mutant("P9", "health.part.Health._report", MODEL)
 def apply_stale_results(patch: pytest.MonkeyPatch) -> None:
     guarded = Health._report
 
@@ -33,32 +33,32 @@ def apply_stale_results(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Health, "_report", careless)
 
 
-@mutant("health", "model.InstanceHealth.hidden", MODEL)
+@mutant("P9", "model.InstanceHealth.hidden", MODEL)
 def let_a_pass_undo_a_pull_out(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(InstanceHealth, "hidden", property(lambda self: self.failing))
 
 
-@mutant("health", "verdicts.is_silence", MODEL)
+@mutant("P9", "verdicts.is_silence", MODEL)
 def hold_checks_that_got_an_answer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(verdicts, "is_silence", lambda reason: True)
 
 
-@mutant("health", "verdicts.Verdicts._verdict_of_silence", Named(TESTS + "test_silence_beyond_the_allowance_is_held"))
+@mutant("P9", "verdicts.Verdicts._verdict_of_silence", Named(TESTS + "test_silence_beyond_the_allowance_is_held"))
 def never_hold_a_check(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Verdicts, "_verdict_of_silence", lambda self, check, state: "failing")
 
 
-@mutant("health", "verdicts.Verdicts.removal_suspended", Named(TESTS + "test_mass_silence_removes_nothing"))
+@mutant("P9", "verdicts.Verdicts.removal_suspended", Named(TESTS + "test_mass_silence_removes_nothing"))
 def remove_during_an_outage(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Verdicts, "removal_suspended", False)
 
 
-@mutant("health", "health.part.Health._put", Named(TESTS + "test_the_same_address_and_checks_keep_their_verdicts"))
+@mutant("P9", "health.part.Health._put", Named(TESTS + "test_the_same_address_and_checks_keep_their_verdicts"))
 def reset_verdicts_at_each_registration(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(part, "address_fields", lambda instance: object())
 
 
-@mutant("health", "health.part.Health.restore", MODEL)
+@mutant("P9", "health.part.Health.restore", MODEL)
 def lose_timers_in_a_snapshot(patch: pytest.MonkeyPatch) -> None:
     guarded = Health.restore
 
@@ -69,6 +69,6 @@ def lose_timers_in_a_snapshot(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Health, "restore", forgetful)
 
 
-@mutant("health", "model.Record.permanent", Named(TESTS + "test_a_permanent_instance_has_no_lease"))
+@mutant("P9", "model.Record.permanent", Named(TESTS + "test_a_permanent_instance_has_no_lease"))
 def give_permanent_instances_a_lease(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Record, "permanent", False)

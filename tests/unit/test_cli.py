@@ -101,6 +101,8 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "access": "warn",
         "anonymous_read": "10.0.0.0/8",
         "anonymous_register": "192.0.2.1/32",
+        "check_networks": "10.0.0.0/8",
+        "check_ca_file": str(tmp_path / "check-ca"),
         "read_replica": True,
         "protection": False,
         "protection_share_percent": "16",
