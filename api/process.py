@@ -49,7 +49,7 @@ from artemis.api.reload import Reloader, cluster_settings, member_info, record_l
 from artemis.api.server import logs, systemd
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import tune_interpreter
-from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, Listener, Parts, StartError, serve
+from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSocket, Parts, StartError, serve
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import Authorizer, own_token
 from artemis.api.service.filters import DiscoveryFilters, Filter, installed
@@ -88,11 +88,11 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     """Run until the node stops and return the exit code. Raises ``ConfigError`` or ``StartError``."""
     config = live.config
     certificates = load_certificates(config)
-    listeners = [Listener(bind(config.listen, "listen"), certificates)]
+    listeners = [ListeningSocket(bind(config.listen, "listen"), certificates)]
     if config.http.plain_listen is not None:
-        listeners.append(Listener(bind(config.http.plain_listen, "plain_listen")))
+        listeners.append(ListeningSocket(bind(config.http.plain_listen, "plain_listen")))
     if config.http.probe_listen is not None:
-        listeners.append(Listener(bind(config.http.probe_listen, "probe_listen")))
+        listeners.append(ListeningSocket(bind(config.http.probe_listen, "probe_listen")))
     raft_socket = None if config.raft_listen is None else bind(config.raft_listen, "raft_listen")
     dns_sockets = None if config.dns.listen is None else _bind_dns(config.dns.listen)
     _create_data_dir(config.data_dir)
@@ -208,7 +208,7 @@ def _start_background_jobs(
 
 def _parts(
     config: Config,
-    listeners: Sequence[Listener],
+    listeners: Sequence[ListeningSocket],
     node_config: NodeConfig,
     dns_sockets: DnsSockets | None,
     audit: AuditLog | None,

@@ -23,7 +23,7 @@ from artemis.model import (
     decode_instance,
     encode_instance,
 )
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 CHANGE_OVERHEAD_BYTES = 64
 """Size that each change counts in addition to its encoded instance, and each of its checks besides its texts."""
@@ -245,7 +245,7 @@ class ChangeHistory(Part):
         header = {"changes_oldest": self.ring.oldest, "change_count": len(self.ring)}
         return Section(_rows(deque(self.ring.copy()), state.log_format), header)
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         oldest, count = reader.header("changes_oldest", int), reader.header("change_count", int)
         if oldest + count != state.revision:
             raise DataDamaged("snapshot: its changes do not end at its revision")

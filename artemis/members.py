@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from artemis.model import Member
 from artemis.outcomes import Announced
-from artemis.part import Command, Part, Section, SnapshotReader, State
+from artemis.part import Command, Part, Section, SectionReader, State
 
 
 class Announce(Command, frozen=True, tag=4):
@@ -34,7 +34,7 @@ class Members(Part):
     def freeze(self, state: State) -> Section:
         return Section(header={"members": list(self.by_id.values())})
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         self.by_id = {member.node_id: member for member in reader.header("members", list[Member])}
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:

@@ -55,7 +55,7 @@ class Section(NamedTuple):
     """Values that the released formats keep in the snapshot's header. New parts use rows only."""
 
 
-class SnapshotReader(Protocol):
+class SectionReader(Protocol):
     """Access to a snapshot for ``Part.restore``. Both methods raise if the value does not have the type ``kind``."""
 
     def row(self, kind: type[T]) -> T:
@@ -126,7 +126,7 @@ class Part:
         """Copy the part for a snapshot. Equal states must give equal rows."""
         raise NotImplementedError
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         """Fill the empty part from the section that ``freeze`` made."""
         raise NotImplementedError
 

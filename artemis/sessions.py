@@ -10,7 +10,7 @@ import msgspec
 
 from artemis.errors import DataDamaged
 from artemis.outcomes import Outcome, Refused, Registered, Renewed, Unregistered
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 WEIGHT_MAX = 1_000_000
 """Limit for the total ``weight`` of cached outcomes, about 50 MB. Part of the log format since 3."""
@@ -105,7 +105,7 @@ class Sessions(Part):
         header = {"sessions": dict(sorted(self.by_origin.items())), "request_count": len(self._by_id)}
         return Section(_drain(self._oldest_first.copy()), header)
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         self.by_origin = reader.header("sessions", dict[str, Session])
         for _ in range(reader.header("request_count", int)):
             self._add(reader.row(CachedOutcome))

@@ -68,7 +68,7 @@ FROM_UNADMITTED = (Introduction, IntroductionReply, Contact, SnapshotReply, Stat
 
 
 @dataclass(eq=False, repr=False)
-class Dispatcher:
+class MessageDispatcher:
     """Filters incoming messages and passes each to its handler."""
 
     core: RaftCore

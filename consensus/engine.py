@@ -18,7 +18,7 @@ from artemis.consensus.applier import Applier
 from artemis.consensus.bootstrap import Bootstrap, warn_if_peers_changed
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.digests import StateDigests
-from artemis.consensus.dispatch import Dispatcher
+from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.environment import Environment
 from artemis.consensus.identities import Identities
@@ -265,7 +265,7 @@ class Engine:
             read_index=self.reads.read_index,
             snapshots=self.snapshots,
         )
-        self._dispatcher = Dispatcher(
+        self._dispatcher = MessageDispatcher(
             core=self.core,
             outbox=self.outbox,
             leadership=self.leadership,

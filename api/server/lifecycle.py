@@ -71,7 +71,7 @@ class RunningNode(Protocol):
 N = TypeVar("N", bound=RunningNode)
 
 
-class Listener(NamedTuple):
+class ListeningSocket(NamedTuple):
     """A bound socket for clients."""
 
     socket: socket.socket
@@ -83,9 +83,9 @@ class Listener(NamedTuple):
 class Parts(Generic[N]):
     """Everything that ``serve`` needs to run a node."""
 
-    listeners: Sequence[Listener]
+    listeners: Sequence[ListeningSocket]
     start_node: Callable[[Callable[[str], None]], Awaitable[N]]
-    """Its argument is ``on_fatal(reason)``, for a node that can no longer be trusted."""
+    """Starts the node. It receives ``on_fatal(reason)``, to call when the node can no longer be trusted."""
     make_app: Callable[[N], ASGIApp]
     on_stall: Callable[[float], None]
     """Called with the seconds of each stall of the event loop."""

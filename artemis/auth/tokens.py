@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis.outcomes import Configured, Refused
-from artemis.part import Command, Part, Section, SnapshotReader, State
+from artemis.part import Command, Part, Section, SectionReader, State
 
 Permission = Literal["read", "register", "operate", "admin"]
 PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
@@ -109,5 +109,5 @@ class Auth(Part):
     def freeze(self, state: State) -> Section:
         return Section([list(self.tokens)])
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         self.tokens = Tokens(reader.row(list[Token]))

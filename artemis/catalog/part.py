@@ -30,7 +30,7 @@ from artemis.model import (
     key_of,
 )
 from artemis.outcomes import Configured, Conflict, Outcome, RefusalReason, Refused, Registered, Renewed, Unregistered
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 T = TypeVar("T")
 
@@ -312,7 +312,7 @@ class Catalog(Part):
         rows = section.rows(index.freeze(), index.deadlines_ms(), held_until_ms, state.log_format)
         return Section(rows, {"digest": index.digest, "service_count": len(index), "quota": self.quota})
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         index, table = self.index, self.leases.table
         if state.log_format >= 3:
             self.quota = reader.header("quota", Quota)

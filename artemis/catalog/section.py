@@ -18,7 +18,7 @@ from artemis.model import (
     decode_instance,
     key_of,
 )
-from artemis.part import SnapshotReader
+from artemis.part import SectionReader
 
 
 class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -65,7 +65,7 @@ def rows(
                 yield (*fields, True) if record.lease_id in hidden else fields
 
 
-def read(reader: SnapshotReader, count: int, index: ServiceIndex) -> Iterator[tuple[Record, Instance, int | None]]:
+def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tuple[Record, Instance, int | None]]:
     """Read ``count`` services into ``index``. Yields each record, its instance, and until when its lease is held."""
     # Equal values share one object, as they did before the snapshot.
     place_of, time_of = dict[InstanceKey, InstanceKey]().setdefault, dict[int, int]().setdefault

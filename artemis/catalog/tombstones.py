@@ -12,7 +12,7 @@ import msgspec
 
 from artemis.leases.table import renewed_ms
 from artemis.model import Cause, InstanceKey, Record
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 ROWS_MAX = 20_000
 BYTES_MAX = 4 * 1024 * 1024
@@ -68,7 +68,7 @@ class Tombstones(Part):
     def freeze(self, state: State) -> Section:
         return Section([(self.complete_since_ms, len(self.by_key)), *self.by_key.values()])
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         self.complete_since_ms, count = reader.row(tuple[int, int])
         for _ in range(count):
             self._add(reader.row(Tombstone))

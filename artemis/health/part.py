@@ -25,7 +25,7 @@ from artemis.health.verdicts import Verdicts
 from artemis.leases.protection import Protection, ProtectionState
 from artemis.model import Cause, CheckStatus, InstanceKey, Record, encode_instance, key_of
 from artemis.outcomes import Conflict, Outcome, Refused, Registered, Reported
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 PROBER_TTL_MS = 6_000
 """Lease time for which a member counts as a prober after its last ``Report``."""
@@ -257,7 +257,7 @@ class Health(Part):
         due_ms, held_until_ms = self._verdicts.timers.due_ms.copy(), self.census.held.until_ms_by_id.copy()
         return Section(_rows(head, list(table.by_id.values()), due_ms, held_until_ms))
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(_SectionHead)
         self._next_id, self._reported_ms = head.next_id, head.reported_ms
         self._verdicts.protection = Protection(self.census, head.protection)

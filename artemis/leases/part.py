@@ -9,7 +9,7 @@ from typing import Generic
 from artemis.leases.protection import Protection, ProtectionSettings, ProtectionState
 from artemis.leases.table import L, LeaseStats, LeaseTable, was_renewed
 from artemis.outcomes import Configured
-from artemis.part import Command, Part, Section, SnapshotReader, State
+from artemis.part import Command, Part, Section, SectionReader, State
 
 
 class SetProtection(Command, frozen=True, tag=5):
@@ -80,7 +80,7 @@ class Leases(Part, Generic[L]):
     def freeze(self, state: State) -> Section:
         return Section(header={"next_lease_id": self.next_id, "protection": self.protection.state()})
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         self.next_id = reader.header("next_lease_id", int)
         self.protection = Protection(self.table, reader.header("protection", ProtectionState))
 

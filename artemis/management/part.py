@@ -30,7 +30,7 @@ from artemis.management.routing import Routing, ScopedName
 from artemis.management.sweep import Sweep
 from artemis.model import Instance, InstanceKey, canonical
 from artemis.outcomes import Configured, Managed, Refused
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 SIZE_BYTES_MAX = 64 * 1024 * 1024
 """Limit for all rows except the operation log. A command that might exceed it is refused."""
@@ -214,7 +214,7 @@ class Management(Part):
         head = _SectionHead(dict(sorted(routing.next_ids.items())), self.log.state(), *map(len, tables))
         return Section([head, *chain.from_iterable(tables)])
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(_SectionHead)
         self.log = OperationLog(head.log)
         routing = self.routing = Routing(self.log, head.next_ids)

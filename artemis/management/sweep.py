@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 from artemis.catalog.part import Catalog, machine_bucket
 from artemis.management.model import Target
 from artemis.model import Cause, Instance, InstanceKey, Record, canonical
-from artemis.part import Part, Section, SnapshotReader, State
+from artemis.part import Part, Section, SectionReader, State
 
 SEARCHED_MAX = 2_000
 """``weight`` that the commands of one entry may search at once. The sweep takes half. Part of the log format."""
@@ -88,7 +88,7 @@ class Sweep(Part):
     def freeze(self, state: State) -> Section:
         return Section([(self._units.copy(), self._lease_ids.copy(), self.queued)])
 
-    def restore(self, reader: SnapshotReader, state: State) -> None:
+    def restore(self, reader: SectionReader, state: State) -> None:
         self._units, self._lease_ids, self.queued = reader.row(tuple[dict[SweepUnit, None], list[int], int])
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from artemis.consensus.dispatch import Dispatcher
+from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.engine import Engine
 from artemis.consensus.leadership import Leadership
 from artemis.consensus.messages import Forward, Message, ReadProbeReply, TimeProof
@@ -41,18 +41,18 @@ def read_before_the_first_commit(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "G4",
-    "dispatch.Dispatcher.receive (ReadProbeReply)",
+    "dispatch.MessageDispatcher.receive (ReadProbeReply)",
     Named("simulation/test_worst_moments.py::test_an_answer_to_an_earlier_leadership_confirms_no_read"),
 )
 def count_answers_to_an_earlier_leadership(patch: pytest.MonkeyPatch) -> None:
-    guarded = Dispatcher.receive
+    guarded = MessageDispatcher.receive
 
-    def trusting(self: Dispatcher, peer: str, message: Message) -> None:
+    def trusting(self: MessageDispatcher, peer: str, message: Message) -> None:
         if isinstance(message, ReadProbeReply):
             message = msgspec.structs.replace(message, term=self.core.term)
         guarded(self, peer, message)
 
-    patch.setattr(Dispatcher, "receive", trusting)
+    patch.setattr(MessageDispatcher, "receive", trusting)
 
 
 @mutant(
@@ -128,18 +128,18 @@ def number_read_rounds_from_zero(patch: pytest.MonkeyPatch) -> None:
 
 @mutant(
     "L",
-    "dispatch.Dispatcher.receive (Forward)",
+    "dispatch.MessageDispatcher.receive (Forward)",
     Named("simulation/test_worst_moments.py::test_what_was_forwarded_for_another_term_is_not_taken"),
 )
 def take_forwards_of_other_terms(patch: pytest.MonkeyPatch) -> None:
-    guarded = Dispatcher.receive
+    guarded = MessageDispatcher.receive
 
-    def trusting(self: Dispatcher, peer: str, message: Message) -> None:
+    def trusting(self: MessageDispatcher, peer: str, message: Message) -> None:
         if isinstance(message, Forward):
             message = msgspec.structs.replace(message, term=self.core.term)
         guarded(self, peer, message)
 
-    patch.setattr(Dispatcher, "receive", trusting)
+    patch.setattr(MessageDispatcher, "receive", trusting)
 
 
 @mutant("L", "proposals.ProposalSession.take_unsent", Seeds(faults("kill", latency_max=0.05, think=0.02), "overtaken"))

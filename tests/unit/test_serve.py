@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
-from artemis.api.server.lifecycle import EXIT_CLEAN, EXIT_FATAL, Listener, Parts, StartError, serve
+from artemis.api.server.lifecycle import EXIT_CLEAN, EXIT_FATAL, ListeningSocket, Parts, StartError, serve
 from artemis.errors import DataDamaged
 
 DEADLINE_S = 20.0
@@ -74,7 +74,7 @@ class Scene:
         http_socket.setblocking(False)
         self.url = f"http://127.0.0.1:{http_socket.getsockname()[1]}"
         parts = Parts(
-            listeners=[Listener(http_socket)],
+            listeners=[ListeningSocket(http_socket)],
             start_node=self._start_node,
             make_app=self._make_app,
             on_stall=lambda seconds: None,

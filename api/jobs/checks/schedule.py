@@ -9,7 +9,7 @@ from artemis.api.jobs.checks.messages import Assign
 
 OPEN_PROBES_MAX = 4_096
 _GOLDEN_RATIO = 0.6180339887498949
-"""Its multiples modulo 1 spread consecutive check ids evenly over an interval."""
+"""The multiples of this constant, modulo 1, spread consecutive check ids evenly over an interval."""
 
 
 @dataclass(slots=True)

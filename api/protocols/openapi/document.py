@@ -23,7 +23,7 @@ from starlette.responses import Response
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
-from artemis.api.protocols.openapi.operations import OPERATIONS, Example, Operation
+from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
 from artemis.api.service.inventory import ROWS_MAX
 from artemis.api.service.validation import INT64_MAX
@@ -139,7 +139,7 @@ def _for_openapi_3_0(value: Any) -> Any:
     return schema | _TEXT if "enum" in schema else schema
 
 
-def _operation(one: Operation, tag: str, *, writes: bool) -> Json:
+def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
     headers = _REVISION | (_OUTCOME if writes else {})
     example = {"response_status": {"error_code": "success", "status": "success"}, **one.example}
     described: Json = {

@@ -20,7 +20,7 @@ from artemis.api.service.traffic import CoveredService
 Example = Mapping[str, object]
 
 
-class Operation(NamedTuple):
+class DocumentedOperation(NamedTuple):
     """One operation. ``parameters`` are names in ``PARAMETERS``; a ``!`` at the end marks those that are required."""
 
     name: str
@@ -68,9 +68,9 @@ _OLDEST = described(int, "The oldest revision that can still be watched.", extra
 _RENEWED = response("Renewed", failed_instance_keys=list[schemas.FailedKey])
 _OPERATED = response("Operated", summary=str, services=list[CoveredService])
 
-OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
+OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
     "registry": (
-        Operation(
+        DocumentedOperation(
             "registerInstances",
             "POST /api/registry/register",
             "Register instances",
@@ -81,7 +81,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             schemas.Instances,
             {"instances": [{**_NAMED, "lease_ttl_ms": 20_000}]},
         ),
-        Operation(
+        DocumentedOperation(
             "renewLeases",
             "POST /api/registry/heartbeat",
             "Renew leases",
@@ -93,7 +93,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             schemas.InstanceKeys,
             {"instance_keys": [_KEY]},
         ),
-        Operation(
+        DocumentedOperation(
             "unregisterInstances",
             "POST /api/registry/unregister",
             "Remove instances",
@@ -106,7 +106,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         ),
     ),
     "discovery": (
-        Operation(
+        DocumentedOperation(
             "getService",
             "GET /api/discovery/service",
             "Look up one service",
@@ -115,7 +115,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             {"service": _SERVICE},
             ("service_id!", "region_id", "zone_id", *_READ_INSTANCES),
         ),
-        Operation(
+        DocumentedOperation(
             "lookUpServices",
             "POST /api/discovery/lookup",
             "Look up several services",
@@ -127,7 +127,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             schemas.ServiceNames,
             {"discovery_configs": [{"service_id": "orders"}]},
         ),
-        Operation(
+        DocumentedOperation(
             "listServices",
             "GET /api/discovery/services",
             "List all services",
@@ -136,7 +136,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             {"services": [_SERVICE], "version": 1},
             ("region_id", "zone_id", *_READ_INSTANCES),
         ),
-        Operation(
+        DocumentedOperation(
             "watchChanges",
             "GET /api/watch",
             "Wait for changes",
@@ -159,7 +159,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             },
             ("since!", "wait", "services"),
         ),
-        Operation(
+        DocumentedOperation(
             "listNodes",
             "GET /api/cluster/up-registry-nodes",
             "List the nodes that can serve now",
@@ -169,7 +169,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         ),
     ),
     "checks": (
-        Operation(
+        DocumentedOperation(
             "listChecks",
             "GET /api/checks",
             "List health checks",
@@ -178,7 +178,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             {"checks": [_CHECK], "truncated": False},
             ("service", "instance", "verdict", "limit", *_READ),
         ),
-        Operation(
+        DocumentedOperation(
             "reportCheck",
             "POST /api/checks/report",
             "Report to a TTL check",
@@ -189,7 +189,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             TtlReport,
             {**_KEY, "verdict": "passing"},
         ),
-        Operation(
+        DocumentedOperation(
             "runChecks",
             "POST /api/checks/run",
             "Probe an instance now",
@@ -202,7 +202,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         ),
     ),
     "traffic": (
-        Operation(
+        DocumentedOperation(
             "pullOut",
             "POST /api/pull-out",
             "Take instances out of traffic",
@@ -214,7 +214,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             PullOut,
             _ORDER,
         ),
-        Operation(
+        DocumentedOperation(
             "bringBack",
             "POST /api/bring-back",
             "Bring instances back",
@@ -225,7 +225,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             BringBack,
             _ORDER,
         ),
-        Operation(
+        DocumentedOperation(
             "getHistory",
             "GET /api/history",
             "What happened to instances",
@@ -253,7 +253,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             },
             ("service", "instance", "history:since", "limit", *_READ),
         ),
-        Operation(
+        DocumentedOperation(
             "explain",
             "GET /api/why",
             "Why is an instance not there?",
@@ -273,7 +273,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             },
             ("service", "instance", "ip", "region", "zone", *_READ),
         ),
-        Operation(
+        DocumentedOperation(
             "listServiceCounts",
             "GET /api/services",
             "List services with the number of their instances",
@@ -282,7 +282,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             {"services": [{"service_id": "orders", "registered": 1, "in_traffic": 1, "up": 1, "zones": ["zone1"]}]},
             ("text", "trouble", "after", "limit", *_READ),
         ),
-        Operation(
+        DocumentedOperation(
             "listInstances",
             "GET /api/instances",
             "List instances with their leases",
@@ -306,7 +306,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             },
             ("text", "service", "instance", "trouble", "after", "limit", *_READ),
         ),
-        Operation(
+        DocumentedOperation(
             "getTraffic",
             "GET /api/traffic",
             "What is out of traffic, and how do route rules divide requests?",
@@ -335,7 +335,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             },
             ("service", *_READ),
         ),
-        Operation(
+        DocumentedOperation(
             "release",
             "POST /api/release",
             "Activate the new weights of a route rule",
@@ -358,7 +358,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
         ),
     ),
     "cluster": (
-        Operation(
+        DocumentedOperation(
             "changeMembers",
             "POST /api/members/change",
             "Add, promote, move or remove a member, or transfer leadership to it",
@@ -369,7 +369,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             ChangeMember,
             {"id": "n1", "change": "lead"},
         ),
-        Operation(
+        DocumentedOperation(
             "getReport",
             "GET /api/status/report",
             "Is the cluster healthy, and who are its members?",
@@ -395,7 +395,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
                 **_MEMBERS,
             },
         ),
-        Operation(
+        DocumentedOperation(
             "listListeners",
             "GET /api/status/listeners",
             "List watchers",
@@ -404,7 +404,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             {"count": 0, "listeners": [], "truncated": False},
             ("service",),
         ),
-        Operation(
+        DocumentedOperation(
             "listTokens",
             "GET /api/tokens",
             "List tokens",
@@ -412,7 +412,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             response_of(admin.Tokens),
             {"tokens": [{"id": "ci", "right": "register", "services": ["orders"], "certificate": False}]},
         ),
-        Operation(
+        DocumentedOperation(
             "createToken",
             "POST /api/tokens/create",
             "Create a token",
@@ -423,7 +423,7 @@ OPERATIONS: Mapping[str, tuple[Operation, ...]] = {
             NewToken,
             {"id": "ci", "right": "register", "services": ["orders"]},
         ),
-        Operation(
+        DocumentedOperation(
             "deleteToken",
             "POST /api/tokens/delete",
             "Delete a token",
