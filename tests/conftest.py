@@ -49,6 +49,7 @@ UNHURRIED = (
     "backups",
     "command_line",
     "console_browser",
+    "eureka_clients",
     "follow",
     "hopping",
     "java_client",

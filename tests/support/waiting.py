@@ -12,3 +12,11 @@ def until(condition: Callable[[], object], what: str = "the condition", seconds:
     while not condition():
         assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}"
         time.sleep(0.01)
+
+
+def until_equal(observe: Callable[[], object], expected: object, seconds: float = 60.0) -> None:
+    """Return when ``observe()`` equals ``expected``. It is called five times a second, so it may send requests."""
+    deadline = time.monotonic() + seconds
+    while (observed := observe()) != expected:
+        assert time.monotonic() < deadline, f"after {seconds:g} s: {observed!r}, not {expected!r}"
+        time.sleep(0.2)
