@@ -95,6 +95,18 @@ class NamespaceCluster(SeverableCluster):
         while self._made:
             _ip("netns", "del", self._made.pop())
 
+    def add_host(self, host: str) -> tuple[str, str]:
+        """Connect a machine without a node to the running cluster's bridge. Returns its namespace and its address.
+
+        ``links`` can cut it off like a node.
+        """
+        name = self._namespaces[host] = f"{self._switch}-{host}"
+        self._ips[host] = f"{NETWORK}.{len(self._namespaces)}"
+        _ip("netns", "add", name)
+        self._made.append(name)
+        self._attach(host)
+        return name, self._ips[host]
+
     def _make(self) -> None:
         for name in (self._switch, *self._namespaces.values()):
             _ip("netns", "add", name)
@@ -102,12 +114,16 @@ class NamespaceCluster(SeverableCluster):
         _ip("-n", self._switch, "link", "add", "bridge", "type", "bridge")
         _ip("-n", self._switch, "link", "set", "bridge", "up")
         for node, name in self._namespaces.items():
-            _ip("-n", self._switch, "link", "add", node, "type", "veth", "peer", "name", "raft", "netns", name)
-            _ip("-n", self._switch, "link", "set", node, "master", "bridge", "up")
-            _ip("-n", name, "address", "add", f"{self._ips[node]}/24", "dev", "raft")
-            _ip("-n", name, "link", "set", "raft", "up")
-            _ip("-n", name, "link", "set", "lo", "up")
+            self._attach(node)
             self._doors.append(_Door(name, self.addresses[node].http_port))
+
+    def _attach(self, host: str) -> None:
+        name = self._namespaces[host]
+        _ip("-n", self._switch, "link", "add", host, "type", "veth", "peer", "name", "raft", "netns", name)
+        _ip("-n", self._switch, "link", "set", host, "master", "bridge", "up")
+        _ip("-n", name, "address", "add", f"{self._ips[host]}/24", "dev", "raft")
+        _ip("-n", name, "link", "set", "raft", "up")
+        _ip("-n", name, "link", "set", "lo", "up")
 
 
 class _Neighbours:
