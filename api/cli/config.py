@@ -41,11 +41,12 @@ def check(file: Path | None) -> None:
     from artemis.api.config.rules import port_mapping_warning, read_secrets, weaknesses
     from artemis.api.config.sources import uses_legacy_access
     from artemis.api.config.table import ConfigError
-    from artemis.api.config.tls import load_certificates
+    from artemis.api.config.tls import load_certificates, read_check_cas
 
     found, given = _read(file)
     try:
         read_secrets(found)
+        read_check_cas(found)
         certificates = load_certificates(found)
     except ConfigError as exc:
         raise CommandError(str(exc), EXIT_USAGE) from exc

@@ -1,7 +1,8 @@
-"""The rule for the addresses that health checks may probe. Nothing here opens a connection."""
+"""The settings of probes, and the rule for the addresses they may reach. Nothing here opens a connection."""
 
 import pytest
 
+from artemis.api.cli.tools import main
 from artemis.api.service.check_networks import CheckNetworks
 
 EVERYTHING = "0.0.0.0/0 ::/0"
@@ -79,3 +80,20 @@ DENIED_IPV6 = (
 )
 def test_denied_addresses_cannot_be_allowed(address):
     assert "never probed" in CheckNetworks([*EVERYTHING.split(), address]).refusal(address)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (None, "cannot be read"),
+        (b"", "must contain certificates"),
+        (b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", "must contain certificates"),
+    ],
+)
+def test_config_check_refuses_an_unusable_check_ca_file(tmp_path, capsys, content, message):
+    ca_file, settings = tmp_path / "ca.pem", tmp_path / "node.toml"
+    if content is not None:
+        ca_file.write_bytes(content)
+    settings.write_text(f'check_ca_file = "{ca_file}"\n')
+    assert main(["config", "check", str(settings)]) == 2
+    assert f"check_ca_file = {ca_file}: {message}" in capsys.readouterr().err

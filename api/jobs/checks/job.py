@@ -66,6 +66,13 @@ class CheckJob:
 
     async def run(self) -> NoReturn:
         """Run until cancelled. Without checks it sleeps, and the probing process is not started."""
+        try:
+            await self._follow_checks()
+        except Exception:
+            logger.exception("this member no longer probes health checks; restart it")
+            raise
+
+    async def _follow_checks(self) -> NoReturn:
         while True:
             if not self._node.registry.health.table.probed_count:
                 self._stand_down()
