@@ -115,6 +115,8 @@ class ChangeFeed:
         self._idle_of: dict[str | None, dict[Subscription, None]] = {}
         """Idle subscriptions by service. Those of all services are under None."""
         self._idle = 0
+        self._idle_with_hidden: dict[str | None, dict[Subscription, None]] = {}
+        """The subscriptions in ``_idle_of`` that also get hidden changes."""
         self._to_wake: deque[Subscription] = deque()
         self._scheduled: asyncio.Handle | None = None
         self._loop: asyncio.AbstractEventLoop
@@ -142,15 +144,16 @@ class ChangeFeed:
         client: Client = None,
         *,
         reloads: bool = True,
+        hidden: bool = False,
     ) -> Subscription:
         """Subscribe to the changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: now).
 
-        ``since`` may be ahead of this node. ``reloads``: include changes of routes. Raises ``LimitReached`` if there is
-        no memory for the service ids.
+        ``since`` may be ahead of this node. ``reloads``: include changes of routes. ``hidden``: include changes that
+        lookups do not see. Raises ``LimitReached`` if there is no memory for the service ids.
         """
         position = self.revision if since is None else since
         selected = None if services is None else frozenset(services)
-        subscription = Subscription(self, position, selected, client, reloads=reloads)
+        subscription = Subscription(self, position, selected, client, reloads=reloads, hidden=hidden)
         self.subscribers[subscription] = None
         return subscription
 
@@ -190,6 +193,12 @@ class ChangeFeed:
             self._index.add(registry, changes)
         if not self._idle:
             return
+        if self._idle_with_hidden:
+            with_hidden = registry.changes_since(before, hidden=True)
+            assert not isinstance(with_hidden, Compacted)
+            for service in (None, *(change.service_id for change in with_hidden)):
+                if waiting := self._idle_with_hidden.pop(service, None):
+                    self._mark_pending(waiting, before)
         if changes and (waiting := self._idle_of.get(None)):
             self._mark_pending(waiting, before)
         for change in changes:
@@ -212,25 +221,30 @@ class ChangeFeed:
         """Add ``subscription``, which has seen everything, to the idle readers of ``services``."""
         for service in (None,) if services is None else services:
             self._idle_of.setdefault(service, {})[subscription] = None
+            if subscription.hidden:
+                self._idle_with_hidden.setdefault(service, {})[subscription] = None
 
     def _remove_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Remove ``subscription`` from the idle readers of ``services``."""
         for service in (None,) if services is None else services:
-            waiting = self._idle_of.get(service)
-            if waiting is not None:
-                waiting.pop(subscription, None)
-                if not waiting:
-                    del self._idle_of[service]
+            for idle in (self._idle_of, self._idle_with_hidden):
+                waiting = idle.get(service)
+                if waiting is not None:
+                    waiting.pop(subscription, None)
+                    if not waiting:
+                        del idle[service]
 
-    def _read(self, position: int, services: frozenset[str] | None) -> Sequence[Change] | Compacted:
+    def _read(
+        self, position: int, services: frozenset[str] | None, *, hidden: bool = False
+    ) -> Sequence[Change] | Compacted:
         self._advance()
         if position >= self._revision:
             return ()
         registry = self._node.registry
         if services is None or position < registry.changes_oldest:
-            return registry.changes_since(position)
-        if registry.revision - position <= len(services):
-            changes = registry.changes_since(position)
+            return registry.changes_since(position, hidden=hidden)
+        if hidden or registry.revision - position <= len(services):
+            changes = registry.changes_since(position, hidden=hidden)
             assert not isinstance(changes, Compacted)
             return [change for change in changes if change.service_id in services]
         if self._index is None:
@@ -246,16 +260,24 @@ def _size_of(services: frozenset[str] | None) -> int:
 class Subscription:
     """A cursor in the feed, for one subscriber. Use it as a context manager to close it."""
 
-    __slots__ = ("_feed", "_idle", "_position", "_reloads", "_timer", "_waiter", "client", "services")
+    __slots__ = ("_feed", "_idle", "_position", "_reloads", "_timer", "_waiter", "client", "hidden", "services")
 
     def __init__(
-        self, feed: ChangeFeed, position: int, services: frozenset[str] | None, client: Client, *, reloads: bool
+        self,
+        feed: ChangeFeed,
+        position: int,
+        services: frozenset[str] | None,
+        client: Client,
+        *,
+        reloads: bool,
+        hidden: bool,
     ) -> None:
         feed._memory.acquire(client, _size_of(services))
         self.client = client
         self._feed = feed
         self._position = position
         self._reloads = reloads
+        self.hidden = hidden
         self.services = services
         """Canonical service ids; None for all services. Change them with ``add`` and ``remove``."""
         self._idle = False
@@ -342,7 +364,7 @@ class Subscription:
             feed._advance()
             if self._idle:
                 return None
-        changes = feed._read(self._position, self.services)
+        changes = feed._read(self._position, self.services, hidden=self.hidden)
         if isinstance(changes, Compacted):
             return Behind(changes.oldest)
         if not self._reloads:
