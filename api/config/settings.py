@@ -241,6 +241,14 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         bool, "Serve lookups, heartbeats and registrations without the router. Affects only speed."
     ] = True
     consul: Annotated[bool, "Answer clients of Consul, under /v1/."] = False
+    consul_trusted_proxies: Annotated[
+        IpNetworks, "Proxies whose X-Forwarded-For names the host that registers through the Consul API."
+    ] = ()
+    consul_remove_after_ms: Annotated[
+        int,
+        Meta(ge=60_000, le=366 * DAY_MS),
+        "Remove a Consul service whose check has failed for this long, unless it has DeregisterCriticalServiceAfter.",
+    ] = 3 * DAY_MS
     rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
     rate_limits: Annotated[RateLimits, f"Maximum number of requests of one client in {WINDOW_S} s, by operation."] = {}
     # Below the 2 s within which a node without a quorum must respond.

@@ -1,16 +1,18 @@
 """Takes the credentials from an HTTP request or WebSocket handshake, and passes them to the ``Authorizer``.
 
 A client sends its token as ``Authorization: Bearer``, as the password of ``Authorization: Basic`` with any user, or as
-``X-Consul-Token``.
+``X-Consul-Token``. Below ``/v1/``, Consul clients may also send it as ``?token=``. Queries are never logged.
 """
 
 from __future__ import annotations
 
 import binascii
+import re
 from base64 import b64decode
 from collections.abc import Mapping, MutableMapping
 from http import HTTPStatus
 from typing import Any, Final
+from urllib.parse import unquote_to_bytes
 
 from starlette.exceptions import HTTPException
 
@@ -22,6 +24,7 @@ from artemis.errors import Unavailable
 
 PRINCIPAL: Final = "artemis.principal"
 """ASGI scope key of the ``Principal``. It is absent while access control is off."""
+_TOKEN_PARAMETER = re.compile(rb"(?:^|&)token=([^&]+)")
 
 
 def authorize(authorizer: Authorizer, scope: MutableMapping[str, Any], permission: Permission | None) -> None:
@@ -54,6 +57,8 @@ def _credentials(scope: Mapping[str, Any]) -> ClientCredentials:
             except binascii.Error:
                 error = "Authorization: is not base64"
             break
+    if scope.get("path", "").startswith("/v1/") and (found := _TOKEN_PARAMETER.search(scope["query_string"])):
+        secret, error = unquote_to_bytes(found[1]), None
     return ClientCredentials(scope["client"][0], secret, scope.get(CERTIFICATE, ()), error)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from urllib.parse import quote
 
 import orjson
 import pytest
@@ -48,6 +49,8 @@ def test_a_service_has_instances_with_checks(api: Api) -> None:
         "Meta": {"tags": "blue,new", "v": "2"},
         "Weights": {"Passing": 1, "Warning": 1},
         "EnableTagOverride": False,
+        "Proxy": {"MeshGateway": {}, "Expose": {}},
+        "Connect": {},
         "CreateIndex": 1,
         "ModifyIndex": 1,
     }
@@ -72,8 +75,11 @@ def test_a_service_has_instances_with_checks(api: Api) -> None:
         ("health/service/none", []),
         ("catalog/service/orders", ["o1", "o2"]),
         ("health/checks/orders", ["o1", "o2"]),
-        ("health/state/any", ["o1", "o2", "s1"]),
-        ("health/state/passing", ["o1", "s1"]),
+        ("health/state/any", ["", "o1", "o2", "s1"]),
+        ("health/state/passing", ["", "o1", "s1"]),
+        ("health/service/orders?filter=Service.Weights.Passing==3", ["o2"]),
+        ("health/node/M1", ["o1", "s1"]),
+        ("health/service/consul", ["consul"]),
         ("health/state/critical", ["o2"]),
         ("health/state/warning", []),
     ],
@@ -89,7 +95,7 @@ def test_an_instance_out_of_traffic_is_in_maintenance(api: Api) -> None:
     checks = [(each["CheckID"], each["Status"]) for each in shown["Checks"]]
     assert checks == [("service:s1", "passing"), ("_service_maintenance:s1", "critical")]
     assert api.get("/v1/health/service/stock?passing").json() == []
-    assert [each["ServiceID"] for each in api.get("/v1/health/state/critical").json()] == ["o2", "s1", "s1"]
+    assert [each["ServiceID"] for each in api.get("/v1/health/state/critical").json()] == ["o2", "s1"]
 
 
 def test_it_is_off_until_it_is_asked_for(cluster: LoopbackCluster) -> None:
@@ -99,8 +105,12 @@ def test_it_is_off_until_it_is_asked_for(cluster: LoopbackCluster) -> None:
 
 
 def test_lists_and_the_cluster(api: Api) -> None:
-    assert api.get("/v1/catalog/services").json() == {"orders": ["blue", "new", "v=2", "weight=3"], "stock": []}
-    assert [each["Node"] for each in api.get("/v1/catalog/nodes").json()] == ["m1", "m2"]
+    assert api.get("/v1/catalog/services").json() == {
+        "consul": [],
+        "orders": ["blue", "new", "v=2", "weight=3"],
+        "stock": [],
+    }
+    assert [each["Node"] for each in api.get("/v1/catalog/nodes").json()] == ["n1", "m1", "m2"]
     assert api.get("/v1/catalog/datacenters").json() == ["dc1"]
     assert api.get("/v1/agent/self").json()["Config"].items() >= {"Datacenter": "dc1", "NodeName": "n1"}.items()
     assert api.get("/v1/status/leader").json() == "n1.test:8080"
@@ -116,6 +126,42 @@ def test_lists_and_the_cluster(api: Api) -> None:
 )
 def test_what_cannot_be_answered_is_an_error(api: Api, query: str, status: int) -> None:
     assert api.get(f"/v1/catalog/services?{query}").status_code == status
+
+
+@pytest.mark.parametrize(
+    ("expression", "message"),
+    [
+        ("Node ==", "syntax error at the end"),
+        ("Nod == a", "there is no field 'Nod'; the fields are ID, Node"),
+        ("Meta == a", "does not support the operator 'equals'"),
+        ("Node matches `(`", "not a valid regular expression"),
+        ("Node matches `(\\pL{900}){1}`", "too large"),
+        ("not " * 40 + "Node == a", "nested more than 32"),
+        (" or ".join(["Node == a"] * 65), "at most 64 comparisons"),
+        ("(" * 5_000, "at most 4096 characters"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_a_bad_filter_is_explained(api: Api, expression: str, message: str) -> None:
+    answer = api.get(f"/v1/catalog/nodes?filter={quote(expression)}")
+    assert answer.status_code == 400
+    assert message in answer.json()["message"]
+
+
+def test_a_pattern_that_would_backtrack_for_ever_is_answered(api: Api) -> None:
+    api.post("/api/registry/register", {"instances": [snake_instance("long", metadata={"text": "a" * 200})]})
+    expression = quote("Service.Meta.text not matches `^(a+)+b$`")
+    assert len(api.get(f"/v1/health/service/long?filter={expression}").json()) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [("PUT", "kv/a"), ("PUT", "session/create"), ("PUT", "txn"), ("GET", "query"), ("GET", "health/connect/a")],
+)
+def test_other_apis_say_that_they_are_not_supported(api: Api, method: str, path: str) -> None:
+    answer = api.send(method, f"/v1/{path}")
+    assert answer.status_code == 501
+    assert "is not supported" in answer.json()["message"]
 
 
 def test_without_a_majority_only_consistent_reads_fail(api: Api, cluster: LoopbackCluster) -> None:
@@ -179,7 +225,7 @@ def test_who_waits_for_a_large_list_is_not_told_of_each_change(api: Api, monkeyp
 
 def test_a_wait_is_bounded() -> None:
     api = Api(LoopbackCluster()["n1"], HttpSettings(consul=True, watch_wait_ms_max=1))
-    assert api.get("/v1/catalog/services?index=1&wait=10m").json() == {}
+    assert api.get("/v1/catalog/services?index=1&wait=10m").json() == {"consul": []}
 
 
 @settings(max_examples=15, suppress_health_check=[HealthCheck.too_slow])

@@ -1,137 +1,363 @@
-"""``/v1/agent/…``: what clients of Consul tell their agent."""
+"""Consul's agent API where a single real agent cannot be compared: many hosts, time, other protocols, upgrades.
 
-from __future__ import annotations
+``tests/differential/consul`` compares the rest with the real server.
+"""
 
-from typing import Any
+import asyncio
+import logging
 
 import httpx
 import pytest
 
-from artemis.api.config.settings import HttpSettings
-from tests.support.http import Api, snake_instance
+from artemis.api.config.addresses import IpNetwork
+from artemis.api.config.settings import CheckSettings, HttpSettings
+from tests.support.access import Site
+from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
+from tests.support.sockets import until
 
-SETTINGS = HttpSettings(consul=True)
-WEB: dict[str, Any] = {
-    "Name": "web",
-    "ID": "web-1",
-    "Address": "10.0.0.9",
-    "Port": 8080,
-    "Tags": ["blue", "traefik.http.routers.web.entrypoints=a,b"],
-    "Meta": {"version": "2"},
-    "Weights": {"Passing": 3, "Warning": 1},
-    "Check": {"TTL": "15s", "DeregisterCriticalServiceAfter": "1m"},
-    "EnableTagOverride": False,
-}
+A, B, C, PROXY = "10.0.0.1", "10.0.0.2", "10.0.0.3", "10.9.9.9"
+SETTINGS = HttpSettings(
+    consul=True,
+    region_id="local",
+    consul_trusted_proxies=(IpNetwork(PROXY),),
+    checks=CheckSettings(networks=(IpNetwork("10.0.0.0/8"),)),
+)
+WEB = {"Name": "web", "ID": "web-1", "Port": 8080, "Check": {"TTL": "15s", "Status": "passing"}}
+
+
+class Host:
+    """A machine that calls one member."""
+
+    def __init__(self, api, address, **headers):
+        self.api, self.address = api, address
+        self.headers = {name.replace("_", "-"): value for name, value in headers.items()}
+
+    async def sending(self, method, path, body=None):
+        transport = httpx.ASGITransport(app=self.api.app, client=(self.address, 5))
+        async with httpx.AsyncClient(transport=transport, base_url="http://node.test") as client:
+            return await client.request(method, f"/v1/{path}", json=body, headers=self.headers)
+
+    def put(self, path, body=None):
+        return asyncio.run(self.sending("PUT", f"agent/{path}", body))
+
+    def get(self, path):
+        return asyncio.run(self.sending("GET", path)).json()
+
+    def register(self, **fields):
+        return self.put("service/register", {**WEB, **fields})
 
 
 @pytest.fixture
-def cluster() -> LoopbackCluster:
+def cluster():
     return LoopbackCluster("n1", "n2")
 
 
 @pytest.fixture
-def api(cluster: LoopbackCluster) -> Api:
+def api(cluster):
     return Api(cluster["n1"], SETTINGS)
 
 
-def put(api: Api, path: str, body: object = None) -> httpx.Response:
-    return api.send("PUT", f"/v1/agent/{path}", body=body, headers={"content-type": ""})
+@pytest.fixture
+def a(api):
+    return Host(api, A)
 
 
-def register(api: Api, **fields: Any) -> httpx.Response:
-    return put(api, "service/register", {**WEB, **fields})
+@pytest.fixture
+def b(api):
+    return Host(api, B)
 
 
-def passing(api: Api, service: str = "web") -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = api.get(f"/v1/health/service/{service}?passing").json()
+def listed(api):
+    """The instances that lookups show."""
+    return api.get("/api/discovery/service?service_id=web").json().get("service", {}).get("instances", [])
+
+
+def addresses(api):
+    found = [each["ip"] for each in listed(api)]
+    passing = api.get("/v1/health/service/web?passing").json()
+    assert [each["Service"]["Address"] or each["Node"]["Address"] for each in passing] == found
     return found
 
 
-def test_an_instance_takes_requests_once_it_says_so(api: Api, cluster: LoopbackCluster) -> None:
-    answer = register(api)
-    assert (answer.status_code, answer.content) == (200, b"")
-    assert passing(api) == []
-    for state, count in (("pass", 1), ("pass", 1), ("warn", 0), ("pass", 1), ("fail", 0), ("pass", 1)):
-        assert put(api, f"check/{state}/service:web-1").status_code == 200
-        assert len(passing(api)) == count, state
-    (shown,) = passing(api)
-    service = {name: shown["Service"][name] for name in ("Address", "Port", "Meta", "Weights")}
-    metadata = {"traefik.http.routers.web.entrypoints": "a,b", "tags": "blue", "weight": "3", "version": "2"}
-    assert service == {"Address": "10.0.0.9", "Port": 8080, "Meta": metadata, "Weights": {"Passing": 3, "Warning": 1}}
-    assert shown["Service"]["Tags"][:2] == ["blue", "traefik.http.routers.web.entrypoints=a,b"]
-    cluster.advance(14_000)
-    assert put(api, "check/update/service:web-1", {"Status": "passing", "Output": ""}).status_code == 200
-    cluster.advance(14_000)
-    assert passing(api)
+def test_a_late_report_brings_the_instance_back(api, a, cluster):
+    a.register()
+    cluster.advance(16_000)
+    assert addresses(api) == []
+    (check,) = api.get("/v1/health/checks/web").json()
+    assert (check["Status"], check["Output"]) == ("critical", "TTL expired")
+    assert a.put("check/pass/service:web-1").status_code == 200
+    assert addresses(api) == [A]
+
+
+@pytest.mark.parametrize(("fields", "ms"), [({}, 72 * 3_600_000), ({"DeregisterCriticalServiceAfter": "1s"}, 60_000)])
+def test_a_service_that_stays_critical_is_removed(api, a, cluster, fields, ms):
+    a.register(Check={"TTL": "15s", **fields})
+    a.put("check/fail/service:web-1")
+    cluster.advance(ms - 1_000)
+    assert len(api.get("/v1/catalog/service/web").json()) == 1
     cluster.advance(2_000)
     assert api.get("/v1/catalog/service/web").json() == []
-    assert put(api, "check/pass/service:web-1").status_code == 404
 
 
-def test_every_node_knows_it_by_its_id(api: Api, cluster: LoopbackCluster) -> None:
-    other = Api(cluster["n2"], SETTINGS)
-    assert put(other, "check/pass/service:other").status_code == 404
-    register(api, Check=None, Checks=[{"ttl": "15s", "status": "passing"}])
-    assert put(other, "check/pass/service:WEB-1").status_code == 200
-    assert put(other, "service/maintenance/web-1?enable=true&reason=upgrade").status_code == 200
-    assert passing(api) == []
-    assert put(other, "service/maintenance/web-1?enable=false").status_code == 200
-    assert len(passing(api)) == 1
-    assert put(Api(cluster["n2"], SETTINGS), "check/pass/service:web-1").status_code == 200, "after a restart"
-    assert put(other, "service/deregister/web-1").status_code == 200
-    assert put(api, "service/deregister/web-1").status_code == 404
-
-
-def test_instances_that_registered_otherwise_have_no_agent(api: Api) -> None:
-    api.post("/api/registry/register", {"instances": [snake_instance("web", "web-1")]})
-    assert put(api, "check/pass/service:web-1").status_code == 404
-
-
-def test_names_are_read_in_any_spelling_and_the_address_is_that_of_the_client(api: Api) -> None:
-    assert put(api, "service/register", {"name": "db", "check": {"ttl": "1m", "Status": "passing"}}).status_code == 200
-    (shown,) = passing(api, "db")
-    assert (shown["Service"]["ID"], shown["Service"]["Address"]) == ("db", "127.0.0.1")
+def test_a_warning_keeps_the_instance_in_other_views(api, a):
+    a.register()
+    a.put("check/warn/service:web-1")
+    assert api.get("/v1/health/service/web?passing").json() == []
+    assert len(listed(api)) == len(api.get("/api/discovery/prometheus").json()) == 1
 
 
 @pytest.mark.parametrize(
-    ("fields", "status", "message"),
+    ("fields", "url"),
+    [({}, f"http://{A}:8080/"), ({"Address": "::2", "Meta": {"secure": "true"}}, "https://[::2]:8080/")],
+)
+def test_other_protocols_get_a_url(api, a, fields, url):
+    a.register(**fields)
+    assert [(each["instance_id"], each["url"]) for each in listed(api)] == [("web-1", url)]
+
+
+def test_other_protocols_get_tags_and_weight_as_metadata(api, a):
+    a.register(Tags=["blue", "new", "v=2"], Meta={"team": "shop"}, Weights={"Passing": 3})
+    assert listed(api)[0]["metadata"] == {"v": "2", "tags": "blue,new", "weight": "3", "team": "shop"}
+
+
+def test_checks_become_definitions(a, cluster):
+    http = {"HTTP": "https://localhost:8443/up", "Header": {"X": ["1", "2"]}, "TLSSkipVerify": True, "Method": "HEAD"}
+    tcp = {"TCP": f"{A}:5432", "FailuresBeforeCritical": 3, "SuccessBeforePassing": 2, "Timeout": "5m"}
+    grpc = {"GRPC": f"{A}:50051/orders", "GRPCUseTLS": True, "TLSServerName": "orders.test"}
+    assert a.register(Check=None, Checks=[each | {"Interval": "10ms"} for each in (http, tcp, grpc)]).status_code == 200
+    http, tcp, grpc = (each.definition for each in cluster["n1"].registry.health.table.by_id.values())
+    assert (http.method, http.headers, http.tls_skip_verify) == ("HEAD", (("X", "1"), ("X", "2")), True)
+    assert (http.interval_ms, http.timeout_ms, http.failures, http.initial) == (1_000, 10_000, 1, "starting")
+    assert (tcp.address, tcp.failures, tcp.passes, tcp.timeout_ms) == (f"{A}:5432", 3, 2, 60_000)
+    assert (grpc.address, grpc.service, grpc.tls, grpc.tls_server_name) == (f"{A}:50051", "orders", True, "orders.test")
+
+
+# Ids belong to hosts
+
+
+@pytest.mark.parametrize("leaves", [A, B])
+def test_two_hosts_with_one_id_are_two_instances(api, a, b, cluster, leaves):
+    a.register(Address=A)
+    b.register(Address=B)
+    assert [each["instance_id"] for each in listed(api)] == ["web-1", f"web-1@{B}"]
+    assert [each["ServiceID"] for each in api.get("/v1/catalog/service/web").json()] == ["web-1", "web-1"]
+    assert b.get("agent/services")["web-1"]["Address"] == B
+    stays = A if leaves == B else B
+    Host(api, leaves).put("check/fail/service:web-1")
+    assert addresses(api) == [stays]
+    assert Host(api, leaves).put("service/deregister/web-1").status_code == 200
+    for member in (api, Api(cluster["n2"], SETTINGS)):
+        for path in ("service/deregister/web-1", "check/fail/service:web-1"):
+            assert Host(member, leaves).put(path).status_code == 404, "a repeated call must not reach the other host"
+    assert addresses(api) == [stays]
+
+
+def test_hosts_that_register_at_the_same_time_do_not_overwrite_each_other(api):
+    async def register_all():
+        return await asyncio.gather(
+            *(Host(api, each).sending("PUT", "agent/service/register", WEB) for each in (A, B, C))
+        )
+
+    assert [each.status_code for each in asyncio.run(register_all())] == [200] * 3
+    assert sorted(addresses(api)) == [A, B, C]
+
+
+def test_another_host_reaches_an_id_only_while_it_is_unique(api, a, b):
+    a.register()
+    assert Host(api, C).put("check/pass/service:WEB-1").status_code == 200
+    b.register()
+    answer = Host(api, C).put("service/deregister/web-1")
+    assert answer.status_code == 409
+    assert all(part in answer.json()["message"] for part in (A, B, C, "consul_trusted_proxies"))
+    assert addresses(api) == [A, B]
+
+
+def test_only_a_trusted_proxy_names_the_host(api):
+    Host(api, PROXY, x_forwarded_for=f"{C}, {A}:4711").register()
+    Host(api, PROXY, x_forwarded_for=f"{B}, {PROXY}").register()
+    assert addresses(api) == [A, B]
+    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 409
+    assert Host(api, PROXY, x_forwarded_for="unknown").register().status_code == 400
+
+
+def test_hosts_behind_an_unknown_proxy_are_told_instead_of_overwritten(api):
+    assert Host(api, C, x_forwarded_for=A).register(Address=A).status_code == 200
+    answer = Host(api, C, x_forwarded_for=B).register(Address=B)
+    assert (answer.status_code, addresses(api)) == (409, [A])
+    assert "consul_trusted_proxies" in answer.json()["message"]
+
+
+def test_instances_of_other_protocols_have_no_agent(api, a):
+    api.post("/api/registry/register", {"instances": [snake_instance("web", "web-1", ip=B)]})
+    assert a.put("check/pass/service:web-1").status_code == 404
+    a.register()
+    assert addresses(api) == [B, A]
+
+
+def test_instances_are_found_after_a_snapshot_is_installed(a, cluster):
+    a.register()
+    cluster["n1"].install_snapshot(cluster["n2"])
+    assert a.put("check/pass/service:web-1").status_code == 200
+
+
+# Overrides
+
+
+def test_maintenance_ends_with_the_registration(api, a, cluster):
+    check = {**WEB["Check"], "DeregisterCriticalServiceAfter": "1m"}
+
+    def expire():
+        cluster.advance(16_000)
+        cluster.advance(61_000)
+
+    for end in (lambda: a.put("service/deregister/web-1"), expire):
+        a.register(Check=check)
+        a.put("service/maintenance/web-1?enable=true")
+        a.register(Check=check)
+        assert addresses(api) == []
+        end()
+        a.register(Check=check)
+        assert addresses(api) == [A]
+
+
+def test_an_operators_pull_out_outlasts_the_registration(api, a, b):
+    a.register()
+    b.register()
+    pull_out(api, "web", f"web-1@{B}")
+    b.put("service/maintenance/web-1?enable=false")
+    for host in (a, b):
+        host.put("service/deregister/web-1")
+    b.register()
+    a.register()
+    assert addresses(api) == [A]
+
+
+def test_node_maintenance_covers_the_services_of_one_host_in_every_view(api, a, b):
+    a.register(Address=C)
+    b.register()
+    assert a.put("maintenance?enable=true&reason=kernel").status_code == 200
+    a.register(ID="later")
+    assert addresses(api) == [B]
+    a.put("maintenance?enable=false")
+    assert addresses(api) == [C, B, A]
+    assert [each["service_id"] for each in api.get("/api/discovery/services").json()["services"]] == ["web"]
+
+
+def test_a_critical_check_in_the_catalog_takes_the_instance_out_of_other_views(api):
+    for status, count in (("passing", 1), ("critical", 0)):
+        check = {"CheckID": "c", "ServiceID": "db", "Status": status}
+        body = {"Node": "ext", "Address": C, "Service": {"Service": "db", "Port": 5432}, "Check": check}
+        assert api.send("PUT", "/v1/catalog/register", body=body).json() is True
+        assert len(api.get("/api/discovery/prometheus").json()) == count
+
+
+# Blocking queries
+
+
+@pytest.mark.parametrize("path", ["health/service/web", "health/state/any"])
+@pytest.mark.parametrize("change", ["check/warn/service:web-1", "maintenance?enable=true"])
+def test_a_query_returns_for_changes_that_lookups_do_not_see(api, a, path, change):
+    async def run():
+        index = (await a.sending("GET", path)).headers["x-consul-index"]
+        waiting = asyncio.ensure_future(a.sending("GET", f"{path}?index={index}"))
+        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+        await a.sending("PUT", f"agent/{change}")
+        assert int((await asyncio.wait_for(waiting, 10)).headers["x-consul-index"]) > int(index)
+
+    a.register()
+    asyncio.run(run())
+
+
+def test_a_query_with_a_hash_waits_until_the_service_differs(api, a):
+    async def run():
+        known = (await a.sending("GET", "agent/service/web-1")).headers["x-consul-contenthash"]
+        waiting = asyncio.ensure_future(a.sending("GET", f"agent/service/web-1?hash={known}"))
+        await until(lambda: api.app.state.deps.layer.feed.subscriptions == 1)
+        await a.sending("PUT", "agent/check/fail/service:web-1")
+        await a.sending("PUT", "agent/service/register", {**WEB, "Port": 1})
+        assert (await asyncio.wait_for(waiting, 10)).json()["Port"] == 1
+
+    a.register()
+    asyncio.run(run())
+
+
+# Upgrades
+
+
+def test_ttl_registrations_work_while_older_members_remain():
+    cluster = LoopbackCluster(log_format=5)
+    api = Api(cluster["n1"], SETTINGS)
+    a = Host(api, A)
+    assert a.register(Check={"TTL": "15s"}).status_code == 200
+    for _ in range(2):
+        assert a.put("check/pass/service:web-1").status_code == 200
+        cluster.advance(14_000)
+    assert addresses(api) == [A]
+    assert Host(api, B).register().status_code == 200
+    assert Host(api, B).put("check/fail/service:web-1").status_code == 200
+    assert [(each["ip"], each["status"]) for each in listed(api)] == [(A, "up"), (B, "critical")]
+    assert a.put("service/deregister/web-1").status_code == 200
+
+
+@pytest.mark.parametrize("first", ["report", "registration"])
+def test_an_instance_of_an_earlier_release_gets_a_ttl_check(api, a, cluster, first):
+    metadata = {"consul.agent": "", "tags": "blue"}
+    stored = snake_instance("web", "web-1", ip=C, status="up", metadata=metadata, lease_ttl_ms=15_000)
+    api.post("/api/registry/register", {"instances": [stored]})
+    answer = a.put("check/pass/service:web-1") if first == "report" else a.register(Address=C, Tags=["blue"])
+    assert (answer.status_code, addresses(api)) == (200, [C])
+    cluster.advance(16_000)
+    assert addresses(api) == []
+    assert a.put("check/pass/service:web-1").status_code == 200
+    assert [(each["instance_id"], each["metadata"]) for each in listed(api)] == [("web-1", {"tags": "blue"})]
+
+
+# Refusals and tokens
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
     [
-        ({"Name": None}, 400, "body: Expected `str`, got `null` - at `$.name`"),
-        ({"Name": " ", "ID": ""}, 400, "Name: must not be blank"),
-        ({"Port": 70_000}, 400, "Port: must be 0 to 65535, not 70000"),
-        (
-            {"Check": {"HTTP": "http://x/", "Interval": "10s"}},
-            400,
-            "Check: must be one with TTL; this registry does not",
-        ),
-        ({"Check": None}, 400, "Check: must be one with TTL"),
-        ({"Check": {"TTL": "soon"}}, 400, "Check.TTL: must be a duration such as 90s or 1m30s, not 'soon'"),
-        ({"Check": {"TTL": "9s", "CheckID": "x"}}, 400, "Check.CheckID: must be 'service:web-1' or absent, not 'x'"),
-        ({"Tags": ["a,b"]}, 400, "Tags: must not have a comma, except after ="),
-        ({"Name": "shop"}, 409, "ID: 'web-1' is an instance of web"),
+        ({"Name": " ", "ID": ""}, "Name: must not be blank"),
+        ({"Name": "_consul-nodes"}, "is reserved"),
+        ({"Port": 70_000}, "Port: must be 0 to 65535, not 70000"),
+        ({"Prot": 1}, "'Prot': is not a known field"),
+        ({"Kind": "connect-proxy"}, "Kind: Connect is not supported"),
+        ({"Connect": {"Native": True}}, "Connect: Connect is not supported"),
+        ({"Namespace": "team"}, "Namespace: namespaces"),
+        ({"Check": {"TTL": "soon"}}, "Check.TTL: must be a duration such as 90s or 1m30s, not 'soon'"),
+        ({"Check": {"TTL": "9" * 400 + "s"}}, "Check.TTL: must be a duration"),
+        ({"Check": {"TTL": 1e300}}, "Check.TTL: must be a duration"),
+        ({"Check": {"Args": ["true"], "Interval": "1s"}}, "Check.Args: only HTTP, TCP, GRPC and TTL"),
+        ({"Check": {"HTTP": f"http://{A}/", "Interval": "1s", "Method": "POST"}}, "Check.Method: must be GET or HEAD"),
+        ({"Check": {"TCP": "192.0.2.1:1", "Interval": "1s"}}, "check_networks"),
+        ({"Checks": [{"TTL": "1m"}] * 4}, "may have 4 checks"),
     ],
 )
-def test_what_cannot_be_registered_is_refused_by_name(
-    api: Api, fields: dict[str, Any], status: int, message: str
-) -> None:
-    register(api)
-    answer = register(api, **fields)
-    assert (answer.status_code, answer.json()["message"][: len(message)]) == (status, message)
+def test_what_cannot_be_registered_is_refused_by_name(api, a, fields, message):
+    answer = a.register(**fields)
+    assert answer.status_code == 400
+    assert message in answer.json()["message"]
+    assert api.get("/v1/catalog/services").json() == {"consul": []}
 
 
-def test_wrong_calls_are_told_what_is_right(api: Api) -> None:
-    register(api)
-    assert put(api, "check/odd/service:web-1").status_code == 404
-    assert put(api, "check/update/service:web-1", {"Status": "odd"}).status_code == 400
-    assert put(api, "service/maintenance/web-1").status_code == 400
+def test_empty_fields_of_later_versions_are_accepted(a):
+    assert a.register(Namespace="", Ports=None, Later={"Field": 0}, Locality={"Zone": "z"}).status_code == 200
+    assert a.get("agent/service/web-1")["Locality"] == {"Region": "", "Zone": "z"}
 
 
-def test_instances_are_found_after_the_node_has_taken_a_snapshot_over(api: Api, cluster: LoopbackCluster) -> None:
-    cluster["n1"].install_snapshot(cluster["n2"])
-    register(api)
-    assert put(api, "check/pass/service:web-1").status_code == 200
-
-
-def test_a_duration_beyond_all_numbers_is_refused(api: Api) -> None:
-    assert register(api, Check={"TTL": "9" * 400 + "s"}).status_code == 400
+def test_a_token_in_the_query_counts_only_for_consul_and_is_not_logged(caplog):
+    site = Site(http=HttpSettings(consul=True))
+    secret = site.token("register", "web")
+    with caplog.at_level(logging.DEBUG, "artemis"):
+        answers = [
+            site.ask(f"/v1/agent/service/register?token={secret}", WEB, method="PUT"),
+            site.ask(f"/v1/agent/service/register?token={secret}", {"Name": "other"}, method="PUT"),
+            site.ask(f"/v1/catalog/services?stale&token={secret}x", method="GET"),
+            site.ask(f"/api/discovery/services?token={secret}", method="GET"),
+        ]
+    assert [each.status_code for each in answers] == [200, 403, 401, 401]
+    logged = [record.getMessage() for record in caplog.records if record.name.startswith("artemis")]
+    assert logged
+    assert not [text for text in (*logged, *(each.text for each in answers)) if secret in text]

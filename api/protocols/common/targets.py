@@ -15,6 +15,7 @@ from typing import Literal
 import msgspec
 
 from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.consul.model import LEASED, WEIGHT_MAX
 from artemis.api.service.endpoints import Scheme, address_of, endpoint_of
 from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.api.service.validation import EUREKA_FIELDS
@@ -22,12 +23,9 @@ from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 
 logger = logging.getLogger(__name__)
 
-WEIGHT_MAX = 10_000
 REGION = "dc1"
 """The datacenter name in DNS and Consul if this node has no region."""
-CONSUL_FIELDS = "consul.agent"
-"""Metadata key that marks instances registered through the Consul API."""
-HIDDEN = frozenset((EUREKA_FIELDS, CONSUL_FIELDS))
+HIDDEN = frozenset((EUREKA_FIELDS, LEASED))
 """Internal metadata keys, which no view shows."""
 
 UP, PULLED_OUT, FAILING = "up", "pulled-out", "failing"

@@ -1,180 +1,168 @@
-"""Consul's agent API: registrations and TTL checks.
-
-A TTL check is the lease of its instance. Other checks require probing the instance, and are rejected.
-"""
+"""The reads of Consul's agent API. They show what the calling host has registered."""
 
 from __future__ import annotations
 
-from functools import partial
+import asyncio
+from hashlib import blake2b
 from http import HTTPStatus
-from typing import Literal, TypeVar
 
-import msgspec
-from msgspec import Struct
+import orjson
 from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
-from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.dialects.lenient_json import parse
-from artemis.api.protocols.common.single_writes import LENIENT_POLICY, set_pulled_out, single_write, written
-from artemis.api.protocols.common.targets import CONSUL_FIELDS, UP
-from artemis.api.protocols.consul.catalog import seconds_of
-from artemis.api.protocols.consul.instance_index import InstanceIndex
-from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.text import is_blank, shown
-from artemis.model import Instance, Record, canonical
+from artemis.api.protocols.consul import selectors
+from artemis.api.protocols.consul.encoding import NODE_META, VERSION, Entry, Json, node_id
+from artemis.api.protocols.consul.filtering import Filters, RowFilter
+from artemis.api.protocols.consul.hosts import Hosts
+from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
+from artemis.api.protocols.consul.rows import RowSource
+from artemis.api.service.consul.agents import AgentService
+from artemis.api.service.consul.index import RegistrationIndex
+from artemis.api.service.consul.model import Node
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
+from artemis.api.service.text import shown
+from artemis.model import Record, canonical
 
-MAINTENANCE = "consul-maintenance"
-"""Name of the pull-out in the operation log."""
-CHECK = "service:"
-"""Prefix that turns an instance id into the id of its check."""
-
-Status = Literal["passing", "warning", "critical"]
-S = TypeVar("S", bound=Struct)
-STATUS_OF: dict[str, Status] = {"pass": "passing", "warn": "warning", "fail": "critical"}
-
-
-class AgentCheck(Struct, frozen=True):
-    """A check in a registration. Field names are matched in lower case and without underscores."""
-
-    ttl: str | None = None
-    status: str = "critical"
-    checkid: str | None = None
-
-
-class ServiceRegistration(Struct, frozen=True):
-    """The body of a registration. Unknown fields are ignored."""
-
-    name: str
-    id: str | None = None
-    address: str | None = None
-    port: int = 0
-    tags: list[str] | None = None
-    meta: dict[str, str] | None = None
-    weights: dict[str, object] | None = None
-    check: dict[str, object] | None = None
-    checks: list[dict[str, object]] | None = None
-
-
-class CheckUpdate(Struct, frozen=True):
-    """The body of a check update."""
-
-    status: Status
-
-
-def _converted(value: object, schema: type[S], name: str) -> S:
-    """Convert a JSON object, normalizing its field names: clients write ``CheckID`` as well as ``check_id``."""
-    if not isinstance(value, dict):
-        raise bad_request(f"{name}: must be a JSON object")
-    try:
-        return msgspec.convert({key.replace("_", "").lower(): each for key, each in value.items()}, schema)
-    except msgspec.ValidationError as exc:
-        raise bad_request(f"{name}: {exc}") from exc
-
-
-def _check(body: ServiceRegistration, name: str) -> AgentCheck:
-    """The single TTL check of a registration. Raises ``HTTPException`` (400) for anything else."""
-    given = [*([body.check] if body.check else []), *(body.checks or [])]
-    checks = [_converted(each, AgentCheck, "Check") for each in given]
-    if len(checks) != 1 or not checks[0].ttl:
-        raise bad_request("Check: must be one with TTL; this registry does not probe instances, they report to it")
-    if checks[0].checkid not in (None, "", CHECK + name):
-        raise bad_request(f"Check.CheckID: must be {shown(CHECK + name)} or absent, not {shown(checks[0].checkid)}")
-    return checks[0]
-
-
-def _status(status: str) -> str:
-    """Translate a check status to an instance status."""
-    return UP if status == "passing" else status
-
-
-def _metadata(body: ServiceRegistration) -> dict[str, str | None]:
-    """Store tags and weight as metadata, so that they read back unchanged. A tag ``version=2`` becomes an entry."""
-    entries = [tag.partition("=") for tag in body.tags or () if "=" in tag]
-    tags = [tag for tag in body.tags or () if "=" not in tag]
-    if any("," in tag for tag in tags):
-        raise bad_request("Tags: must not have a comma, except after =")
-    metadata: dict[str, str | None] = {key: value for key, _, value in entries}
-    if tags:
-        metadata["tags"] = ",".join(tags)
-    weight = next((value for key, value in (body.weights or {}).items() if key.lower() == "passing"), 1)
-    if weight != 1:
-        metadata["weight"] = str(weight)
-    return {**metadata, **(body.meta or {}), CONSUL_FIELDS: ""}
+_STATUS_CODES = {
+    "maintenance": HTTPStatus.SERVICE_UNAVAILABLE,
+    "critical": HTTPStatus.SERVICE_UNAVAILABLE,
+    "warning": HTTPStatus.TOO_MANY_REQUESTS,
+    "passing": HTTPStatus.OK,
+}
+"""By aggregated status, the worst first."""
 
 
 class AgentRoutes:
-    """Handlers of ``/v1/agent/…``. They raise ``HTTPException``."""
+    """The handlers. They raise ``HTTPException`` and ``ArtemisError``."""
 
-    def __init__(self, deps: Dependencies) -> None:
-        self._deps = deps
-        self._registration = deps.layer.registration
-        self._ids = InstanceIndex(deps.node)
+    def __init__(
+        self,
+        deps: Dependencies,
+        queries: Queries,
+        rows: RowSource,
+        filters: Filters,
+        hosts: Hosts,
+        agents: AgentService,
+        index: RegistrationIndex,
+    ) -> None:
+        self._node = deps.node
+        self._queries = queries
+        self._rows = rows
+        self._filters = filters
+        self._hosts = hosts
+        self._agents = agents
+        self._index = index
 
-    async def register(self, request: ApiRequest) -> ApiResponse:
-        """Register or replace one instance."""
-        body = _converted(await self._body(request), ServiceRegistration, "body")
-        name = body.id or body.name
-        if is_blank(name) or is_blank(body.name):
-            raise bad_request("Name: must not be blank")
-        if not 0 <= body.port <= PORT_MAX:
-            raise bad_request(f"Port: must be 0 to {PORT_MAX}, not {body.port}")
-        check = _check(body, name)
-        current = await self._ids.find(name)
-        if current is not None and canonical(current.instance.service_id) != canonical(body.name):
-            raise HTTPException(
-                HTTPStatus.CONFLICT, f"ID: {shown(name)} is an instance of {current.instance.service_id}"
-            )
-        instance = Instance(
-            region_id=None if current is None else current.instance.region_id,
-            service_id=body.name,
-            instance_id=name,
-            ip=body.address or request.address,
-            port=body.port,
-            status=_status(check.status),
-            metadata=_metadata(body),
-        )
-        ttl_ms, call = int(seconds_of("Check.TTL", check.ttl or "") * 1000), single_write(self._deps, request)
-        return written(self._deps, await self._registration.register_one(call, instance, ttl_ms, LENIENT_POLICY))
+    async def describe_self(self, request: ApiRequest) -> ApiResponse:
+        """Describe this member. Many clients call this first."""
+        result, encoder = await self._queries.local(request), self._rows.current().encoder
+        name = result.read.status.node_id
+        config = {
+            "Datacenter": encoder.datacenter,
+            "NodeName": name,
+            "NodeID": node_id(Node(name, "", is_agent=True)),
+            "Revision": "",
+            "Server": True,
+            "Version": VERSION,
+        }
+        member = next((encoder.gossip_member(each) for each in encoder.members if each.node_id == name), None)
+        return result.response(orjson.dumps({"Config": config, "Member": member, "Meta": NODE_META}))
 
-    async def deregister(self, request: ApiRequest) -> ApiResponse:
-        """Remove one instance."""
-        record, call = await self._require(request), single_write(self._deps, request)
-        return written(self._deps, await self._registration.unregister_one(call, record.key, LENIENT_POLICY))
+    async def members(self, request: ApiRequest) -> ApiResponse:
+        """The members of the cluster. There is no WAN pool."""
+        result, encoder = await self._queries.local(request), self._rows.current().encoder
+        members = [] if dict(request.query).get("wan") else list(map(encoder.gossip_member, encoder.members))
+        return result.response(orjson.dumps(members))
 
-    async def report(self, request: ApiRequest) -> ApiResponse:
-        """Update a TTL check, which renews the lease. The status is in the path or, for ``update``, in the body."""
-        state, _ = request.path_values
-        status = STATUS_OF.get(state)
-        if status is None:
-            if state != "update":
-                raise HTTPException(
-                    HTTPStatus.NOT_FOUND, f"{shown(state)}: must be one of {', '.join(STATUS_OF)}, update"
-                )
-            status = _converted(await self._body(request), CheckUpdate, "body").status
-        record, call = await self._require(request), single_write(self._deps, request)
-        if canonical(record.instance.status) == _status(status):
-            return written(self._deps, await self._registration.renew_one(call, record.key, LENIENT_POLICY))
-        instance = record.instance.replace(status=_status(status))
-        return written(self._deps, await self._registration.update(call, record, instance))
+    async def services(self, request: ApiRequest) -> ApiResponse:
+        wanted, result = await self._filters.of(request, selectors.SERVICE), await self._queries.local(request)
+        services = [entry.local_service() for entry in await self._own_entries(request)]
+        return result.response(await _by_id(services, "ID", wanted))
 
-    async def maintain(self, request: ApiRequest) -> ApiResponse:
-        """Enable or disable maintenance mode, which is a pull-out of the instance."""
-        query = dict(request.query)
-        enable = query.get("enable", "")
-        if enable not in ("true", "false"):
-            raise bad_request(f"enable: must be true or false, not {shown(enable)}")
-        key, reason = (await self._require(request)).key, query.get("reason")
-        return await set_pulled_out(self._deps, request, key, MAINTENANCE, pulled_out=enable == "true", reason=reason)
+    async def checks(self, request: ApiRequest) -> ApiResponse:
+        wanted, result = await self._filters.of(request, selectors.CHECK), await self._queries.local(request)
+        _, of_node = self._rows.current().encoder.node(self._agents.node_of(self._hosts.of(request)))
+        checks = [check for entry in await self._own_entries(request) for check in entry.service_checks]
+        return result.response(await _by_id(_local(of_node + checks), "CheckID", wanted))
 
-    async def _body(self, request: ApiRequest) -> object:
-        """Parse the body as JSON whatever its Content-Type, which some clients omit."""
-        return parse(bounded(await request.read_body(self._deps.settings.body_bytes_max)))
+    async def service(self, request: ApiRequest) -> ApiResponse:
+        """One service. With ``?hash=`` of its current content, wait until that changes."""
+        service_id, query, clock = path_name(request, "a service id"), dict(request.query), asyncio.get_running_loop()
+        deadline = clock.time() + self._queries.wait_ms(query) / 1000
+        result, may_wait = await self._queries.local(request), True
+        while (entry := self._resolve(request, service_id)) is not None:
+            service = entry.local_service()
+            content_hash = blake2b(orjson.dumps(service, option=orjson.OPT_SORT_KEYS), digest_size=8).hexdigest()
+            if content_hash != query.get("hash") or not may_wait:
+                body = orjson.dumps({**service, "ContentHash": content_hash})
+                return result.response(body, HTTPStatus.OK, (b"x-consul-contenthash", content_hash.encode()))
+            wait_ms = max(int((deadline - clock.time()) * 1000), 0)
+            may_wait = await self._queries.wait_for_change(request, [canonical(service["Service"])], wait_ms)
+            result = result._replace(read=await self._queries.read_again(request))
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"unknown service ID: {shown(service_id)}")
 
-    async def _require(self, request: ApiRequest) -> Record:
-        """The instance whose id, or check id, ends the path. Raises ``NotFound``."""
-        name = request.path_values[-1].removeprefix(CHECK)
-        return await self._registration.require(partial(self._ids.find, name), name)
+    async def health_by_id(self, request: ApiRequest) -> ApiResponse:
+        """The aggregated status of one instance, which also decides the HTTP status."""
+        service_id, result = path_name(request, "a service id"), await self._queries.local(request)
+        entry = self._resolve(request, service_id)
+        if entry is None:
+            missing = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+            return _health_response(request, result, missing, None)
+        summary = _summary(entry)
+        return _health_response(request, result, summary, summary["AggregatedStatus"])
+
+    async def health_by_name(self, request: ApiRequest) -> ApiResponse:
+        """The aggregated status of each of the host's instances of a service. The worst decides the HTTP status."""
+        name, result = canonical(path_name(request, "a service name")), await self._queries.local(request)
+        entries = [each for each in await self._own_entries(request) if canonical(each.service["Service"]) == name]
+        summaries = list(map(_summary, entries))
+        statuses = {each["AggregatedStatus"].replace("maintenance", "critical") for each in summaries}
+        return _health_response(request, result, summaries, next(filter(statuses.__contains__, _STATUS_CODES), None))
+
+    def _resolve(self, request: ApiRequest, service_id: str) -> Entry | None:
+        found = self._agents.resolve(self._hosts.of(request), "service", service_id)
+        return None if found is None else self._entry(found.record)
+
+    async def _own_entries(self, request: ApiRequest) -> list[Entry]:
+        records = self._index.find("agent", self._hosts.of(request).address)
+        entries = [self._entry(record) async for some in slices(records, HEAVY_BATCH_SIZE) for record in some]
+        return [entry for entry in entries if entry is not None]
+
+    def _entry(self, record: Record) -> Entry | None:
+        service = self._node.registry.whole_service(record.service_id)
+        hidden = service is not None and record.lease_id in service.hidden
+        return self._rows.current().encoder.entry(record, hidden=hidden)
+
+
+def _local(checks: list[Json]) -> list[Json]:
+    """The checks that an agent knows. Only the servers know ``serfHealth``."""
+    return [check for check in checks if check["CheckID"] != "serfHealth"]
+
+
+async def _by_id(rows: list[Json], id_field: str, wanted: RowFilter) -> bytes:
+    parts = [
+        orjson.dumps({row[id_field]: row for row in await wanted.select(some)})[1:-1]
+        async for some in slices(rows, MEDIUM_BATCH_SIZE)
+    ]
+    return b"{%b}" % b",".join(filter(None, parts))
+
+
+def _summary(entry: Entry) -> Json:
+    checks = _local(entry.checks)
+    statuses = {"maintenance" if check["Type"] == "maintenance" else check["Status"] for check in checks}
+    status = next(filter(statuses.__contains__, _STATUS_CODES), "passing")
+    return {"AggregatedStatus": status, "Service": entry.local_service(), "Checks": checks}
+
+
+def _health_response(request: ApiRequest, result: BlockingRead, body: object, status: str | None) -> ApiResponse:
+    """``status`` is None if there is no such service."""
+    status_code = HTTPStatus.NOT_FOUND if status is None else _STATUS_CODES[status]
+    text = (status or "not found").encode()
+    accept = request.raw_headers.get(b"accept", b"")
+    if dict(request.query).get("format", "text" if accept.startswith(b"text/plain") else "") == "text":
+        response = result.response(text, status_code, (b"x-consul-reason", text))
+        response.content_type = b"text/plain; charset=utf-8"
+        return response
+    return result.response(orjson.dumps(body), status_code, (b"x-consul-reason", text))

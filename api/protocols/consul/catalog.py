@@ -1,329 +1,265 @@
-"""Consul's catalog and health API, with blocking queries.
-
-``?index=N`` waits until the result has changed since that index. An error is never an empty result, so that clients
-keep what they had.
-"""
+"""The reads of Consul's catalog, health and status APIs."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import AsyncIterator, Hashable, Mapping
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from http import HTTPStatus
-from importlib.metadata import version
-from typing import NamedTuple
-from uuid import NAMESPACE_DNS, uuid5
+from itertools import islice
+from typing import Any
 
 import orjson
-from starlette.exceptions import HTTPException
 
 from artemis.api.config.addresses import Url
-from artemis.api.http.auth import authorize
 from artemis.api.http.dependencies import Dependencies
-from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.artemis.watch.poll import next_changes
-from artemis.api.protocols.common.list_cache import EncodedList, LineBatch, join_list, no_frame
-from artemis.api.protocols.common.selection import Selection, wait_for_read
-from artemis.api.protocols.common.targets import JSON_LINE, PULLED_OUT, REGION, UP, DiscoveryTarget, SkipReason, tags_of
-from artemis.api.protocols.common.views import View, Views
-from artemis.api.service.consistency import ReadOptions, ReadResult
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
-from artemis.api.service.text import shown
-from artemis.model import Instance, canonical, is_available
-
-WAIT = "5m"
-
-DURATION_CHARACTERS_MAX = 64
-_DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s)?(?:(\d+)ms)?")
-"""A Go duration such as ``1m30s``."""
+from artemis.api.protocols.common.list_cache import EncodedList, ListCache, Piece
+from artemis.api.protocols.consul import selectors
+from artemis.api.protocols.consul.encoding import Entry, Json
+from artemis.api.protocols.consul.fields import boolean_of
+from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
+from artemis.api.protocols.consul.queries import Queries, path_name
+from artemis.api.protocols.consul.rows import Lines, Rows, RowSource, Shape
+from artemis.api.service.consul.catalog import node_name_of
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.model import canonical
 
 
-def _node(target: DiscoveryTarget, region: str) -> dict[str, object]:
-    name = target.instance.machine_name or target.host
-    return {
-        "ID": str(uuid5(NAMESPACE_DNS, name)),
-        "Node": name,
-        "Address": target.host,
-        "Datacenter": region,
-        "TaggedAddresses": {},
-        "Meta": {},
-    }
+def _health(entry: Entry) -> Iterable[object]:
+    return [entry.health()]
 
 
-def _checks(target: DiscoveryTarget) -> list[dict[str, object]]:
-    """The lease as a TTL check, and a maintenance check if the instance is pulled out."""
-    instance = target.instance
-    lease = {
-        "Node": instance.machine_name or target.host,
-        "CheckID": f"service:{instance.instance_id}",
-        "Name": "Lease",
-        "Status": "passing" if is_available(instance) else "critical",
-        "Notes": "",
-        "Output": f"status: {instance.status or UP}",
-        "ServiceID": instance.instance_id,
-        "ServiceName": instance.service_id,
-        "ServiceTags": target.tags,
-        "Type": "ttl",
-        "Definition": {},
-        **_indexes(target),
-    }
-    if not target.pulled_out:
-        return [lease]
-    maintenance = {"CheckID": f"_service_maintenance:{instance.instance_id}", "Name": "Service Maintenance Mode"}
-    return [
-        lease,
-        {**lease, **maintenance, "Status": "critical", "Output": f"status: {PULLED_OUT}", "Type": "maintenance"},
-    ]
+def _passing(entry: Entry) -> Iterable[object]:
+    return [entry.health()] if entry.is_passing else []
 
 
-def _indexes(target: DiscoveryTarget) -> dict[str, object]:
-    return {"CreateIndex": target.record.revision, "ModifyIndex": target.record.revision}
+def _catalog(entry: Entry) -> Iterable[object]:
+    return [entry.catalog()]
 
 
-def _health_line(target: DiscoveryTarget, region: str) -> bytes:
-    instance = target.instance
-    service = {
-        "ID": instance.instance_id,
-        "Service": instance.service_id,
-        "Tags": target.tags,
-        "Address": target.host,
-        "Port": target.port,
-        "Meta": target.metadata,
-        "Weights": {"Passing": target.weight, "Warning": 1},
-        "EnableTagOverride": False,
-        **_indexes(target),
-    }
-    found = {"Node": _node(target, region), "Service": service, "Checks": _checks(target)}
-    return JSON_LINE % orjson.dumps(found)
+def _checks(entry: Entry) -> Iterable[object]:
+    return entry.service_checks
 
 
-def _catalog_line(target: DiscoveryTarget, region: str) -> bytes:
-    instance = target.instance
-    found = {
-        **_node(target, region),
-        "ServiceID": instance.instance_id,
-        "ServiceName": instance.service_id,
-        "ServiceAddress": target.host,
-        "ServicePort": target.port,
-        "ServiceTags": target.tags,
-        "ServiceMeta": target.metadata,
-        "ServiceWeights": {"Passing": target.weight, "Warning": 1},
-        **_indexes(target),
-    }
-    return JSON_LINE % orjson.dumps(found)
+def _checks_with_node_meta(entry: Entry) -> Iterable[object]:
+    return [(check, entry.node["Meta"]) for check in entry.service_checks]
 
 
-def _check_lines(target: DiscoveryTarget) -> bytes:
-    return b"".join([JSON_LINE % orjson.dumps(check) for check in _checks(target)])
-
-
-STALE = ReadOptions("stale", 0, None, 1)
-ALL = Selection(None, None, None)
-STATES = ("any", "passing", "warning", "critical")
-
-
-class BlockingRead(NamedTuple):
-    """The state that a blocking query has waited for."""
-
-    read: ReadResult
-    consul_index: int
-    """The value of ``X-Consul-Index``."""
-
-    def response(self, body: bytes | EncodedList, status_code: int = HTTPStatus.OK) -> ApiResponse:
-        """A response with ``body`` and Consul's headers."""
-        found = body if isinstance(body, EncodedList) else EncodedList(body, (), [], self.read.revision)
-        level = {"linearizable": b"consistent", "stale": b"stale"}[self.read.level]
-        headers = [
-            (b"x-consul-index", b"%d" % self.consul_index),
-            (b"x-consul-knownleader", b"true" if self.read.status.known_leader else b"false"),
-            (b"x-consul-lastcontact", b"%d" % self.read.status.apply_lag_ms),
-            (b"x-consul-effective-consistency", level),
-        ]
-        headers += found.headers
-        return ApiResponse(
-            found.body,
-            "success",
-            self.read.status,
-            self.read.revision,
-            self.read.level,
-            headers,
-            status_code,
-            rest=found.rest,
-        )
+def _name_and_tags(entry: Entry) -> Iterable[object]:
+    return [{"ServiceName": entry.service["Service"], "ServiceTags": entry.service["Tags"]}]
 
 
 class CatalogRoutes:
-    """The read handlers of ``/v1/…``. They raise ``HTTPException``."""
+    """The handlers. They raise ``HTTPException``."""
 
-    def __init__(self, deps: Dependencies, views: Views) -> None:
-        self._deps = deps
+    def __init__(
+        self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters, lists: ListCache
+    ) -> None:
         self._node = deps.node
-        self._views = views
-        self._region = region = deps.settings.region_id or REGION
-        view = partial(View, "consul", skip_if=frozenset[SkipReason]())  # Consul allows instances without a port
-        self._health = view(partial(_health_line, region=region))
-        self._catalog = view(partial(_catalog_line, region=region))
-        self._checks = view(_check_lines)
-        self._nodes = view(lambda target: JSON_LINE % orjson.dumps(_node(target, region)))
-        self._tags = view(lambda target: orjson.dumps(target.tags) + b"\n")
+        self._queries = queries
+        self._rows = rows
+        self._filters = filters
+        self._lists = lists
+
+    # One service
 
     async def health_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service with their node and checks."""
-        only_passing = dict(request.query).get("passing", "false") not in ("false", "0")
-        return await self._of_service(request, self._health, True if only_passing else None)
+        only_passing = boolean_of("passing", dict(request.query).get("passing", "false") or "true")
+        wanted = await self._filters.of(
+            request,
+            selectors.HEALTH,
+            _has_tags(request, lambda row: row["Service"]["Tags"]),
+            _has_node_meta(request, lambda row: row["Node"]["Meta"]),
+        )
+        return await self._of_service(request, _passing if only_passing else _health, wanted)
 
     async def catalog_service(self, request: ApiRequest) -> ApiResponse:
         """The instances of a service, without checks."""
-        return await self._of_service(request, self._catalog)
+        tags = _has_tags(request, lambda row: row["ServiceTags"])
+        node_meta = _has_node_meta(request, lambda row: row["NodeMeta"])
+        return await self._of_service(
+            request, _catalog, await self._filters.of(request, selectors.CATALOG, tags, node_meta)
+        )
+
+    async def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> ApiResponse:
+        name = path_name(request, "a service name")
+        result = await self._queries.blocking(request, name)
+        lines = _selected(self._rows.current().of_instances(shape, name), wanted)
+        return result.response(await self._lists.find(request, None, lambda: _joined(lines)))
 
     async def health_checks(self, request: ApiRequest) -> ApiResponse:
         """The checks of a service."""
-        return await self._of_service(request, self._checks)
+        name, wanted = path_name(request, "a service name"), await self._filters.of(request, selectors.CHECK)
+        result = await self._queries.blocking(request, name)
+        lines = _selected(_service_checks(request, self._rows.current(), name), wanted)
+        return result.response(await self._lists.find(request, None, lambda: _joined(lines)))
 
-    async def _of_service(self, request: ApiRequest, view: View, healthy: bool | None = None) -> ApiResponse:
-        (name,) = request.path_values
-        tags = {canonical(value) for key, value in request.query if key == "tag"}
-
-        def wanted(instance: Instance) -> bool:
-            return tags <= set(map(canonical, tags_of(instance)))
-
-        result = await self._blocking_read(request, name)
-        return result.response(
-            await self._views.find(request, view, Selection((name,), wanted if tags else None, healthy))
-        )
+    # The whole catalog
 
     async def health_state(self, request: ApiRequest) -> ApiResponse:
-        """The checks of all services in one state."""
-        (name,) = request.path_values
-        if name not in STATES:
-            raise bad_request(f"state: must be one of {', '.join(STATES)}, not {shown(name)}")
-        if name == "warning":  # no instance is in this state
-            return (await self._blocking_read(request)).response(b"[]")
-        healthy = None if name == "any" else name == "passing"
-        result = await self._blocking_read(request, listed=(self._checks, healthy))
-        return result.response(await self._views.find(request, self._checks, Selection(None, None, healthy)))
+        """The checks of all nodes and services that have one status."""
+        state, wanted = path_name(request, "a check status, or any"), await self._filters.of(request, selectors.CHECK)
+        node_meta = _has_node_meta(request, lambda node: node["Meta"]) or bool
+        if state != "any":
+            wanted = wanted._replace(conditions=[lambda check: check["Status"] == state, *wanted.conditions])
+
+        async def checks(rows: Rows) -> AsyncIterator[Lines]:
+            async for nodes in rows.of_nodes():
+                yield [orjson.dumps(check) for node, own in nodes if node_meta(node) for check in own]
+            async for lines in _service_checks(request, rows, None):
+                yield lines
+
+        name = ("checks", state) if state in ("any", "passing", "warning", "critical") else None
+        return await self._list(request, name, lambda rows: _joined(_selected(checks(rows), wanted)))
 
     async def catalog_nodes(self, request: ApiRequest) -> ApiResponse:
-        """The machines that have instances."""
+        """The members, the registered nodes, and the machines that have instances."""
+        wanted = await self._filters.of(request, selectors.NODE, _has_node_meta(request, lambda node: node["Meta"]))
 
-        async def nodes() -> AsyncIterator[LineBatch]:
-            found: dict[bytes, None] = {}
-            async for batch in self._views.lines(self._nodes, ALL):
-                for _, lines in batch:
-                    found.update(dict.fromkeys(lines.splitlines(keepends=True)))
-            yield [("", b"".join(found))]
+        async def nodes(rows: Rows) -> AsyncIterator[Lines]:
+            async for some in rows.of_nodes():
+                yield [orjson.dumps(node) for node in await wanted.select([node for node, _ in some])]
 
-        result = await self._blocking_read(request, listed="nodes")
-        return result.response(
-            await self._views.lists.find(request, "nodes", lambda: join_list(b"[", nodes(), no_frame, b"]"))
-        )
+        return await self._list(request, "nodes", lambda rows: _joined(nodes(rows)))
 
     async def catalog_services(self, request: ApiRequest) -> ApiResponse:
-        """All services with their tags."""
+        """All services with the tags of their instances."""
+        node_meta = _has_node_meta(request, lambda row: row["NodeMeta"])
+        wanted = await self._filters.of(request, selectors.CATALOG, node_meta)
 
-        async def services() -> AsyncIterator[LineBatch]:
-            current, tags, slicer = None, set[str](), Slicer(MEDIUM_BATCH_SIZE)
-            async for batch in self._views.lines(self._tags, ALL):
-                for name, lines in batch:
-                    if name != current:
-                        if current is not None:
-                            yield [(current, JSON_LINE % orjson.dumps(sorted(tags)))]
-                        current, tags = name, set()
-                    distinct = set(lines.splitlines())
-                    tags.update(*map(orjson.loads, distinct))
-                    await slicer.spend(len(distinct))
-            if current is not None:
-                yield [(current, JSON_LINE % orjson.dumps(sorted(tags)))]
+        async def services(rows: Rows) -> AsyncIterator[Lines]:
+            found: dict[str, tuple[str, set[str]]] = {}
+            async for lines in _selected(rows.of_instances(_catalog if wanted.conditions else _name_and_tags), wanted):
+                for row in map(orjson.loads, dict.fromkeys(lines)):
+                    name = row["ServiceName"]
+                    found.setdefault(canonical(name), (name, set()))[1].update(row["ServiceTags"])
+            slicer, left = Slicer(MEDIUM_BATCH_SIZE), iter(found.values())
+            while some := list(islice(left, MEDIUM_BATCH_SIZE)):
+                yield [b"%b:%b" % (orjson.dumps(name), orjson.dumps(sorted(tags))) for name, tags in some]
+                await slicer.spend(len(some))
 
-        result = await self._blocking_read(request, listed="services")
-        return result.response(
-            await self._views.lists.find(request, "services", lambda: join_list(b"{", services(), _named, b"}"))
-        )
+        return await self._list(request, "services", lambda rows: _joined(services(rows), b"{", b"}"))
+
+    async def _list(
+        self, request: ApiRequest, name: Hashable, make: Callable[[Rows], AsyncIterator[Piece]]
+    ) -> ApiResponse:
+        """Serve a list of the whole catalog. It is cached under ``name``, unless the request filters it."""
+        is_cached = name is not None and not any(key in ("filter", "node-meta") for key, _ in request.query)
+
+        def key() -> Hashable:
+            return ("consul", name, self._rows.current().version) if is_cached else None
+
+        result = await self._queries.blocking(request, listed=key())
+        return result.response(await self._lists.find(request, key(), lambda: make(self._rows.current())))
+
+    # One node
+
+    async def catalog_node(self, request: ApiRequest) -> ApiResponse:
+        """A node and its services by id; null if there is no such node."""
+        wanted = await self._filters.of(request, selectors.SERVICE)
+        name, result = path_name(request, "a node name"), await self._queries.blocking(request)
+        node, _, services = await self._on_node(name)
+        if node is None:
+            return result.response(b"null")
+        lines = _encoded(services, wanted, lambda each: b"%b:%b" % (orjson.dumps(each["ID"]), orjson.dumps(each)))
+        return result.response(await self._body(request, lines, b'{"Node":%b,"Services":{' % orjson.dumps(node), b"}}"))
+
+    async def catalog_node_services(self, request: ApiRequest) -> ApiResponse:
+        """A node and the list of its services."""
+        wanted = await self._filters.of(request, selectors.SERVICE)
+        name, result = path_name(request, "a node name"), await self._queries.blocking(request)
+        node, _, services = await self._on_node(name)
+        before = b'{"Node":%b,"Services":[' % orjson.dumps(node)
+        return result.response(await self._body(request, _encoded(services, wanted, orjson.dumps), before, b"]}"))
+
+    async def health_node(self, request: ApiRequest) -> ApiResponse:
+        """The checks of a node and of its services."""
+        wanted = await self._filters.of(request, selectors.CHECK)
+        name, result = path_name(request, "a node name"), await self._queries.blocking(request)
+        _, checks, _ = await self._on_node(name)
+        return result.response(await self._body(request, _encoded(checks, wanted, orjson.dumps), b"[", b"]"))
+
+    async def _on_node(self, name: str) -> tuple[Json | None, list[Json], list[Json]]:
+        """A node, all its checks, and its services."""
+        rows, name = self._rows.current(), canonical(name)
+        node, node_checks = rows.encoder.registered_node(name) or (None, [])
+        members = [each for each in rows.encoder.member_entries() if canonical(each.node["Node"]) == name]
+        services, checks = [each.service for each in members], list[Json]()
+        on_node = rows.of_instances(_health, wanted=lambda each: canonical(node_name_of(each)) == name, members=False)
+        async for lines in on_node:
+            for row in map(orjson.loads, lines):
+                if node is None:
+                    node, node_checks = row["Node"], [each for each in row["Checks"] if not each["ServiceID"]]
+                services.append(row["Service"])
+                checks += [each for each in row["Checks"] if each["ServiceID"]]
+        return node, node_checks + checks, services
+
+    async def _body(self, request: ApiRequest, lines: AsyncIterator[Lines], before: bytes, after: bytes) -> EncodedList:
+        return await self._lists.find(request, None, lambda: _joined(lines, before, after))
+
+    # The cluster
 
     async def datacenters(self, request: ApiRequest) -> ApiResponse:
         """The region of this node."""
-        return (await self._blocking_read(request)).response(orjson.dumps([self._region]))
-
-    async def agent(self, request: ApiRequest) -> ApiResponse:
-        """Describe this node. Many clients call this first."""
-        result = await self._blocking_read(request)
-        config = {
-            "Datacenter": self._region,
-            "NodeName": result.read.status.node_id,
-            "Version": version("artemis-registry"),
-        }
-        return result.response(orjson.dumps({"Config": config}))
+        return (await self._queries.local(request)).response(orjson.dumps([self._queries.datacenter]))
 
     async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""
-        result = await self._blocking_read(request)
+        self._queries.require_datacenter(dict(request.query).get("dc"))
+        result = await self._queries.local(request)
         member = self._node.registry.members.get(result.read.status.leader_id or "")
         return result.response(orjson.dumps((member and Url(member.url).address) or ""))
 
     async def peers(self, request: ApiRequest) -> ApiResponse:
         """The addresses of all members."""
-        result = await self._blocking_read(request)
+        self._queries.require_datacenter(dict(request.query).get("dc"))
+        result = await self._queries.local(request)
         members = self._node.registry.members.values()
         return result.response(orjson.dumps([Url(member.url).address for member in members]))
 
     async def key(self, request: ApiRequest) -> ApiResponse:
         """There is no key-value store. A 404 with an index satisfies programs that watch a key."""
-        return (await self._blocking_read(request, changes=False)).response(b"", HTTPStatus.NOT_FOUND)
-
-    async def _blocking_read(
-        self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: Hashable = None
-    ) -> BlockingRead:
-        """Wait until the state may be read and, if the request names the current index, for a change.
-
-        ``service``: wait only for changes of this service. ``changes``: False if the result never changes. ``listed``:
-        the cache key of the list that the caller will serve.
-        """
-        query = dict(request.query)
-        if "filter" in query:
-            raise bad_request("filter: is not supported; use tag, or choose in the client")
-        if canonical(query.get("dc")) not in ("", canonical(self._region)):
-            raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
-        wait_s = min(seconds_of("wait", query.get("wait") or WAIT), self._deps.settings.watch_wait_ms_max / 1000)
-        read = await wait_for_read(self._deps, self._read_options(query))
-        index = self._index(service) if changes else 1
-        if query.get("index") == str(index) and wait_s:
-            watched = None if changes and service is None else [canonical(service)] if changes else []
-            await self._changed(request, watched, int(wait_s * 1000))
-            await self._views.lists.wait_until_expired(listed)
-            authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have expired during the wait
-            # No second barrier: the state was current before the wait, and has only advanced since.
-            read = await wait_for_read(self._deps, STALE)
-            index = self._index(service) if changes else 1
-        return BlockingRead(read, index)
-
-    def _read_options(self, query: Mapping[str, str]) -> ReadOptions:
-        """Translate Consul's consistency modes: ``stale``, the default, and ``consistent``."""
-        if "stale" in query:
-            return STALE
-        timeout_ms = self._deps.settings.request_timeout_ms
-        return ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back="consistent" not in query)
-
-    async def _changed(self, request: ApiRequest, services: list[str] | None, wait_ms: int) -> None:
-        client = self._deps.resources.client_of(request.scope)
-        with self._deps.layer.feed.subscribe(None, services, client) as subscription:
-            await next_changes(subscription, request, wait_ms)
-
-    def _index(self, service: str | None) -> int:
-        """The revision of a service or of the cluster. Never 0, which clients treat as no index."""
-        found = None if service is None else self._node.registry.service(service)
-        return max(self._node.registry.revision if found is None else found.revision, 1)
+        return (await self._queries.blocking(request, changes=False)).response(b"", HTTPStatus.NOT_FOUND)
 
 
-def _named(service: str) -> tuple[bytes, bytes]:
-    return orjson.dumps(service) + b":", b""
+def _has_tags(request: ApiRequest, tags_of: Callable[[Any], Iterable[str]]) -> Predicate | None:
+    """The condition of all ``tag`` parameters, which match in any case."""
+    tags = {canonical(value) for key, value in request.query if key == "tag"}
+    return (lambda row: tags <= set(map(canonical, tags_of(row)))) if tags else None
 
 
-def seconds_of(name: str, text: str) -> float:
-    """Parse a Go duration such as ``1m30s``. Raises ``HTTPException`` (400) for the field ``name``."""
-    found = _DURATION.fullmatch(text) if len(text) <= DURATION_CHARACTERS_MAX else None
-    if found is None or not text:
-        raise bad_request(f"{name}: must be a duration such as 90s or 1m30s, not {shown(text)}")
-    hours, minutes, seconds, millis = (float(part or 0) for part in found.groups())
-    return hours * 3600 + minutes * 60 + seconds + millis / 1000
+def _has_node_meta(request: ApiRequest, meta_of: Callable[[Any], dict[str, str]]) -> Predicate | None:
+    """The condition of all ``node-meta=key:value`` parameters."""
+    pairs = dict(value.partition(":")[::2] for key, value in request.query if key == "node-meta")
+    return (lambda row: pairs.items() <= meta_of(row).items()) if pairs else None
+
+
+async def _service_checks(request: ApiRequest, rows: Rows, service: str | None) -> AsyncIterator[Lines]:
+    """The checks of one service or of all, on the nodes that ``node-meta`` selects."""
+    on_node = _has_node_meta(request, lambda pair: pair[1])
+    async for lines in rows.of_instances(_checks if on_node is None else _checks_with_node_meta, service):
+        if on_node is None:
+            yield lines
+        else:
+            yield [orjson.dumps(pair[0]) for pair in map(orjson.loads, lines) if on_node(pair)]
+
+
+async def _selected(batches: AsyncIterator[Lines], wanted: RowFilter) -> AsyncIterator[Lines]:
+    async for lines in batches:
+        yield list(await wanted.select(lines, orjson.loads))
+
+
+async def _encoded(rows: list[Json], wanted: RowFilter, encode: Callable[[Json], bytes]) -> AsyncIterator[Lines]:
+    async for some in slices(rows, MEDIUM_BATCH_SIZE):
+        yield [encode(row) for row in await wanted.select(some)]
+
+
+async def _joined(batches: AsyncIterator[Lines], before: bytes = b"[", after: bytes = b"]") -> AsyncIterator[Piece]:
+    yield before
+    separator = b""
+    async for lines in batches:
+        if lines:
+            yield separator + b",\n".join(lines)
+            separator = b",\n"
+    yield after

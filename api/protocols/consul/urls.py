@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from http import HTTPStatus
 from typing import NoReturn
 
@@ -10,53 +11,104 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Mount
 
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.routing import GET, PUT
+from artemis.api.http.routing import DELETE, GET, POST, PUT, Handler
 from artemis.api.protocols.common.routing import Operation, foreign_routes
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul.agent import AgentRoutes
 from artemis.api.protocols.consul.catalog import CatalogRoutes
+from artemis.api.protocols.consul.encoding import describe
+from artemis.api.protocols.consul.filtering import Filters
+from artemis.api.protocols.consul.hosts import Hosts
+from artemis.api.protocols.consul.queries import Queries
+from artemis.api.protocols.consul.rows import RowSource
+from artemis.api.protocols.consul.writes import WriteRoutes
+from artemis.api.service.consul.agents import AgentService
+from artemis.api.service.consul.catalog import CatalogService
+from artemis.api.service.consul.model import Status
+from artemis.api.service.consul.store import RegistrationStore
 
-SERVICE = "/agent/service"
+NAME = "/{name:path}"
+"""Names and ids may contain slashes."""
+REPORTS: dict[str, Status | None] = {"pass": "passing", "warn": "warning", "fail": "critical", "update": None}
 
 
 def routes(components: Components) -> Iterator[BaseRoute]:
-    deps = components.deps
-    catalog, agent = CatalogRoutes(deps, components.views), AgentRoutes(deps)
-    reads = {
-        "/catalog/services": catalog.catalog_services,
-        "/catalog/service/{name}": catalog.catalog_service,
-        "/catalog/nodes": catalog.catalog_nodes,
-        "/catalog/datacenters": catalog.datacenters,
-        "/health/service/{name}": catalog.health_service,
-        "/health/checks/{name}": catalog.health_checks,
-        "/health/state/{state}": catalog.health_state,
-        "/agent/self": catalog.agent,
-        "/status/leader": catalog.leader,
-        "/status/peers": catalog.peers,
-        "/kv/{rest:path}": catalog.key,
-    }
+    deps, views = components.deps, components.views
+    store = RegistrationStore(deps.node, deps.layer, describe)
+    agents, hosts = AgentService(deps.node, deps.layer, store), Hosts(deps.settings.consul_trusted_proxies)
+    queries, filters = Queries(deps, store.index, views.lists), Filters()
+    rows = RowSource(deps, views, queries.datacenter)
     operations = [
-        *(Operation(GET, path, handler, "read", "consul", "services") for path, handler in reads.items()),
-        Operation(PUT, SERVICE + "/register", agent.register, "register", "consul-register", "register", "register"),
-        Operation(
-            PUT,
-            SERVICE + "/deregister/{id}",
-            agent.deregister,
-            "register",
-            "consul-unregister",
-            "unregister",
-            "unregister",
+        *_writes(WriteRoutes(deps, queries, hosts, agents, CatalogService(deps.node, store))),
+        *_reads(
+            CatalogRoutes(deps, queries, rows, filters, views.lists),
+            AgentRoutes(deps, queries, rows, filters, hosts, agents, store.index),
         ),
-        Operation(
-            PUT, SERVICE + "/maintenance/{id}", agent.maintain, "operate", "consul-operate", "operate", "register"
-        ),
-        Operation(
-            PUT, "/agent/check/{state}/{id}", agent.report, "register", "consul-heartbeat", "heartbeat", "heartbeat"
-        ),
+        Operation(PUT + POST + DELETE, "/kv" + NAME, _unsupported, "read", "consul", "services"),
+        Operation(GET + PUT + POST + DELETE, NAME, _unsupported, "read", "consul", "services"),
     ]
     if not deps.settings.consul:
         operations = [operation._replace(handler=_disabled) for operation in operations]
     yield Mount("/v1", routes=list(foreign_routes(deps, operations)))
+
+
+def _writes(writes: WriteRoutes) -> Iterator[Operation]:
+    for verb, status in REPORTS.items():
+        handler: Handler = partial(writes.report, status)
+        yield Operation(
+            PUT, f"/agent/check/{verb}{NAME}", handler, "register", "consul-heartbeat", "heartbeat", "heartbeat"
+        )
+    for path, handler in {
+        "/agent/service/register": writes.register,
+        "/agent/check/register": writes.register_check,
+        "/catalog/register": writes.catalog_register,
+    }.items():
+        yield Operation(PUT, path, handler, "register", "consul-register", "register", "register")
+    for path, handler in {
+        "/agent/service/deregister" + NAME: writes.deregister,
+        "/agent/check/deregister" + NAME: writes.deregister_check,
+        "/catalog/deregister": writes.catalog_deregister,
+    }.items():
+        yield Operation(PUT, path, handler, "register", "consul-unregister", "unregister", "unregister")
+    for path, handler in {
+        "/agent/service/maintenance" + NAME: writes.service_maintenance,
+        "/agent/maintenance": writes.node_maintenance,
+    }.items():
+        yield Operation(PUT, path, handler, "operate", "consul-operate", "operate", "register")
+
+
+def _reads(catalog: CatalogRoutes, agent: AgentRoutes) -> Iterator[Operation]:
+    for path, handler in {
+        "/health/service" + NAME: catalog.health_service,
+        "/health/checks" + NAME: catalog.health_checks,
+        "/health/state" + NAME: catalog.health_state,
+        "/health/node" + NAME: catalog.health_node,
+        "/catalog/services": catalog.catalog_services,
+        "/catalog/service" + NAME: catalog.catalog_service,
+        "/catalog/nodes": catalog.catalog_nodes,
+        "/catalog/node" + NAME: catalog.catalog_node,
+        "/catalog/node-services" + NAME: catalog.catalog_node_services,
+        "/catalog/datacenters": catalog.datacenters,
+        "/agent/self": agent.describe_self,
+        "/agent/members": agent.members,
+        "/agent/services": agent.services,
+        "/agent/checks": agent.checks,
+        "/agent/service" + NAME: agent.service,
+        "/agent/health/service/id" + NAME: agent.health_by_id,
+        "/agent/health/service/name" + NAME: agent.health_by_name,
+        "/status/leader": catalog.leader,
+        "/status/peers": catalog.peers,
+        "/kv" + NAME: catalog.key,
+    }.items():
+        yield Operation(GET, path, handler, "read", "consul", "services")
+
+
+async def _unsupported(request: ApiRequest) -> NoReturn:
+    raise HTTPException(
+        HTTPStatus.NOT_IMPLEMENTED,
+        f"{request.scope['path']}: is not supported. Artemis serves the service discovery API of Consul: agent services"
+        " and checks, maintenance, members, catalog, health and status",
+    )
 
 
 async def _disabled(request: ApiRequest) -> NoReturn:

@@ -1,0 +1,256 @@
+"""Encodes instances as Consul's nodes, services and checks, whichever protocol registered them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from importlib.metadata import version
+from typing import Any, NamedTuple
+from uuid import NAMESPACE_DNS, uuid5
+
+from artemis.api.config.addresses import Url
+from artemis.api.protocols.common.targets import PULLED_OUT, UP, target_of
+from artemis.api.service.consul.model import (
+    CHECK_PREFIX,
+    STATUS_OF,
+    Check,
+    Node,
+    Registration,
+    Service,
+    consul_id,
+    decode,
+)
+from artemis.model import CheckStatus, Member, Record, canonical, is_available
+
+Json = dict[str, Any]
+VERSION = version("artemis-registry")
+MEMBERS_SERVICE = "consul"
+"""The service under which Consul lists its servers, and Artemis its members."""
+NODE_META = {"consul-network-segment": ""}
+_NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
+
+
+def describe(record: Record) -> Registration | None:
+    """Present an instance that has no Consul registration. None if it has no usable host."""
+    target = target_of(record)
+    if target is None:
+        return None
+    instance = target.instance
+    service = Service(
+        id=consul_id(instance),
+        name=instance.service_id,
+        tags=tuple(target.tags),
+        address=target.host,
+        port=target.port,
+        meta=target.metadata,
+        weights=(target.weight, 1),
+    )
+    status, output = "passing" if is_available(instance) else "critical", f"status: {instance.status or UP}"
+    lease = Check(CHECK_PREFIX + service.id, "Status" if record.permanent else "Lease", "", "ttl", status, output)
+    name = instance.machine_name or target.host
+    node = Node(name, target.host, str(uuid5(NAMESPACE_DNS, name)))
+    return Registration(node, service, () if record.permanent and status == "passing" else (lease,))
+
+
+def member_node(member: Member) -> Node:
+    return Node(member.node_id, Url(member.url).address.host, is_agent=True)
+
+
+def node_id(node: Node) -> str:
+    return str(uuid5(NAMESPACE_DNS, node.name)) if node.is_agent else node.id
+
+
+class Entry(NamedTuple):
+    """One instance as Consul shows it."""
+
+    node: Json
+    service: Json
+    service_checks: list[Json]
+    node_checks: list[Json]
+
+    @property
+    def checks(self) -> list[Json]:
+        return self.service_checks + self.node_checks
+
+    @property
+    def is_passing(self) -> bool:
+        return all(check["Status"] == "passing" for check in self.checks)
+
+    def health(self) -> Json:
+        """An element of ``health/service``."""
+        return {"Node": self.node, "Service": self.service, "Checks": self.checks}
+
+    def catalog(self) -> Json:
+        """An element of ``catalog/service``."""
+        own = {"Kind": "", **self.service}
+        indexes = {name: own.pop(name) for name in ("CreateIndex", "ModifyIndex")}
+        own["Name"] = own.pop("Service")
+        prefixed = {f"Service{name}": value for name, value in own.items()}
+        return {**self.node, "NodeMeta": self.node["Meta"], **prefixed, **indexes}
+
+    def local_service(self) -> Json:
+        """An element of ``agent/services``."""
+        left_out = ("Proxy", "Connect", "CreateIndex", "ModifyIndex")
+        return {name: value for name, value in self.service.items() if name not in left_out}
+
+
+class Encoder:
+    """Encodes instances for one state of the members and of the nodes' own registrations."""
+
+    def __init__(self, datacenter: str, members: Mapping[Member, bool], node_records: Mapping[str, Record]) -> None:
+        """``members``: whether each is alive. ``node_records``: by canonical node name."""
+        self.datacenter = datacenter
+        self.members = members
+        self.node_records = node_records
+
+    def entry(self, record: Record, *, hidden: bool) -> Entry | None:
+        """Encode an instance of a service. ``hidden``: lookups do not list it. None if it has no usable host."""
+        registration = decode(record.native) or describe(record)
+        if registration is None or registration.service is None:
+            return None
+        node, node_checks = self.node(registration.node)
+        service = registration.service
+        checks = list(_checks(record, registration, CHECK_PREFIX + service.id))
+        pulled_out = hidden if record.health is None else record.health.pulled_out
+        node_explains_it = any(check["Type"] == "maintenance" for check in node_checks)
+        if pulled_out and (registration.maintenance is not None or not node_explains_it):
+            checks.append(_maintenance("Service", f"_service_maintenance:{service.id}", registration.maintenance))
+        rows = [_check(node["Node"], check, service, record.revision) for check in checks]
+        return Entry(node, _service(service, record.revision), rows, node_checks)
+
+    def member_entries(self) -> Iterator[Entry]:
+        """The members as instances of the service ``consul``."""
+        for member, is_alive in self.members.items():
+            port = Url(member.url).address.port
+            service = Service(MEMBERS_SERVICE, MEMBERS_SERVICE, port=port, meta={"version": VERSION})
+            node, checks = self.node(member_node(member), is_alive=is_alive)
+            yield Entry(node, _service(service, 1), [], checks)
+
+    def node(self, node: Node, *, is_alive: bool = True) -> tuple[Json, list[Json]]:
+        """Encode a node and its own checks. An entry in the catalog takes precedence over ``node``."""
+        checks = [_serf_health(is_alive=is_alive)] if node.is_agent else []
+        record = self.node_records.get(canonical(node.name))
+        registration = None if record is None else decode(record.native)
+        if record is not None and registration is not None:
+            node = registration.node
+            checks += _checks(record, registration, "node")
+            if registration.maintenance is not None:
+                checks.append(_maintenance("Node", "_node_maintenance", registration.maintenance))
+        revision, family = 1 if record is None else record.revision, "ipv6" if ":" in node.address else "ipv4"
+        addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
+        encoded = {
+            "ID": node_id(node),
+            "Node": node.name,
+            "Address": node.address,
+            "Datacenter": self.datacenter,
+            "TaggedAddresses": addresses if node.is_agent else node.tagged_addresses,
+            "Meta": NODE_META if node.is_agent else node.meta,
+            **_indexes(revision),
+        }
+        return encoded, [_check(node.name, check, None, revision) for check in checks]
+
+    def registered_nodes(self) -> Iterator[tuple[Json, list[Json]]]:
+        """The members, and then the nodes that have a registration of their own. A member may appear twice."""
+        for member, is_alive in self.members.items():
+            yield self.node(member_node(member), is_alive=is_alive)
+        for record in self.node_records.values():
+            if (registration := decode(record.native)) is not None:
+                yield self.node(registration.node)
+
+    def registered_node(self, name: str) -> tuple[Json, list[Json]] | None:
+        """The element of ``registered_nodes`` with this canonical name."""
+        for member, is_alive in self.members.items():
+            if canonical(member.node_id) == name:
+                return self.node(member_node(member), is_alive=is_alive)
+        registration = decode(self.node_records[name].native) if name in self.node_records else None
+        return None if registration is None else self.node(registration.node)
+
+    def gossip_member(self, member: Member) -> Json:
+        """An element of ``agent/members``. There is no gossip, but the command line needs the protocol versions."""
+        address, is_alive = Url(member.url).address, self.members[member]
+        tags = {"role": "consul", "dc": self.datacenter, "build": f"{VERSION}:", "vsn": "2", "segment": ""}
+        return {
+            "Name": member.node_id,
+            "Addr": address.host,
+            "Port": address.port,
+            "Tags": {**tags, "id": node_id(member_node(member)), "port": str(address.port)},
+            "Status": 1 if is_alive else 4,
+            "ProtocolMin": 1,
+            "ProtocolMax": 5,
+            "ProtocolCur": 2,
+            "DelegateMin": 2,
+            "DelegateMax": 5,
+            "DelegateCur": 4,
+        }
+
+
+def _service(service: Service, revision: int) -> Json:
+    encoded: Json = {
+        "ID": service.id,
+        "Service": service.name,
+        "Tags": list(service.tags),
+        "Address": service.address,
+        "Port": service.port,
+        "Meta": service.meta,
+        "Weights": {"Passing": service.weights[0], "Warning": service.weights[1]},
+        "EnableTagOverride": service.enable_tag_override,
+        "Proxy": {"MeshGateway": {}, "Expose": {}},
+        "Connect": {},
+        **_indexes(revision),
+    }
+    if service.tagged_addresses:
+        tagged = service.tagged_addresses.items()
+        encoded["TaggedAddresses"] = {name: {"Address": address, "Port": port} for name, (address, port) in tagged}
+    if service.locality is not None:
+        encoded["Locality"] = {"Region": service.locality[0], "Zone": service.locality[1]}
+    return encoded
+
+
+def _checks(record: Record, registration: Registration, id_prefix: str) -> Iterator[Check]:
+    """The checks of a record with their status now, including those that were not added through the Consul API."""
+    statuses = () if record.health is None else record.health.checks
+    described = {canonical(check.id): check for check in registration.checks if check.status is None}
+    yield from (check for check in registration.checks if check.status is not None)
+    for number, status in enumerate(statuses, 1):
+        check = described.get(canonical(status.name)) or Check(f"{id_prefix}:{number}", status.name or status.type)
+        yield Check(check.id, check.name, check.notes, status.type, STATUS_OF[status.verdict], _output(status))
+
+
+def _output(status: CheckStatus) -> str:
+    if status.reason == "expired":
+        return "TTL expired"
+    if status.reason in (None, "reported"):
+        return status.note
+    return f"{status.reason} {status.code}" if status.code else str(status.reason)
+
+
+def _maintenance(subject: str, check_id: str, reason: str | None) -> Check:
+    """The check that stands for maintenance mode, or for an operator's pull-out if ``reason`` is None."""
+    notes = "" if reason is None else reason or _NO_REASON.format(subject.lower())
+    output = f"status: {PULLED_OUT}" if reason is None else ""
+    return Check(check_id, f"{subject} Maintenance Mode", notes, "maintenance", "critical", output)
+
+
+def _serf_health(*, is_alive: bool) -> Check:
+    status, output = ("passing", "Agent alive and reachable") if is_alive else ("critical", "Agent not reachable")
+    return Check("serfHealth", "Serf Health Status", status=status, output=output)
+
+
+def _check(node: str, check: Check, service: Service | None, revision: int) -> Json:
+    return {
+        "Node": node,
+        "CheckID": check.id,
+        "Name": check.name,
+        "Status": check.status,
+        "Notes": check.notes,
+        "Output": check.output,
+        "ServiceID": "" if service is None else service.id,
+        "ServiceName": "" if service is None else service.name,
+        "ServiceTags": [] if service is None else list(service.tags),
+        "Type": check.type,
+        "Definition": check.definition,
+        **_indexes(revision),
+    }
+
+
+def _indexes(revision: int) -> Json:
+    return {"CreateIndex": revision, "ModifyIndex": revision}

@@ -1,0 +1,47 @@
+"""Tells which host a request of the agent API comes from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.service.consul.agents import Host
+from artemis.api.service.text import shown
+
+HOPS_MAX = 16
+
+
+class Hosts:
+    """Believes ``X-Forwarded-For`` only as far as trusted proxies have written it."""
+
+    def __init__(self, trusted_proxies: Iterable[str]) -> None:
+        self._trusted = [ip_network(each) for each in trusted_proxies]
+
+    def of(self, request: ApiRequest) -> Host:
+        """The last address in the chain that is not a trusted proxy. Raises ``HTTPException`` (400)."""
+        address = request.address or ""
+        if b"x-forwarded-for" not in request.raw_headers:
+            return Host(address.removeprefix("::ffff:") if "." in address else address)
+        values = [value for name, value in request.scope["headers"] if name == b"x-forwarded-for"]
+        hops = b",".join(values).decode("latin-1").rsplit(",", HOPS_MAX)[-HOPS_MAX:]
+        current = _parse(address)
+        if not self._trusts(current):
+            return Host(str(current), behind_unknown_proxy=True)
+        while hops and self._trusts(current):
+            current = _parse(hops.pop().strip())
+        return Host(str(current))
+
+    def _trusts(self, address: IPv4Address | IPv6Address) -> bool:
+        return any(address in network for network in self._trusted)
+
+
+def _parse(text: str) -> IPv4Address | IPv6Address:
+    """Parse an address. Some proxies add the port."""
+    bare = text[1:].partition("]")[0] if text.startswith("[") else text
+    try:
+        address = ip_address(bare.partition(":")[0] if bare.count(":") == 1 else bare)
+    except ValueError:
+        raise bad_request(f"X-Forwarded-For: must list IP addresses, not {shown(text)}") from None
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address

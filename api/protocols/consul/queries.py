@@ -1,0 +1,161 @@
+"""The parameters that Consul's reads share: datacenter, consistency and blocking.
+
+``?index=N`` waits until the result has changed since that index. An error is never an empty result, so that clients
+keep what they had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from http import HTTPStatus
+from typing import NamedTuple
+
+from starlette.exceptions import HTTPException
+
+from artemis.api.http.auth import authorize
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.artemis.watch.poll import next_changes
+from artemis.api.protocols.common.list_cache import EncodedList, ListCache
+from artemis.api.protocols.common.selection import wait_for_read
+from artemis.api.protocols.common.targets import REGION
+from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
+from artemis.api.protocols.consul.fields import nanoseconds_of
+from artemis.api.service.consistency import ReadOptions, ReadResult
+from artemis.api.service.consul.index import RegistrationIndex
+from artemis.api.service.consul.model import NODES
+from artemis.api.service.text import shown, whole_number
+from artemis.model import canonical
+
+WAIT_MS = 300_000
+STALE = ReadOptions("stale", 0, None, 1)
+
+
+class BlockingRead(NamedTuple):
+    """The state that a blocking query has waited for."""
+
+    read: ReadResult
+    consul_index: int
+    """The value of ``X-Consul-Index``."""
+
+    def response(
+        self, body: bytes | EncodedList, status_code: int = HTTPStatus.OK, *extra: tuple[bytes, bytes]
+    ) -> ApiResponse:
+        """A response with ``body``, Consul's headers and ``extra`` ones."""
+        found = body if isinstance(body, EncodedList) else EncodedList(body, (), [], self.read.revision)
+        level = {"linearizable": b"consistent", "stale": b"stale"}[self.read.level]
+        headers = [
+            (b"x-consul-index", b"%d" % self.consul_index),
+            (b"x-consul-knownleader", b"true" if self.read.status.known_leader else b"false"),
+            (b"x-consul-lastcontact", b"%d" % self.read.status.apply_lag_ms),
+            (b"x-consul-effective-consistency", level),
+            *found.headers,
+            *extra,
+        ]
+        read = self.read
+        return ApiResponse(
+            found.body, "success", read.status, read.revision, read.level, headers, status_code, rest=found.rest
+        )
+
+
+def path_name(request: ApiRequest, what: str) -> str:
+    """The name or id that ends the path. It may contain slashes. Raises ``HTTPException`` (400)."""
+    name = request.path_values[-1]
+    if request.scope["raw_path"].endswith(b"/"):
+        name = name.removesuffix("/")
+    if not name:
+        raise bad_request(f"path: must end with {what}")
+    return name
+
+
+def reject_unsupported(query: Mapping[str, str]) -> None:
+    """Raise ``HTTPException`` (400) for parameters that ask for another part of Consul."""
+    for name in ("ns", "partition", "peer", "sameness-group", "segment"):
+        if query.get(name, "") not in ("", "default", "_all" if name == "segment" else ""):
+            raise bad_request(f"{name}: {'network segments are not supported' if name == 'segment' else NO_NAMESPACES}")
+    for name in ("connect", "ingress"):
+        if query.get(name, "false") != "false":
+            raise bad_request(f"{name}: {NO_CONNECT}")
+
+
+class Queries:
+    """Waits until the state may be read. The methods raise ``HTTPException``."""
+
+    def __init__(self, deps: Dependencies, index: RegistrationIndex, lists: ListCache) -> None:
+        self._deps = deps
+        self._index = index
+        self._lists = lists
+        self.datacenter = deps.settings.region_id or REGION
+
+    def require_datacenter(self, name: str | None) -> None:
+        if canonical(name) not in ("", canonical(self.datacenter)):
+            raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+
+    async def local(self, request: ApiRequest) -> BlockingRead:
+        """A read that an agent would answer from its own state: it ignores the datacenter, and does not block."""
+        query = dict(request.query)
+        reject_unsupported(query)
+        read = await wait_for_read(self._deps, self._read_options(query))
+        await self._index.catch_up()
+        return BlockingRead(read, max(read.revision, 1))
+
+    async def blocking(
+        self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: Hashable = None
+    ) -> BlockingRead:
+        """A read of the catalog. If the request names the current index, it waits for a change first.
+
+        ``service``: wait only for changes of this service and of nodes. ``changes``: False if the result never changes.
+        ``listed``: the cache key of the list that the caller will serve.
+        """
+        query = dict(request.query)
+        self.require_datacenter(query.get("dc"))
+        wait_ms, known = self.wait_ms(query), whole_number(query.get("index") or "0")
+        if known is None:
+            raise bad_request(f"index: must be a whole number, not {shown(query['index'])}")
+        read = (await self.local(request)).read
+        index = self._consul_index(service) if changes else 1
+        # An index from the future belongs to another cluster, and its client needs the current state.
+        if index <= known <= max(self._deps.node.registry.revision, 1):
+            watched = None if service is None else [canonical(service), NODES]
+            await self.wait_for_change(request, watched if changes else [], wait_ms)
+            await self._lists.wait_until_expired(listed)
+            read = await self.read_again(request)
+            index = self._consul_index(service) if changes else 1
+        return BlockingRead(read, index)
+
+    def wait_ms(self, query: Mapping[str, str]) -> int:
+        asked_ns = nanoseconds_of("wait", query.get("wait") or "0")
+        return min(asked_ns // 1_000_000 if asked_ns > 0 else WAIT_MS, self._deps.settings.watch_wait_ms_max)
+
+    async def wait_for_change(self, request: ApiRequest, services: Sequence[str] | None, wait_ms: int) -> bool:
+        """Wait for a change of these services or of any, also one that lookups hide. False if none came."""
+        client = self._deps.resources.client_of(request.scope)
+        with self._deps.layer.feed.subscribe(None, services, client, hidden=True) as subscription:
+            return bool(getattr(await next_changes(subscription, request, wait_ms), "changes", True))
+
+    async def read_again(self, request: ApiRequest) -> ReadResult:
+        """Read after a wait. That needs no second barrier: the state was current, and has only advanced since."""
+        authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have expired during the wait
+        read = await wait_for_read(self._deps, STALE)
+        await self._index.catch_up()
+        return read
+
+    def _read_options(self, query: Mapping[str, str]) -> ReadOptions:
+        """Translate Consul's consistency modes. The default serves ``cached`` and ``max_stale`` as well."""
+        for name in ("stale", "cached"):
+            if name in query and "consistent" in query:
+                raise bad_request(f"{name}: cannot be combined with consistent")
+        bounded = nanoseconds_of("max_stale", query.get("max_stale") or "0") > 0
+        if "stale" in query and not bounded:
+            return STALE
+        timeout_ms = self._deps.settings.request_timeout_ms
+        may_fall_back = "consistent" not in query and not bounded
+        return ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back=may_fall_back)
+
+    def _consul_index(self, service: str | None) -> int:
+        """The revision of a service or of the cluster. Never 0, which clients treat as no index."""
+        registry = self._deps.node.registry
+        found = None if service is None else registry.whole_service(service)
+        return max(registry.revision if found is None else max(found.revision, self._index.nodes_revision), 1)
