@@ -1,0 +1,82 @@
+"""Compares the responses of Consul and Artemis, apart from the differences on the allow-list."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+from tests.differential import harness
+from tests.differential.consul.servers import NODE, Response
+
+allowed = partial(harness.allowed, "consul")
+HEADERS = ("x-consul-index", "x-consul-knownleader", "x-consul-lastcontact", "x-consul-contenthash")
+ORDERED = ("Tags", "ServiceTags")
+MAPS = ("Meta", "ServiceMeta", "NodeMeta", "Header")
+
+
+def assert_same(path: str, theirs: Response, ours: Response) -> None:
+    """Fail unless the two responses are equal after normalisation."""
+    shown = f"\nConsul:  {theirs.status} {_text(path, theirs)}\nArtemis: {ours.status} {_text(path, ours)}"
+    if theirs.status == 500 and theirs.body != "No path to datacenter" and allowed("client-errors"):
+        assert ours.status in (400, 404), shown
+        return
+    if (theirs.status, ours.status) == (200, 404) and "/deregister/" in path and allowed("unknown-ids"):
+        return  # the state is compared next, so an id that Artemis should have known is noticed
+    assert theirs.status == ours.status, shown
+    if theirs.status in (400, 404, 405, 500) and allowed("error-bodies"):
+        return
+    assert _normal_body(path, theirs.body) == _normal_body(path, ours.body), shown
+    assert [name for name in HEADERS if name in theirs.headers and name not in ours.headers] == [], shown
+
+
+def _text(path: str, response: Response) -> str:
+    return json.dumps(_normal_body(path, response.body) if response.status == 200 else response.body, sort_keys=True)
+
+
+def _normal_body(path: str, body: object) -> object:
+    if path == "catalog/services" and isinstance(body, dict) and allowed("order"):
+        return {name: sorted(tags) for name, tags in body.items()}
+    if path.startswith(("status/", "agent/self", "agent/members")) and allowed("members"):
+        return _normal_cluster(path, body)
+    return _normal(body, local=path.startswith("agent/health/"))
+
+
+def _normal_cluster(path: str, body: object) -> object:
+    if path == "agent/self" and "Config" in body:
+        config = {name: body["Config"][name] for name in ("Datacenter", "NodeName", "Server")}
+        return sorted(body["Config"]), config, body["Meta"], _normal_cluster("agent/members", [body["Member"]])
+    if path == "agent/members" and isinstance(body, list | None):
+        tags = [[each["Tags"][name] for name in ("role", "dc", "vsn")] for each in body or ()]
+        return tags, [{**each, "Port": 0, "Tags": 0} for each in body or ()]
+    if isinstance(body, list):
+        return [_normal_cluster(path, each) for each in body]
+    return body.partition(":")[0] if isinstance(body, str) else body
+
+
+def _normal(value: object, *, local: bool, name: str = "") -> object:
+    if isinstance(value, list):
+        items = [_normal(each, local=local) for each in value]
+        return (
+            items if name in ORDERED or not allowed("order") else sorted(items, key=partial(json.dumps, sort_keys=True))
+        )
+    if not isinstance(value, dict) or name in MAPS:
+        return value
+    dropped = _incomparable(value, local=local)
+    fields = {key: _normal(each, local=local, name=key) for key, each in value.items() if key not in dropped}
+    return {key: each for key, each in fields.items() if each not in (None, [], {}) or not allowed("json")}
+
+
+def _incomparable(fields: dict, *, local: bool) -> set[str]:
+    """The fields of one JSON object whose values are meant to differ."""
+    dropped = {"CreateIndex", "ModifyIndex", "ContentHash"} if allowed("indexes") else set()
+    if fields.get("Node") == NODE and "Datacenter" in fields and allowed("members"):
+        dropped.add("ID")
+    if "consul" in (fields.get("Service"), fields.get("ServiceName")) and allowed("members"):
+        dropped |= {"Port", "Meta", "ServicePort", "ServiceMeta"}
+    if "ServicePort" in fields and allowed("json"):
+        dropped.add("Meta")
+    if "CheckID" in fields and fields["Node"] == NODE and allowed("output"):
+        dropped.add("Output")
+    if "CheckID" in fields and local and allowed("json"):
+        dropped |= {"Type", "ServiceTags", "Definition"}
+    return dropped

@@ -1,0 +1,140 @@
+"""A real Consul agent and an Artemis node, both on loopback, and a server for their health checks to probe."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import shutil
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlencode
+
+import pytest
+
+from tests.support.programs import eventually, running
+from tools.local_cluster import HOST, LocalCluster, free_ports
+
+NODE = "n1"
+"""The name of both servers."""
+
+
+class Response(NamedTuple):
+    status: int
+    body: object
+    headers: dict[str, str]
+
+
+class Server:
+    """A connection to the Consul API of either server."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self._connection = http.client.HTTPConnection(HOST, port, timeout=60)
+
+    def call(self, method: str, path: str, query=(), body=None) -> Response:
+        target = f"/v1/{path}?{urlencode(query)}" if query else f"/v1/{path}"
+        try:
+            self._connection.request(method, target, None if body is None else json.dumps(body))
+            response = self._connection.getresponse()
+        except (OSError, http.client.HTTPException):
+            self.close()
+            raise
+        text, headers = response.read().decode(), {name.lower(): value for name, value in response.getheaders()}
+        is_json = text and headers.get("content-type", "").startswith("application/json")
+        return Response(response.status, json.loads(text) if is_json else text, headers)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def _when_ready(port: int, name: str) -> Server:
+    server = Server(port)
+
+    def lists_itself():
+        assert server.call("GET", "health/service/consul", {"passing": "1"})[1][0:1] not in ([], "")
+        assert server.call("GET", "catalog/nodes").body[0]["TaggedAddresses"]
+
+    eventually(lists_itself, f"{name} starts")
+    return server
+
+
+def require_consul() -> None:
+    if shutil.which("consul") is None:
+        pytest.skip("needs consul")
+
+
+@contextlib.contextmanager
+def consul(directory: Path) -> Iterator[Server]:
+    """A single agent in server mode that keeps its state in memory and talks to nothing but its check targets."""
+    require_consul()
+    http_port, server_port, gossip_port = free_ports(3)
+    settings = {
+        "node_name": NODE,
+        "bind_addr": HOST,
+        "client_addr": HOST,
+        "disable_update_check": True,
+        "disable_anonymous_signature": True,
+        "disable_remote_exec": True,
+        "disable_coordinates": True,
+        "enable_script_checks": False,
+        "recursors": [],
+        "connect": {"enabled": False},
+        "log_level": "ERROR",
+        "ports": {
+            "http": http_port,
+            "server": server_port,
+            "serf_lan": gossip_port,
+            "serf_wan": -1,
+            "dns": -1,
+            "grpc": -1,
+        },
+    }
+    file = directory / "consul.json"
+    file.write_text(json.dumps(settings))
+    with running(directory, "consul", "agent", "-dev", f"-config-file={file}"):
+        with contextlib.closing(_when_ready(http_port, "Consul")) as server:
+            yield server
+
+
+@contextlib.contextmanager
+def artemis(directory: Path, *flags: str) -> Iterator[Server]:
+    """A single node that may probe only 127.0.0.1."""
+    http_port, raft_port = free_ports(2)
+    cluster = LocalCluster(directory, [http_port], [raft_port])
+    patient = ("--request-timeout-ms", "20000", "--keep-alive-s", "600")
+    cluster.start_all("--consul", "--no-rate-limiting", "--check-networks", HOST, *patient, *flags)
+    try:
+        cluster.wait_ready([NODE])
+        with contextlib.closing(_when_ready(http_port, "Artemis")) as server:
+            yield server
+    finally:
+        cluster.stop()
+
+
+class _StatusFromPath(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(int(self.path[1:4]))
+        self.send_header("content-length", "0")
+        self.end_headers()
+
+    do_HEAD = do_GET
+
+    def log_message(self, *_):
+        pass
+
+
+@contextlib.contextmanager
+def check_target() -> Iterator[str]:
+    """Yield the address of an HTTP server that responds to ``/503`` with status 503."""
+    with ThreadingHTTPServer((HOST, 0), _StatusFromPath) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            yield f"{HOST}:{server.server_port}"
+        finally:
+            server.shutdown()
+            thread.join()

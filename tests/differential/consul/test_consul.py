@@ -1,0 +1,76 @@
+"""Artemis behaves like a real Consul agent, and the comparison would notice if it did not."""
+
+import json
+
+import pytest
+
+from tests.differential.consul import servers
+from tests.differential.consul.machine import ConsulMachine
+from tests.differential.harness import run
+from tests.support.programs import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("consul")
+    with servers.consul(directory) as consul, servers.artemis(directory) as artemis, servers.check_target() as target:
+        yield consul, artemis, target
+
+
+def test_generated_calls_show_no_difference(pair):
+    assert run(lambda: ConsulMachine(*pair), seed=1, seconds=15, rounds=3).steps > 50
+
+
+def test_probes_reach_the_same_verdicts(pair):
+    machine, target = ConsulMachine(*pair), pair[2]
+    checks = {
+        "passing": {"HTTP": f"http://{target}/204"},
+        "warning": {"HTTP": f"http://{target}/429"},
+        "critical": {"HTTP": f"http://{target}/503", "Status": "passing"},
+        "tcp": {"TCP": target},
+    }
+    sent = [{"CheckID": name, "Interval": "1s", **check} for name, check in checks.items()]
+    for server in pair[:2]:
+        assert server.call("PUT", "agent/service/register", body={"Name": "web", "Checks": sent}).status == 200
+
+    def settled():
+        found = {each["CheckID"]: each["Status"] for each in machine.both("GET", "health/checks/web").body}
+        assert found == {"passing": "passing", "warning": "warning", "critical": "critical", "tcp": "passing"}
+
+    eventually(settled, "both servers have probed")
+
+
+class Altered:
+    """A server with a planted difference: text is replaced in its requests or in its responses."""
+
+    def __init__(self, server, where, old, new):
+        self.port, self._server, self._where, self._old, self._new = server.port, server, where, old, new
+
+    def _altered(self, where, value):
+        return json.loads(json.dumps(value).replace(self._old, self._new)) if where == self._where else value
+
+    def call(self, method, path, query=(), body=None):
+        query = list(query.items() if isinstance(query, dict) else query)
+        path, query, body = self._altered("request", [path, query, body])
+        response = self._server.call(method, path, [tuple(each) for each in query], body)
+        return response._replace(body=self._altered("response", response.body))
+
+
+PLANTED = {
+    "tags are merged": ("request", '"env=b"', '"env=a"'),
+    "a weight is lost": ("response", '"Passing": 3', '"Passing": 1'),
+    "tagged addresses are dropped": ("response", '"TaggedAddresses": {"lan": {', '"Other": {"lan": {'),
+    "a warning is critical": ("response", '"Status": "warning"', '"Status": "critical"'),
+    "filters are ignored": ("request", '["filter", ', '["unheard", '),
+    "maintenance mode is not enabled": ("request", '["enable", "', '["enable", "false"], ["unheard", "'),
+}
+
+
+@pytest.mark.parametrize("name", PLANTED)
+def test_a_planted_difference_is_found(pair, name):
+    consul, artemis, target = pair
+    altered = Altered(artemis, *PLANTED[name])
+    with pytest.raises(AssertionError, match="Consul: "):
+        run(lambda: ConsulMachine(consul, altered, target), seed=1, seconds=300)
