@@ -296,7 +296,8 @@ def test_ttl_registrations_work_while_older_members_remain():
     assert addresses(api) == [A]
     assert Host(api, B).register().status_code == 200
     assert Host(api, B).put("check/fail/service:web-1").status_code == 200
-    assert [(each["ip"], each["status"]) for each in listed(api)] == [(A, "up"), (B, "critical")]
+    checks = [(each["Node"], each["CheckID"], each["Status"]) for each in api.get("/v1/health/checks/web").json()]
+    assert checks == [(A, "service:web-1", "passing"), (B, "service:web-1", "critical")]
     assert a.put("service/deregister/web-1").status_code == 200
 
 

@@ -39,7 +39,8 @@ allowed("lenient")  # keys that Consul refuses are not generated
 META = st.none() | st.dictionaries(one_of("env", "v_1", "tags", "weight"), one_of("a", "b", "", "2"), max_size=2)
 LONG = one_of("1h", "90m", "1.5h", "1h0m0s", 3_600_000_000_000)
 """Durations that do not end during an example."""
-BAD_DURATION = one_of("soon", "5", "1d", True)
+BAD_DURATION = one_of("soon", "5", "1d")
+allowed("wrong-types")  # a duration is always a string or a number
 
 TAGGED_ADDRESSES = st.none() | st.dictionaries(
     rarely(one_of("lan", "wan", "lan_ipv4"), one_of("wan_ipv4", "wan_ipv6", "lan_ipv6")),
