@@ -31,6 +31,8 @@ class Credentials(msgspec.Struct, frozen=True, array_like=True, tag=25):
     """Incarnations of the receiver's name below this one were removed."""
     bootstraps_alone: bool = False
     """With an empty data directory, the sender's settings would bootstrap a cluster of one."""
+    receiver_left_before_id: bool = False
+    """The receiver's name was removed before the cluster got its id, so only the name can identify it."""
 
 
 LEGACY: Final = Credentials()
@@ -59,7 +61,7 @@ def _is_foreign(one: Credentials, other: Credentials) -> bool:
         return True
     # An uncommitted id may still be truncated, so it must not lock out a member that joined under another leader.
     identified, anonymous = (one, other) if one.cluster_id else (other, one)
-    return identified.committed and anonymous.admitted
+    return identified.committed and anonymous.admitted and not identified.receiver_left_before_id
 
 
 def _recognises(sender: Credentials, receiver: Credentials) -> bool:

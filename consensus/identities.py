@@ -64,6 +64,7 @@ class Identities:
             receiver_journal_id=b"" if newest.identity is None else dict(newest.identity.journals).get(peer, b""),
             receiver_incarnation=committed.incarnation(peer),
             bootstraps_alone=self.bootstraps_alone,
+            receiver_left_before_id=committed.left_before_id(peer),
         )
 
     def _own_incarnation(self) -> int:

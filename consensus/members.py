@@ -60,6 +60,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         counted = {} if self.identity is None else dict(self.identity.incarnations)
         return counted.get(node_id, int(node_id in self.removed))
 
+    def left_before_id(self, node_id: str) -> bool:
+        """Whether the member with this name was removed before the cluster got its id, and not added again."""
+        return self.identity is not None and node_id in self.removed and node_id not in dict(self.identity.incarnations)
+
     def stored_form(self) -> object:
         """Return the value to encode. Without an identity it has only the two fields that versions up to 0.2.0
         expect."""

@@ -59,7 +59,7 @@ HELLO_PREFIX = struct.Struct(">8sHH")
 HELLO_BODY = struct.Struct(">B32s32s")
 HELLO_BODY_BYTES_MAX = HELLO_BODY.size + 3 * (1 + NAME_BYTES_MAX)
 PROOF_BYTES = 32
-CREDENTIALS = struct.Struct(">16s?16s?I16sI?")
+CREDENTIALS = struct.Struct(">16s?16s?I16sI??")
 """The fields of ``Credentials`` in their order. An empty id is sent as zeros."""
 HELLO_BYTES_MAX = HELLO_PREFIX.size + HELLO_BODY_BYTES_MAX
 

@@ -103,6 +103,18 @@ def test_a_member_that_missed_the_id_is_recognised_by_its_journal():
     converge(cluster, "a")
 
 
+def test_a_member_that_was_removed_before_the_id_is_still_told():
+    cluster = legacy_cluster("left before the id")
+    leader, away = leader_of(cluster), followers_of(cluster)[0]
+    cluster.kill(away)
+    assert changed(cluster, leader, "remove", away) is None
+    cluster.settings.upgraded_at = 0.0
+    cluster.world.run_for(2)
+    assert b"" not in cluster_ids(cluster)
+    cluster.start(away)
+    assert cluster.world.run_until_true(lambda: away not in cluster.members, within=5)
+
+
 @pytest.mark.parametrize("has_id", [True, False], ids=["with an id", "of an older version"])
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_former_member_neither_stops_nor_blocks_the_new_cluster(when, has_id):
