@@ -41,7 +41,8 @@ def describe(record: Record) -> Registration | None:
         tags=tuple(target.tags),
         address=target.host,
         port=target.port,
-        meta=target.metadata,
+        # Spring Cloud Consul calls an instance with https only if it has this entry.
+        meta={"secure": "true", **target.metadata} if target.scheme == "https" else target.metadata,
         weights=(target.weight, 1),
     )
     status, output = "passing" if is_available(instance) else "critical", f"status: {instance.status or UP}"
