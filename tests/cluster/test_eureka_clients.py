@@ -1,6 +1,6 @@
 """Real Eureka clients work with nothing but another address: Spring Cloud Netflix, fargo and Prometheus.
 
-Spring's intervals are shortened, because its defaults make the test take ten minutes. To run it with them, set
+Spring's intervals are shortened, because its defaults make the test take several minutes. To run it with them, set
 ``SPRING_DEFAULT_TIMINGS=1``.
 """
 

@@ -231,7 +231,7 @@ def test_the_addresses_on_the_page_are_served() -> None:
     found = set(re.findall(r"http://127\.0\.0\.1:808\d(/[^\s,]*)", PAGE.read_text("utf-8")))
     assert found
     for path in found:
-        assert api.get(f"{path}apps" if path.endswith("/") else path).status_code in (200, 503), path
+        assert api.get("/eureka/apps" if path in ("/eureka", "/eureka/") else path).status_code in (200, 503), path
 
 
 def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:

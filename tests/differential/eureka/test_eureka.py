@@ -2,6 +2,7 @@
 
 import pytest
 
+from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.eureka import applications, decoding
 from artemis.api.service import eureka as rules
 from artemis.api.service.eureka_fields import LeaseInfo, PortInfo
@@ -38,6 +39,6 @@ def test_a_node_responds_as_eureka_does(theirs, tmp_path):
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_difference_is_found(theirs, monkeypatch, name):
     monkeypatch.setattr(*PLANTED[name])
-    ours = Api(LoopbackCluster()["n1"]).send
+    ours = Api(LoopbackCluster()["n1"], HttpSettings(rate_limiting=False)).send
     with pytest.raises(AssertionError, match="Eureka has"):
         run(lambda: machine.EurekaMachine(theirs, ours, compares_deltas=False), seed=SEED, seconds=600, rounds=40)
