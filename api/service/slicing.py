@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 def weight(row: object) -> int:
     """The work that a row causes, in units of one ordinary row."""
-    return 1 + len(row.encoded) // INSTANCE_BYTES if isinstance(row, (Record, InstanceChange)) else 1
+    if not isinstance(row, (Record, InstanceChange)):
+        return 1
+    native = row.native
+    return 1 + (len(row.encoded) if native is None else len(row.encoded) + len(native.data)) // INSTANCE_BYTES
 
 
 def total_weight(records: Sequence[Record]) -> int:

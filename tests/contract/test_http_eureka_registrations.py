@@ -7,6 +7,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.api.config.settings import CheckSettings, HttpSettings
+from artemis.api.service.slicing import INSTANCE_BYTES, weight
 from artemis.health.commands import CheckResult, Report
 from tests.contract.test_http_eureka import ID, INSTANCE, ORDERS, listed, register
 from tests.support.http import Api, pull_out, snake_instance
@@ -166,6 +167,12 @@ def test_the_status_follows_the_check_that_the_metadata_asks_for(cluster, api):
     assert shown(api)["status"] == "OUT_OF_SERVICE"
     refused = register(api, metadata={"artemis.check": "udp"})
     assert (refused.status_code, "artemis.check" in refused.text) == (400, True)
+
+
+def test_a_large_registration_counts_as_more_work_for_the_event_loop(cluster, api):
+    assert register(api, statusPageUrl="x" * 3 * INSTANCE_BYTES).status_code == 204
+    (record,) = cluster["n1"].registry.whole_service("orders").all_records
+    assert weight(record) > 3
 
 
 def test_a_permanent_instance_has_a_long_lease(api):
