@@ -118,7 +118,7 @@ class AgentRoutes:
         name, result = canonical(path_name(request, "a service name")), await self._queries.local(request)
         entries = [each for each in await self._own_entries(request) if canonical(each.service["Service"]) == name]
         summaries = list(map(_summary, entries))
-        statuses = {each["AggregatedStatus"].replace("maintenance", "critical") for each in summaries}
+        statuses = {each["AggregatedStatus"] for each in summaries}
         return _health_response(request, result, summaries, next(filter(statuses.__contains__, _STATUS_CODES), None))
 
     def _resolve(self, request: ApiRequest, service_id: str) -> Entry | None:

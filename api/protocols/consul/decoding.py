@@ -271,14 +271,16 @@ def _catalog_check(fields: Fields, node: str) -> tuple[str, Check]:
     if not check_id:
         raise bad_request(f"{fields.path('CheckID')}: is required, unless the check has a Name")
     _require_default_namespace(fields)
+    definition = _shown_definition(fields.child("Definition") or Fields({}))
+    kinds = [kind.lower() for kind in ("HTTP", "TCP", "GRPC") if kind in definition and "Interval" in definition]
     check = Check(
         id=check_id,
         name=name,
         notes=fields.text("Notes"),
-        type=fields.text("Type"),
+        type=fields.text("Type") or next(iter(kinds), ""),
         status=fields.text("Status") or "critical",
         output=fields.text("Output"),
-        definition=_shown_definition(fields.child("Definition") or Fields({})),
+        definition=definition,
     )
     service_id = fields.text("ServiceID")
     fields.ignore("ServiceName", "ServiceTags", "CreateIndex", "ModifyIndex")  # the catalog fills these in

@@ -110,11 +110,11 @@ class Queries:
         ``listed``: the cache key of the list that the caller will serve.
         """
         query = dict(request.query)
-        self.require_datacenter(query.get("dc"))
         wait_ms, known = self.wait_ms(query), whole_number(query.get("index") or "0")
         if known is None:
             raise bad_request(f"index: must be a whole number, not {shown(query['index'])}")
         read = (await self.local(request)).read
+        self.require_datacenter(query.get("dc"))
         index = self._consul_index(service) if changes else 1
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= max(self._deps.node.registry.revision, 1):

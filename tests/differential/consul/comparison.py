@@ -10,6 +10,7 @@ from tests.differential.consul.servers import NODE, Response
 
 allowed = partial(harness.allowed, "consul")
 HEADERS = ("x-consul-index", "x-consul-knownleader", "x-consul-lastcontact", "x-consul-contenthash")
+INVALID_WRITES = (("catalog/register", 400), ("catalog/deregister", 400))
 ORDERED = ("Tags", "ServiceTags")
 MAPS = ("Meta", "ServiceMeta", "NodeMeta", "Header")
 
@@ -17,7 +18,11 @@ MAPS = ("Meta", "ServiceMeta", "NodeMeta", "Header")
 def assert_same(path: str, theirs: Response, ours: Response) -> None:
     """Fail unless the two responses are equal after normalisation."""
     shown = f"\nConsul:  {theirs.status} {_text(path, theirs)}\nArtemis: {ours.status} {_text(path, ours)}"
-    if theirs.status == 500 and theirs.body != "No path to datacenter" and allowed("client-errors"):
+    if ours.status == 400 and ours.body["message"].startswith("ns: ") and allowed("other-apis"):
+        return  # Consul ignores the namespace on some paths
+    # A write to another datacenter may also be invalid, and the servers need not name the same fault.
+    is_other_datacenter = theirs.body == "No path to datacenter" and (path, ours.status) not in INVALID_WRITES
+    if theirs.status == 500 and not is_other_datacenter and allowed("client-errors"):
         assert ours.status in (400, 404), shown
         return
     if (theirs.status, ours.status) == (200, 404) and "/deregister/" in path and allowed("unknown-ids"):
@@ -36,6 +41,8 @@ def _text(path: str, response: Response) -> str:
 def _normal_body(path: str, body: object) -> object:
     if path == "catalog/services" and isinstance(body, dict) and allowed("order"):
         return {name: sorted(tags) for name, tags in body.items()}
+    if path.startswith("agent/health/service/name/") and body == "maintenance" and allowed("order"):
+        return "critical"  # of several instances with either status, Consul names any
     if path.startswith(("status/", "agent/self", "agent/members")) and allowed("members"):
         return _normal_cluster(path, body)
     return _normal(body, local=path.startswith("agent/health/"))

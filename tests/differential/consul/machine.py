@@ -105,6 +105,11 @@ class ConsulMachine(DifferentialMachine):
     def register_check(self, body, respell):
         self.write("agent/check/register", body=calls.respelled(body) if respell else body)
 
+    @rule()
+    def register_script_check(self):
+        allowed("refused-checks")  # so the id is one that nothing else uses
+        self.write("agent/check/register", body={"Name": "script", "Args": ["true"], "Interval": "1h"})
+
     @rule(data=st.data())
     def deregister_check(self, data):
         self.write(f"agent/check/deregister/{self.known(data, 'agent/checks', calls.CHECK_IDS)}")

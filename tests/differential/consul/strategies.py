@@ -81,7 +81,6 @@ TTL_CHECK = rarely(
         {"TTL": "1h", "Interval": "1h"},
         {"Interval": "1h"},
         {"TTL": "1h", "Unheard": "of"},
-        {"Args": ["true"], "Interval": "1h"},
     ),
     30,
 )
