@@ -49,6 +49,7 @@ UNHURRIED = (
     "backups",
     "command_line",
     "console_browser",
+    "consul_clients",
     "eureka_clients",
     "follow",
     "hopping",

@@ -1,0 +1,200 @@
+"""Real Consul clients work with nothing but another address: the command line, py-consul, Prometheus and Spring."""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+
+import consul
+import httpx
+import pytest
+
+from jepsen_lite.cluster import HOST, free_ports
+from tests.differential.consul import servers
+from tests.support import programs, spring
+from tests.support.waiting import until_equal
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SETTLE_S = 180
+PROMETHEUS = "prometheus-with-consul"
+"""The build from conda-forge, as ``.ci/install`` names it. Debian's has no ``consul_sd_configs``."""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with servers.artemis(tmp_path_factory.mktemp("node")) as server:
+        url = f"http://{HOST}:{server.port}"
+        with httpx.Client(base_url=url, timeout=30, trust_env=False, headers={"connection": "close"}) as client:
+            yield client
+
+
+def in_traffic(node, service):
+    """The URLs that load balancers get."""
+    services = node.get(f"/api/discovery/traefik?services={service}").json().get("http", {}).get("services", {})
+    return sorted(server["url"] for each in services.values() for server in each["loadBalancer"]["servers"])
+
+
+def test_the_command_line(node, tmp_path):
+    servers.require_consul()
+    environment = {"PATH": os.environ["PATH"], "CONSUL_HTTP_ADDR": str(node.base_url), "CHECKPOINT_DISABLE": "1"}
+
+    def command(*arguments):
+        done = subprocess.run(["consul", *arguments], env=environment, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    assert command("members").splitlines()[1].split()[:4] == ["n1", node.base_url.netloc.decode(), "alive", "server"]
+    command("services", "register", "-name=cli", "-port=81", "-tag=blue", "-meta=team=shop")
+    file = tmp_path / "service.json"
+    file.write_text(json.dumps({"service": {"name": "cli", "id": "filed", "port": 82, "check": {"ttl": "1h"}}}))
+    command("services", "register", str(file))
+    assert command("catalog", "datacenters").split() == ["dc1"]
+    assert ["cli", "blue"] in [line.split() for line in command("catalog", "services", "-tags").splitlines()]
+    assert "cli" in command("catalog", "services", "-node=n1").split()
+    assert "n1" in command("catalog", "nodes", "-service=cli", "-detailed", "-filter=ServicePort == 81")
+    assert in_traffic(node, "cli") == [f"http://{HOST}:81"]
+
+    for scope in (["-service=cli"], []):
+        command("maint", "-enable", "-reason=new kernel", *scope)
+        assert "new kernel" in command("maint")
+        assert in_traffic(node, "cli") == []
+        command("maint", "-disable", *scope)
+        assert (command("maint"), in_traffic(node, "cli")) == ("", [f"http://{HOST}:81"])
+
+    assert "cli" in json.loads(command("watch", "-type=services"))
+    assert [each["Node"] for each in json.loads(command("watch", "-type=nodes"))] == ["n1"]
+    assert [each["CheckID"] for each in json.loads(command("watch", "-type=checks", "-service=cli"))] == [
+        "service:filed"
+    ]
+    watch = ("watch", f"-http-addr={node.base_url}", "-type=service", "-service=cli", "-passingonly=true", "cat")
+    with programs.running(tmp_path, "consul", *watch) as watcher:
+
+        def last_seen():
+            lines = [line for line in watcher.log_path.read_text().splitlines(keepends=True) if line.endswith("]\n")]
+            return [each["Service"]["ID"] for each in json.loads(lines[-1])] if lines else None
+
+        until_equal(last_seen, ["cli"])
+        node.put("/v1/agent/check/pass/service:filed")
+        until_equal(last_seen, ["cli", "filed"])
+        command("services", "deregister", "-id=cli")
+        command("services", "deregister", str(file))
+        until_equal(last_seen, [])
+
+
+def test_py_consul(node):
+    with servers.check_target() as target, consul.Consul(host=HOST, port=node.base_url.port) as client:
+        agent, health = client.agent, client.health
+        ttl, http = consul.Check.ttl("1h"), consul.Check.http(f"http://{target}/200", "10s")
+        assert agent.service.register("py", "py-1", port=81, tags=["env=a", "env=b"], meta={"v": "2"}, check=ttl)
+        assert agent.check.register("page", http, service_id="py-1")
+        index, passing = health.service("py", passing=True)
+        assert passing == []
+        assert agent.check.ttl_pass("service:py-1", notes="fine")
+        while not passing:
+            former, (index, passing) = index, health.service("py", index=index, wait="60s", passing=True, tag="env=b")
+            assert index != former
+        assert (passing[0]["Service"]["Tags"], passing[0]["Service"]["Meta"]) == (["env=a", "env=b"], {"v": "2"})
+        assert {"page", "service:py-1"} <= agent.checks().keys()
+        assert agent.service.maintenance("py-1", "true", "upgrade")
+        assert in_traffic(node, "py") == []
+        assert agent.service.deregister("py-1")
+        assert "py-1" not in agent.services()
+
+        assert client.catalog.register("ext", "127.0.0.5", service={"Service": "py", "Port": 82})
+        assert [each["Node"] for each in client.catalog.service("py")[1]] == ["ext"]
+        assert client.catalog.deregister("ext")
+        assert client.catalog.node("ext")[1] is None
+        assert client.kv.get("missing")[1] is None
+
+
+def test_prometheus_follows_instances_of_any_protocol(node, tmp_path):
+    if shutil.which(PROMETHEUS) is None:
+        pytest.skip(f"needs {PROMETHEUS}")
+    port, first, second = free_ports(3)
+    body = {"Name": "metrics", "Port": first, "Tags": ["blue"], "Meta": {"team": "shop"}}
+    assert node.put("/v1/agent/service/register", json=body).is_success
+    # Only the service of this test is kept, so that nothing else is scraped.
+    keep = {"source_labels": ["__meta_consul_service"], "regex": "metrics", "action": "keep"}
+    job = {
+        "job_name": "all",
+        "consul_sd_configs": [{"server": node.base_url.netloc.decode(), "refresh_interval": "1s"}],
+        "relabel_configs": [keep],
+    }
+    config = tmp_path / "prometheus.yml"
+    config.write_text(json.dumps({"scrape_configs": [job]}))
+
+    def targets():
+        with contextlib.suppress(httpx.TransportError, ValueError):
+            found = node.get(f"http://{HOST}:{port}/api/v1/targets").json()["data"]["activeTargets"]
+            labels = [each["discoveredLabels"] for each in found]
+            return {each["__address__"]: each.get("__meta_consul_service_metadata_team") for each in labels}
+        return None
+
+    flags = (
+        f"--config.file={config}",
+        f"--storage.tsdb.path={tmp_path / 'data'}",
+        f"--web.listen-address={HOST}:{port}",
+    )
+    with programs.running(tmp_path, PROMETHEUS, *flags):
+        until_equal(targets, {f"{HOST}:{first}": "shop"}, SETTLE_S)
+        fields = {"service_id": "metrics", "instance_id": "other", "ip": HOST, "port": second, "lease_ttl_ms": 600_000}
+        node.post("/api/registry/register", json={"instances": [{"region_id": "", "zone_id": "", **fields}]})
+        node.put("/v1/agent/service/deregister/metrics")
+        until_equal(targets, {f"{HOST}:{second}": None}, SETTLE_S)
+
+
+def test_two_spring_replicas_are_checked_and_survive_a_pause_and_a_rolling_redeploy(node, tmp_path):
+    """One replica has Spring's default, an HTTP check every 10 s. The other reports to a TTL check instead."""
+    defaults = {
+        "spring.application.name": "shop",
+        "spring.cloud.consul.host": HOST,
+        "spring.cloud.consul.port": node.base_url.port,
+        "spring.cloud.consul.discovery.hostname": HOST,  # the application listens only there
+        "management.endpoints.web.exposure.include": "health,serviceregistry",
+    }
+    heartbeat = {
+        "spring.cloud.consul.discovery.heartbeat.enabled": "true",
+        "spring.cloud.consul.discovery.heartbeat.ttl": "6s",
+        # Spring compares statuses by identity, and sends no report for the one that the application makes itself.
+        "spring.cloud.consul.discovery.heartbeat.use-actuator-health": "false",
+    }
+    properties = dict(zip(free_ports(2), (defaults, defaults | heartbeat), strict=True))
+
+    def assert_serving(*serving):
+        until_equal(lambda: in_traffic(node, "shop"), sorted(replica.url for replica in serving), SETTLE_S)
+
+    with contextlib.ExitStack() as stack:
+
+        def start(port):
+            return stack.enter_context(spring.running("consul-client", port, tmp_path, properties[port]))
+
+        replicas = probed, reporting = [start(port) for port in properties]
+        for replica in replicas:
+            replica.wait_until_serving()
+        assert_serving(*replicas)
+        assert probed.instances("shop") == reporting.instances("shop") == sorted(each.url for each in replicas)
+        assert sorted(each["Type"] for each in node.get("/v1/health/checks/shop").json()) == ["http", "ttl"]
+
+        node.put(f"{probed.url}/health/DOWN")
+        assert_serving(reporting)
+        node.put(f"{probed.url}/health/UP")
+        assert_serving(*replicas)
+
+        for replica in replicas:
+            replica.pause()
+        assert_serving()
+        for replica in replicas:
+            replica.resume()
+        assert_serving(*replicas)
+
+        for _ in range(2):
+            old, other = replicas
+            assert node.post(f"{old.url}/actuator/serviceregistry", json={"status": "OUT_OF_SERVICE"}).is_success
+            assert_serving(other)
+            old.terminate(SETTLE_S)
+            # With the same port, it has the id of the instance that was drained.
+            replicas = [other, start(old.port)]
+            replicas[1].wait_until_serving()
+            assert_serving(*replicas)
