@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from artemis import registry
+from artemis.catalog import part
 from artemis.catalog.commands import Condition
 from artemis.model import Record
 from tests.simulation.cas_scenario import CasRun
@@ -37,7 +37,7 @@ def test_conditional_writes_are_linearizable_under_faults() -> None:
 
 @pytest.mark.tools
 def test_a_refusal_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "_holds", lambda condition, record: True)
+    monkeypatch.setattr(part, "_holds", lambda condition, record: True)
     with pytest.raises(Violation, match=r"not linearizable|wrong-answer"):
         CasRun(1, Settings(clients=2, think=0.1)).run(4.0)
 
@@ -48,6 +48,6 @@ def test_a_condition_decided_on_the_wrong_number_is_found(monkeypatch: pytest.Mo
         epoch = 0 if record is None else record.lease_id
         return condition is None or condition.revision == epoch
 
-    monkeypatch.setattr(registry, "_holds", on_epochs)
+    monkeypatch.setattr(part, "_holds", on_epochs)
     with pytest.raises(Violation, match=r"not linearizable|wrong-answer"):
         CasRun(1, Settings(clients=2, think=0.1)).run(4.0)
