@@ -6,7 +6,7 @@ path runs them too.
 
 from __future__ import annotations
 
-from asyncio import get_running_loop
+from asyncio import CancelledError, get_running_loop
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
@@ -97,10 +97,9 @@ class Dispatcher:
             await failure(scope, empty_receive, send)
         except ClientDisconnect:
             outcome = "client-gone"
-        except Exception:
-            if outcome == INTERNAL_ERROR:
-                unexpected = HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the log of the node")
-                failure = self._error_response(scope, unexpected, UNKNOWN if route.is_write else [])
+        except (Exception, CancelledError) as exc:
+            if outcome == INTERNAL_ERROR:  # the handler has returned no response
+                failure = self._error_response(scope, _aborted(exc), UNKNOWN if route.is_write else [])
                 await failure(scope, empty_receive, send)
             raise
         finally:
@@ -129,6 +128,13 @@ def _method_not_allowed(route: ApiRoute, method: str) -> HTTPException:
     allowed = ", ".join((*sorted(route.path_methods), "OPTIONS"))
     text = f"method: must be one of {allowed}, not {method}"
     return HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"allow": allowed})
+
+
+def _aborted(cause: BaseException) -> HTTPException:
+    """The error for a request whose handler raised, or was cancelled at the shutdown timeout."""
+    if isinstance(cause, CancelledError):
+        return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopping")
+    return HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the log of the node")
 
 
 def _check_audit(audit: AuditLog) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections import deque
@@ -62,6 +63,11 @@ class _Recent(logging.Handler):
         recent.append(self.format(record)[:RECENT_CHARACTERS])
 
 
+def _is_not_cancellation(record: logging.LogRecord) -> bool:
+    """Drop the traceback that uvicorn logs for each request that it cancels at the shutdown timeout."""
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
+
+
 def configure(level: str, style: str) -> None:
     """Log to stderr. ``level``: minimum log level. ``style``: ``text`` or ``json``."""
     handler = logging.StreamHandler(sys.stderr)
@@ -76,4 +82,5 @@ def configure(level: str, style: str) -> None:
     root.setLevel(level.upper())
     # uvicorn warns of each malformed request, so any client could fill the disk.
     logging.getLogger("uvicorn.error").setLevel(max(logging.ERROR, root.level))
+    logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
     logging.getLogger("asyncio").setLevel(max(logging.WARNING, root.level))

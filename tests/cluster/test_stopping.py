@@ -22,4 +22,7 @@ def test_a_body_that_never_comes_leaves_no_traceback(tmp_path: Path) -> None:
         client.sendall(head.encode() + b"\r\n\r\n")
         assert client.recv(100).startswith(b"HTTP/1.1 100")
         assert cluster.nodes["n1"].terminate(READY_S) == 0
+        response = client.recv(1_000)
+        assert response.startswith(b"HTTP/1.1 503")
+        assert b"x-artemis-outcome: unknown" in response
         assert "Traceback" not in cluster.nodes["n1"].log_path.read_text()
