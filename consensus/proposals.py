@@ -39,6 +39,10 @@ from artemis.sessions import RequestId
 CLOCK_BEHIND_MS = IDLE_STEP_MS + 50
 """How far this node's lease clock may lag the clock that checks a proposal's deadline: one step plus one commit."""
 
+CATCH_UP_SECONDS = 0.25
+"""How long a node that seems far behind holds a write. One that has just reconnected needs two heartbeats to prove that
+it is current."""
+
 NOT_SENT = "no leader could be reached in time"
 
 Resolve = Callable[[Outcome | ArtemisError], None]
@@ -53,6 +57,8 @@ class PendingProposal:
     data: bytes
     deadline: float
     resolve: Resolve
+    held_until: float = float("inf")
+    """When it fails if this node is still too far behind to send it."""
     sent: bool = False
     """True once it was given to a leader. From then on it may be applied even if the caller gets an error."""
 
@@ -176,6 +182,17 @@ class ProposalSession:
         reason = "no majority confirmed the write in time" if pending.sent else NOT_SENT
         self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.sent))
 
+    def hold_unsent(self, now: float, reason: str) -> float:
+        """Fail the unsent proposals that have been held for ``CATCH_UP_SECONDS``. Returns when the next one is due."""
+        due_at = float("inf")
+        for pending in [each for each in self._pending.values() if not each.sent]:
+            pending.held_until = min(pending.held_until, now + CATCH_UP_SECONDS)
+            if pending.held_until <= now:
+                self._take(pending.seq).resolve(Unavailable(reason, definite=True))
+            else:
+                due_at = min(due_at, pending.held_until)
+        return due_at
+
     def fail_all(self, reason: str) -> None:
         """Fail all pending proposals with ``reason``."""
         for number in list(self._pending):
@@ -285,14 +302,6 @@ class Proposals:
         called.
         """
         self.refuse_if_stopped()
-        # Right after a start the age is unknown, and the write may wait for the first leader.
-        if self._is_behind() and self.clock() - self._started_at > BEHIND_SECONDS:
-            reason = (
-                f"this node's state is more than {BEHIND_SECONDS} s old"
-                if self.core.elections.has_live_leader
-                else NOT_SENT
-            )
-            raise Unavailable(reason, definite=True)
         self.session.add(command, request, timeout_ms, self.timer.deadline(timeout_ms), resolve, address)
         self.timer.wake()
 
@@ -300,12 +309,24 @@ class Proposals:
         """Whether this node lags so far that it would apply its own proposal too late to report the outcome."""
         return self.core.role != "leader" and self.core.age_us() > BEHIND_SECONDS * 1_000_000
 
+    def _refuse_if_still_behind(self, now: float) -> None:
+        """Fail the proposals that were held back for ``CATCH_UP_SECONDS``, instead of waiting for their deadline."""
+        if now - self._started_at <= BEHIND_SECONDS:
+            return  # right after a start the age is unknown, and a write may wait for the first leader
+        reason = NOT_SENT
+        if self.core.elections.has_live_leader:
+            reason = f"this node's state is more than {BEHIND_SECONDS} s old"
+        self.timer.set_by(self.session.hold_unsent(now, reason))
+
     def forward(self) -> None:
         """Send the leader the pending proposals that it has not received yet."""
         core, leader, now = self.core, self.core.leader_id, self.clock()
+        if self._is_behind():
+            self._refuse_if_still_behind(now)
+            return
         if leader is None or core.journal.synced_lsn < self._start_lsn:
             return  # a restart would reuse an incarnation that is not on disk
-        if not core.elections.has_live_leader or self._is_behind():
+        if not core.elections.has_live_leader:
             return  # the connection may be dead; proposals held back here can still fail as not applied
         if leader == core.node_id:
             batch = self.session.take_unsent((core.term, leader, 0), now)

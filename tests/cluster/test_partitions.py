@@ -106,6 +106,7 @@ async def test_c12_only_the_side_with_a_majority_writes(
     # A node may refuse for a moment, if another leader is elected.
     await eventually(read_everywhere, "every node answers")
     assert set(values) == {"B"}
+    await asyncio.to_thread(severable.wait_ready, [alone])
     succeeded(await calls.register(alone, service, ["after"], {"v": "C"}))
     assert {await value(calls, node, service) for node in NODES} == {"B"}
 

@@ -53,5 +53,7 @@ def run_until_violated() -> None:
 @pytest.mark.tools
 def test_a_node_that_calls_every_late_write_not_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     call_unknown_writes_failed(monkeypatch)
-    with pytest.raises(Violation, match=r"definitely failed|done-after-all|failed for certain|nobody added"):
+    with pytest.raises(
+        Violation, match=r"definitely failed|done-after-all|failed for certain|nobody added|does not find"
+    ):
         run_until_violated()

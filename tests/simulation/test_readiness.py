@@ -173,6 +173,7 @@ def test_a_follower_that_is_far_behind_refuses_writes_at_once(cause):
         assert write(cluster, leader, f"i{number}")
         cluster.world.run_for(1)
     assert any(reason.startswith("state is") for reason in follower.readiness.status().reasons)
-    with pytest.raises(Unavailable) as refused:
-        follower.proposals.propose(register("s", ("late",), FOREVER_MS), None, 1_800, lambda _: None)
-    assert refused.value.definite
+    results = []
+    follower.proposals.propose(register("s", ("late",), FOREVER_MS), None, 1_800, results.append)
+    cluster.world.run_for(0.3)
+    assert [(type(result), result.definite) for result in results] == [(Unavailable, True)]
