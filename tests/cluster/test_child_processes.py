@@ -25,6 +25,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.slow
 def test_children_are_isolated_restarted_and_reported(tmp_path, monkeypatch):
     for module in ("dns", "msgspec", "artemis", "asyncio"):
         (tmp_path / f"{module}.py").write_text("open('executed', 'w')")

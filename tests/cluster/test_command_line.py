@@ -83,6 +83,7 @@ VERBS = {
 """Exit codes of command lines, which are run in this order."""
 
 
+@pytest.mark.slow
 def test_each_verb_has_the_documented_exit_code(
     artemis: Artemis, cluster: Cluster, service: str, tmp_path: Path
 ) -> None:

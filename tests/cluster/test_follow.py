@@ -27,6 +27,7 @@ def ids(view: ServiceView) -> set[str]:
     return {instance.instance_id for instance in view.instances}
 
 
+@pytest.mark.slow
 def test_applications_go_on_without_any_node_and_after_it(cluster: Cluster, service: str, tmp_path: Path) -> None:
     with client_of(cluster) as owner, client_of(cluster, tmp_path) as old:
         owner.register(one(service, "a"))

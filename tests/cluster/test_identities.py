@@ -67,6 +67,7 @@ def operator(tmp_path, capsys):
     cluster.close()
 
 
+@pytest.mark.slow
 def test_a_former_member_is_rejected_by_a_new_cluster_with_the_same_names(operator):
     cluster = operator.cluster
     cluster.start()
@@ -92,6 +93,7 @@ def test_a_former_member_is_rejected_by_a_new_cluster_with_the_same_names(operat
     until(lambda: operator.report("n3")["instances"] == 1)
 
 
+@pytest.mark.slow
 def test_a_member_that_bootstrapped_alone_does_not_do_so_again(operator):
     cluster = operator.cluster
     operator.start_alone("n1")

@@ -95,6 +95,7 @@ async def cached(client: DiscoveryClient, service: str, ids: set[str]) -> None:
 
 
 @pytest.mark.parametrize("settings", generations())
+@pytest.mark.slow
 async def test_instances_outlive_the_leader_and_watchers_see_no_gap(
     cluster: Cluster, calls: Calls, service: str, settings: JavaSettings
 ) -> None:

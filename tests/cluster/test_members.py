@@ -130,6 +130,7 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
         assert (tools.main(right), tools.main(right), set(members())) == (0, 0, {leader, other, "n4"})
 
 
+@pytest.mark.slow
 def test_with_tls_a_member_follows_a_leader_that_joined_while_it_was_away(tmp_path: Path) -> None:
     with Cluster(tmp_path, secure=True) as cluster:
         away = cluster.followers()[0]

@@ -47,6 +47,7 @@ async def metric(calls: Calls, node: str, name: str) -> float:
     return float(line.rpartition(" ")[2])
 
 
+@pytest.mark.slow
 async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(cluster: Cluster, calls: Calls) -> None:
     names = [f"m{number}" for number in range(SIZE)]
 

@@ -223,6 +223,7 @@ def test_the_minority_refuses(cluster: Cluster, lent: Connection) -> None:
     assert metric(cluster, LENT) == 1
 
 
+@pytest.mark.slow
 def test_connections_outlast_a_snapshot_from_the_leader(cluster: Cluster, lent: Connection, service: str) -> None:
     pid, failures = reader_pid(cluster), metric(cluster, FAILURES)
     cluster.pause("n1")

@@ -230,6 +230,7 @@ def test_a_wait_is_bounded() -> None:
 
 @settings(max_examples=15, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
+@pytest.mark.slow
 def test_no_instance_spoils_the_answers(hostile: list[dict[str, Any]]) -> None:
     api = Api(LoopbackCluster()["n1"], HttpSettings(consul=True))
     api.post("/api/registry/register", {"instances": [*hostile, snake_instance("good", "g1")]})

@@ -75,6 +75,7 @@ def test_the_runs_do_what_they_claim() -> None:
     assert sum(run.undecided for run, _ in runs) <= 2
 
 
+@pytest.mark.slow
 def test_watchers_whose_revision_is_too_old_read_again_and_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "Registry", lambda: Registry(StateLimits(changes_max=8)))
     runs = [drawn(seed) for seed in (2, 6, 7)]

@@ -26,6 +26,7 @@ def run_of(seed: int) -> HttpRun:
     return HttpRun(f"lost answers {seed}", settings, HttpWays(rates=TroubleRates(answer_lost=0.3)))
 
 
+@pytest.mark.slow
 def test_what_is_said_of_failed_writes_is_true_with_three_of_ten_answers_lost() -> None:
     told: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()

@@ -16,6 +16,7 @@ USUAL_STRIDES: dict[sweep.Script, int] = {"usual": 17, "members": 307}
 
 
 @pytest.mark.parametrize("script", USUAL_STRIDES)
+@pytest.mark.slow
 def test_a_crash_at_any_moment_of_the_script_loses_nothing(script: sweep.Script) -> None:
     which = sweep.stride_of_this_run(USUAL_STRIDES[script])
     counts, found = sweep.sweep(which, script=script)
