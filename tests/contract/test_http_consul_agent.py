@@ -11,6 +11,7 @@ import pytest
 
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
+from artemis.api.service.consul import store
 from tests.support.access import Site
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -250,6 +251,20 @@ def test_a_critical_check_in_the_catalog_takes_the_instance_out_of_other_views(a
         body = {"Node": "ext", "Address": C, "Service": {"Service": "db", "Port": 5432}, "Check": check}
         assert api.send("PUT", "/v1/catalog/register", body=body).json() is True
         assert len(api.get("/api/discovery/prometheus").json()) == count
+
+
+def test_a_write_decodes_only_the_registrations_that_it_names(api, a, monkeypatch):
+    def register(number):
+        a.register(ID=f"web-{number}")
+        body = {"Node": "ext", "Address": C, "Service": {"Service": "db", "ID": f"db-{number}"}}
+        assert api.send("PUT", "/v1/catalog/register", body=body).json() is True
+
+    for number in range(20):
+        register(number)
+    decoded, decode = [], store.decode
+    monkeypatch.setattr(store, "decode", lambda native: decoded.append(native) or decode(native))
+    register(20)
+    assert 0 < len(decoded) < 10
 
 
 # Blocking queries

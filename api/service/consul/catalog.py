@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from artemis.api.service.consul.agents import merged
+from artemis.api.service.consul.index import Name
 from artemis.api.service.consul.model import NODES, Check, Node, Registration, Service
 from artemis.api.service.consul.store import Entry, RegistrationStore
 from artemis.api.service.context import CallContext
@@ -50,7 +51,7 @@ class CatalogService:
 
     async def register(self, call: CallContext, write: CatalogWrite) -> int:
         async def attempt() -> int:
-            stored = self._by_service_id(write.node.name)
+            stored = self._affected_by(write)
             wanted = _apply(write, {name: entry.registration for name, entry in stored.items()})
             changed = [name for name in wanted if name not in stored or stored[name].registration != wanted[name]]
             for name in changed:
@@ -67,7 +68,8 @@ class CatalogService:
         """Remove a service, or else a check, or else the node with all its instances. What is missing is no error."""
 
         async def attempt() -> int:
-            stored, revision = self._by_service_id(node), self._node.registry.revision
+            stored = self._named(node, [("service", service_id), ("check", check_id)])
+            revision = self._node.registry.revision
             if check_id and not service_id:
                 for entry in stored.values():
                     checks = entry.registration.checks
@@ -85,8 +87,21 @@ class CatalogService:
 
         return await self._store.retrying(call, attempt)
 
-    def _by_service_id(self, node: str) -> dict[str, Entry]:
-        entries = [(each.registration.service, each) for each in self._store.entries("node", node)]
+    def _affected_by(self, write: CatalogWrite) -> dict[str, Entry]:
+        """What a write can change: everything on its node if the node changes, else only what it names."""
+        node = write.node.name
+        itself = self._store.node_entry(node)
+        if itself is None or not (write.skip_node_update or itself.registration.node == write.node):
+            return self._named(node, [("node", node)])
+        names: list[Name] = [("node itself", node), ("service", write.service.id if write.service else "")]
+        for service_id, check in write.checks:
+            names += [("service", service_id), ("check", check.id)]
+        return self._named(node, names)
+
+    def _named(self, node: str, names: Sequence[Name]) -> dict[str, Entry]:
+        """The registrations on a node that have one of ``names``, by canonical service id."""
+        records = [record for name in names for record in self._store.index.find_both(name, ("node", node))]
+        entries = [(each.registration.service, each) for each in filter(None, map(self._store.entry, records))]
         return {NODE_ITSELF if service is None else canonical(service.id): each for service, each in entries}
 
     async def _instances_on(self, node: str, instance_id: str) -> list[Record]:

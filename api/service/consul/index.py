@@ -14,7 +14,8 @@ from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices, weigh
 from artemis.changes import Change, Compacted, InstanceChange
 from artemis.model import InstanceKey, Record, canonical
 
-Kind = Literal["service", "check", "node", "agent"]
+Kind = Literal["service", "check", "node", "node itself", "agent"]
+"""``node`` finds everything on a node, and ``node itself`` only the node's own registration."""
 Name = tuple[Kind, str]
 
 DEPARTED_BYTES_MAX = 4 * 1024 * 1024
@@ -123,7 +124,9 @@ def _names_in(registration: Registration) -> Iterator[Name]:
     yield "node", canonical(registration.node.name)
     if registration.agent is not None:
         yield "agent", canonical(registration.agent)
-    if registration.service is not None:
+    if registration.service is None:
+        yield "node itself", canonical(registration.node.name)
+    else:
         yield "service", canonical(registration.service.id)
     for check in registration.checks:
         yield "check", canonical(check.id)

@@ -93,7 +93,7 @@ class RegistrationStore:
 
     def node_entry(self, name: str) -> Entry | None:
         """The registration of a node itself."""
-        return next((each for each in self.entries("node", name) if each.registration.service is None), None)
+        return next(iter(self.entries("node itself", name)), None)
 
     async def refresh(self, call: CallContext) -> None:
         """Wait until the index shows every write that was committed before this call."""
