@@ -167,7 +167,8 @@ class ConsulMachine(DifferentialMachine):
             query = [*data.draw(calls.QUERY).items(), *data.draw(calls.CONSISTENCY).items()]
             for name, values in (("tag", calls.TAG_QUERY), ("node-meta", calls.NODE_META)):
                 query += data.draw(rarely(st.just([]), values, 2)) if name in parameters else []
-            if "passing" in parameters and data.draw(st.booleans()):
+            has_fault = ("dc", "dc2") in query and allowed("several-faults")
+            if "passing" in parameters and not has_fault and data.draw(st.booleans()):
                 query.append(("passing", data.draw(calls.PASSING)))
             name = "" if names is None else data.draw(rarely(names, st.just(""), 30))
             self.both("GET", path + name, query)
