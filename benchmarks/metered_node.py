@@ -69,6 +69,10 @@ class Meter:
         numbers, deadline = self.numbers, time.monotonic() + SETTLE_S
         before = float("-inf")
         while numbers[WORK] - before > QUIET_S:
+            # Counting memory can take longer than a slice of work, so it must not run between all slices of a request.
+            while numbers[WORK] - before > QUIET_S and time.monotonic() < deadline:
+                before = numbers[WORK]
+                time.sleep(0.01)
             before = numbers[WORK]
             numbers[ASKED] += 1
             while numbers[TOLD] != numbers[ASKED]:

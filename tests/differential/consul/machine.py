@@ -212,8 +212,10 @@ class ConsulMachine(DifferentialMachine):
         before = [each.call("GET", path, query) for each in (self.consul, self.artemis)]
         indexes = [{**query, "index": each.headers["x-consul-index"]} for each in before]
         began = time.monotonic()
-        self.artemis.call("GET", path, {**indexes[1], "wait": "20ms"})
-        assert time.monotonic() - began >= 0.015, "the query did not block"
+        waited = self.artemis.call("GET", path, {**indexes[1], "wait": "20ms"})
+        # The first probe of another check may complete at any moment, and rightly ends the wait.
+        has_changed = waited.headers["x-consul-index"] != indexes[1]["index"]
+        assert has_changed or time.monotonic() - began >= 0.015, "the query did not block"
         with ThreadPoolExecutor(1) as thread, contextlib.closing(Server(self.artemis.port)) as watcher:
             waiting = thread.submit(watcher.call, "GET", path, {**indexes[1], "wait": "50s"})
             if change == "port":
