@@ -135,6 +135,8 @@ def _search(probe: Probe, targets: Sequence[Target], seconds: float, seed: int) 
     rng = random.Random(seed)
     hunts = [_Hunt(target, probe, rng) for target in targets]
     deadline = time.monotonic() + seconds
+    for hunt in hunts:  # every endpoint is tried once, however slow the machine is
+        hunt.step()
     while time.monotonic() < deadline:
         hunts.sort(key=lambda hunt: -hunt.worst_ms)
         for hunt in (*hunts, *hunts[:PROMISING] * 3):
