@@ -139,8 +139,10 @@ class ConsulMachine(DifferentialMachine):
         self.both("GET", f"agent/service/{service_id}", {"hash": "other", "wait": "1s"})
         self.both("GET", f"agent/health/service/id/{service_id}", query)
         self.both("GET", f"agent/health/service/name/{data.draw(calls.SERVICE_NAMES)}", query)
-        self.both("GET", "agent/services", {"filter": data.draw(calls.FILTERS["agent service"])})
-        self.both("GET", "agent/checks", {"filter": data.draw(calls.FILTERS["check"])})
+        for path, kind in (("agent/services", "agent service"), ("agent/checks", "check")):
+            expression = data.draw(calls.FILTERS[kind])
+            if self.both("GET", path).body or not allowed("unchecked-filters"):
+                self.both("GET", path, {"filter": expression})
 
     # The catalog
 

@@ -274,8 +274,7 @@ _FORMS = {
     "structs": _EMPTY,
 }
 _FORMS["text"] += _CONTAINS
-_INVALID = ("Unheard == 1", "{} ==", "({} is empty", '{} == "open', "{}.x.y.z == 1", '{} == "\\q"')
-allowed("invalid-patterns")  # every pattern is valid
+_INVALID = ("Unheard == 1", "{} ==", "({} is empty", '{} matches "("', '{} == "open', "{}.x.y.z == 1", '{} == "\\q"')
 
 
 @st.composite
