@@ -98,7 +98,7 @@ fix: $(INSTALLED)  ## rewrite what the tools can: format, import order, generate
 
 lock: $(INSTALLED)  ## renew requirements/ with the newest versions that pyproject.toml allows
 	@$(COMPILE) --extra dev --output-file requirements/dev.txt pyproject.toml
-	@$(COMPILE) --extra server --constraint requirements/dev.txt --output-file requirements/run.txt pyproject.toml
+	@$(COMPILE) --extra server --extra kubernetes --constraint requirements/dev.txt --output-file requirements/run.txt pyproject.toml
 
 bench: $(INSTALLED)  ## compare with etcd and Consul, where they are installed (needs wrk); ARGS="NAME …" measures something else
 	$(BIN)/python -m benchmarks $(or $(ARGS),peers)

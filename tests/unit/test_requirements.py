@@ -10,8 +10,9 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-RUN = PROJECT["dependencies"] + PROJECT["optional-dependencies"]["server"]
-DEV = [each for each in PROJECT["optional-dependencies"]["dev"] if not each.startswith(PROJECT["name"])]
+EXTRAS = PROJECT["optional-dependencies"]
+RUN = PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["kubernetes"]
+DEV = [each for each in EXTRAS["dev"] if not each.startswith(PROJECT["name"])]
 
 
 def locked(name: str) -> dict[str, str]:
