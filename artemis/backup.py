@@ -96,7 +96,7 @@ def has_valid_checksum(pieces: Iterable[bytes]) -> bool:
 def decode(data: bytes) -> Backup:
     """Decode a backup. Raises ``DataDamaged`` if a single byte is missing or wrong."""
     if data[: len(MAGIC)] != MAGIC:
-        raise DataDamaged("does not begin like a backup of Artemis" if data else "is empty")
+        raise DataDamaged("is not an Artemis backup" if data else "is empty")
     if data[len(MAGIC) : len(MAGIC) + 1] not in (b"", bytes((FORMAT,))):
         theirs = data[len(MAGIC)]
         raise DataDamaged(f"is damaged, or a newer version wrote it: its format is {theirs}, this one reads {FORMAT}")

@@ -44,7 +44,7 @@ def _membership_rules(config: Config, given: Mapping[str, ExplicitValue]) -> Ite
         yield "peers", owner == name, f"{owner} and {name} have the address {address}; each member needs its own"
     yield "raft_listen", own is not None or len(peers) == 1, "must be host:port if there are several peers"
     if own is not None:
-        yield "raft_listen", "peers" in given, "needs peers, with every member"
+        yield "raft_listen", "peers" in given, "requires peers, listing every member"
         owner = owners.get(own.lower(), node_id)
         yield "raft_listen", owner == node_id, f"is the address of member {owner}; this node is {node_id}"
 
@@ -53,16 +53,16 @@ def _address_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Itera
     listen, raft = config.listen, config.raft_listen
     yield "listen", raft is None or not _overlap(listen, raft), f"must differ from raft_listen ({raft})"
     tls, plain = config.tls, config.http.plain_listen
-    yield "tls_key_file", (tls.key_file is None) == (tls.cert_file is None), "needs tls_cert_file, and the reverse"
+    yield "tls_key_file", (tls.key_file is None) == (tls.cert_file is None), "must be set together with tls_cert_file"
     has_ca = tls.cert_file is not None and tls.ca_file is not None
     for key, value, off in (
         ("tls_members", tls.members, "off"),
         ("tls_client_certificates", tls.client_certificates, "ignored"),
         ("tls_crl_file", tls.crl_file, None),
     ):
-        yield key, value == off or has_ca, "needs tls_cert_file and tls_ca_file"
+        yield key, value == off or has_ca, "requires tls_cert_file and tls_ca_file"
     if plain is not None:
-        yield "plain_listen", tls.cert_file is not None, "needs tls_cert_file; without it, listen is plain"
+        yield "plain_listen", tls.cert_file is not None, "requires tls_cert_file; without it, listen does not use TLS"
         yield "plain_listen", not _overlap(plain, listen), f"must differ from listen ({listen})"
         yield "plain_listen", raft is None or not _overlap(plain, raft), f"must differ from raft_listen ({raft})"
     if config.readers:
@@ -73,14 +73,14 @@ def _address_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Itera
     probes = config.http.probe_listen
     if probes is not None:
         ports = [address.port for address in (listen, plain, raft) if address is not None]
-        yield "probe_listen", probes.port not in ports, "needs a port of its own"
+        yield "probe_listen", probes.port not in ports, "requires its own port"
     if config.insecure:
         return
     if not config.secret_file and tls.members != "require":
-        rule = "needs secret_file or tls_members = require, because other machines can connect; insecure allows it"
+        rule = "requires secret_file or tls_members = require, because other machines can connect; insecure allows it"
         yield "raft_listen", raft is None or raft.is_loopback, rule
     if config.http.access.mode == "off":
-        rule = "needs access = warn or enforce, because other machines can connect; insecure allows it"
+        rule = "requires access = warn or enforce, because other machines can connect; insecure allows it"
         yield "listen", listen.is_loopback or tls.client_certificates == "required", rule
         yield "plain_listen", plain is None or plain.is_loopback, rule
 
@@ -93,12 +93,12 @@ def weaknesses(config: Config) -> list[str]:
     by_certificate = tls.client_certificates == "required" and not plain_is_open
     found: list[str] = []
     if is_open and config.http.access.mode != "enforce" and not by_certificate:
-        found.append(f"everybody who reaches this node can change the registry (access = {config.http.access.mode})")
+        found.append(f"anyone who can reach this node can change the registry (access = {config.http.access.mode})")
     if plain_is_open or (is_open and tls.cert_file is None):
         found.append("requests and tokens can be read on the network (no TLS for clients)")
     if raft is not None and not raft.is_loopback:
         if tls.members != "require" and not config.secret_file:
-            found.append("everybody who reaches raft_listen can pose as a member (no secret_file, no tls_members)")
+            found.append("anyone who can reach raft_listen can impersonate a member (no secret_file, no tls_members)")
         elif tls.members != "require":
             found.append(f"traffic between members can be read on the network (tls_members = {tls.members})")
     return found
@@ -140,7 +140,7 @@ def _dns_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[
         return
     for key, other in (("listen", config.listen), ("raft_listen", config.raft_listen)):
         yield "dns_listen", other is None or not _overlap(own, other), f"must differ from {key} ({other})"
-    rule = "needs dns_allowed, the networks that may ask, because other machines can"
+    rule = "requires dns_allowed (the networks that may query), because other machines can connect"
     yield "dns_listen", own.is_loopback or config.dns.allowed != (), rule
     region = config.http.region_id
     rule = "must be up to 63 letters, digits, '-' and '_' with dns_listen, because names contain it"

@@ -111,13 +111,13 @@ class PushSettings(Struct, frozen=True, kw_only=True, rename="push_{}".format):
     message_bytes_max: Annotated[
         int,
         Meta(ge=1_024, le=1 << 20),
-        "Maximum size of a message to a Java client. Its default buffer has 8192 bytes.",
+        "Maximum size of a message to a Java client. The client's default buffer is 8192 bytes.",
     ] = 7_680
     # A Java client looks a service up before it subscribes, and would miss a change in between.
     reload_on_subscribe: Annotated[
         bool,
-        "Tell a Java client to look up a service again when it subscribes to it, so that it misses no change. The"
-        " earlier servers did not.",
+        "Tell a Java client to look up a service again when it subscribes to it, so that it misses no change. The Java "
+        "and Rust servers do not.",
     ] = True
     heartbeat_denied: Annotated[IpAddresses, "Clients that may not open a heartbeat WebSocket."] = ()
     discovery_denied: Annotated[IpAddresses, "Clients that may not open a WebSocket for changes of one service."] = ()
@@ -131,23 +131,24 @@ class TlsSettings(Struct, frozen=True, kw_only=True, rename="tls_{}".format):
 
     cert_file: Annotated[
         File | None,
-        "Certificate of this node, followed by those between it and its CA. With it, listen accepts TLS only.",
+        "Certificate of this node, followed by any intermediate certificates. If set, listen accepts only TLS.",
     ] = None
-    key_file: Annotated[File | None, "Key of the certificate, readable by its owner only, without a password."] = None
+    key_file: Annotated[File | None, "Unencrypted private key of the certificate, readable only by its owner."] = None
     ca_file: Annotated[
-        File | None, "CAs that sign the certificates of the members and of clients. Without it, those of the system."
+        File | None, "CAs that sign member and client certificates. If unset, the system's CAs are used."
     ] = None
     crl_file: Annotated[
         File | None,
-        "Revocation lists of these CAs. Certificates in them open no connection, of clients or of members.",
+        "Certificate revocation lists (CRLs) of these CAs. Revoked client and member certificates are rejected.",
     ] = None
     members: Annotated[
         Literal["off", "accept", "send", "require"],
-        "TLS between members: accept it beside plain links, also send with it, or require it. Each certificate must"
+        "TLS between members: accept it alongside plaintext, also use it for outgoing connections, or require it. Each "
+        "certificate must"
         " name the node_id of its member.",
     ] = "off"
     client_certificates: Annotated[
-        ClientCertificates, "Whether clients may or must show a certificate signed by one of tls_ca_file."
+        ClientCertificates, "Whether clients may or must present a certificate signed by a CA in tls_ca_file."
     ] = "ignored"
 
 
@@ -156,7 +157,8 @@ class AccessSettings(Struct, frozen=True, kw_only=True, rename={"mode": "access"
 
     mode: Annotated[
         Literal["off", "warn", "enforce"],
-        "With enforce, clients need rights. With warn, missing rights are logged and counted.",
+        "With enforce, requests without the required permission are rejected. With warn, they are allowed, logged and "
+        "counted.",
     ] = "off"
     anonymous_read: Annotated[IpNetworks, "Clients that may look up and watch services without a token."] = ()
     anonymous_register: Annotated[IpNetworks, "Clients that may also register instances without a token."] = ()
@@ -167,22 +169,23 @@ class CheckSettings(Struct, frozen=True, kw_only=True, rename="check_{}".format)
 
     networks: Annotated[
         IpNetworks,
-        "Networks that health checks may probe; the same on every member. Without it, nothing is probed, and HTTP, TCP"
+        "Networks that health checks may probe; the same on every member. If unset, nothing is probed, and HTTP, TCP"
         " and gRPC checks are refused. Loopback must be listed separately.",
     ] = ()
     ca_file: Annotated[
-        File | None, "CAs that sign the certificates of checked instances. Without it, those of the system."
+        File | None, "CAs that sign the certificates of probed instances. If unset, the system's CAs are used."
     ] = None
 
 
 class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format):
     """Settings of the audit log."""
 
-    file: Annotated[File | None, "File for a JSON line of each change and each refusal, or - for standard output."] = (
-        None
-    )
+    file: Annotated[
+        File | None, "Audit log file, with one JSON line per change or denied request; - for standard output."
+    ] = None
     full: Annotated[
-        Literal["drop", "refuse"], "What to do when lines cannot be written: drop them, or refuse changes with 503."
+        Literal["drop", "refuse"],
+        "What to do when audit lines cannot be written: drop them, or refuse changes with 503.",
     ] = "drop"
 
 
@@ -191,9 +194,9 @@ class BackupSettings(Struct, frozen=True, kw_only=True, rename="backup_{}".forma
 
     dir: Annotated[
         File | None,
-        "Directory for backups of the state, on another disk than data_dir. Without it, this node makes none.",
+        "Directory for periodic backups; use a different disk from data_dir. If unset, this node writes none.",
     ] = None
-    every_s: Annotated[int, Meta(ge=60, le=366 * 86_400), "Time between two backups."] = 21_600
+    every_s: Annotated[int, Meta(ge=60, le=366 * 86_400), "Interval between backups."] = 21_600
     keep: Annotated[Count, "Number of backups of this node to keep. Older ones are deleted."] = 28
 
 
@@ -209,7 +212,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     ] = ()
     allowed_origins: Annotated[
         Origins,
-        "Web pages of other origins that may use the API and its WebSockets. Clients other than browsers always may.",
+        "Origins whose pages may use the API and its WebSockets (CORS). Does not affect non-browser clients.",
     ] = ()
     allowed_hosts: Annotated[
         HostNames,
@@ -218,29 +221,29 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     ] = ()
     plain_listen: Annotated[
         HostPort | None,
-        "A second address without TLS, for clients that cannot use it yet. They are told the addresses of the other"
-        " members with this port and http://.",
+        "Additional plaintext address for clients that do not support TLS yet. Other members are advertised to these "
+        "clients with this port and http://.",
     ] = None
     probe_listen: Annotated[
         HostPort | None,
-        "An address with /livez, /readyz, /health and /metrics only, without TLS and tokens, for Kubernetes and"
+        "Address that serves only /livez, /readyz, /health and /metrics, without TLS or tokens, for Kubernetes and"
         " Prometheus.",
     ] = None
-    console: Annotated[bool, "Serve web pages for operators under /ui/."] = True
+    console: Annotated[bool, "Serve the web console under /ui/."] = True
     snake_default: Annotated[
         bool,
-        "Answer in snake_case under /api/… if the request shows no style of its own. If false, in camelCase, which"
-        " clients made from /openapi.json do not read.",
+        "Respond in snake_case under /api/… if the request does not indicate a style. If false, respond in camelCase, "
+        "which clients generated from /openapi.json cannot read.",
     ] = True
-    reads_default: Annotated[Consistency, "Consistency of reads that do not ask for one."] = "linearizable"
+    reads_default: Annotated[Consistency, "Default consistency level of reads."] = "linearizable"
     reads_without_quorum: Annotated[
         Literal["refuse", "stale"],
-        "Reads that do not ask for a consistency, when there is no majority: refuse them or return stale data.",
+        "Without a quorum, whether reads that specify no consistency level are refused or return stale data.",
     ] = "refuse"
     fast_path: Annotated[
         bool, "Serve lookups, heartbeats and registrations without the router. Affects only speed."
     ] = True
-    consul: Annotated[bool, "Answer clients of Consul, under /v1/."] = False
+    consul: Annotated[bool, "Serve the Consul API under /v1/."] = False
     consul_trusted_proxies: Annotated[
         IpNetworks, "Proxies whose X-Forwarded-For names the host that registers through the Consul API."
     ] = ()
@@ -250,9 +253,9 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         "Remove a Consul service whose check has failed for this long, unless it has DeregisterCriticalServiceAfter.",
     ] = 3 * DAY_MS
     rate_limiting: Annotated[bool, "Enforce rate_limits."] = True
-    rate_limits: Annotated[RateLimits, f"Maximum number of requests of one client in {WINDOW_S} s, by operation."] = {}
+    rate_limits: Annotated[RateLimits, f"Maximum number of requests per client in {WINDOW_S} s, by operation."] = {}
     # Below the 2 s within which a node without a quorum must respond.
-    request_timeout_ms: Annotated[Milliseconds, "Timeout of requests that do not ask for one."] = 1_800
+    request_timeout_ms: Annotated[Milliseconds, "Default request timeout."] = 1_800
     request_timeout_ms_max: Annotated[Milliseconds, "Maximum timeout a request may ask for."] = 30_000
     body_bytes_max: Annotated[
         int,
@@ -263,20 +266,20 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     items_max: Annotated[
         Count, "Maximum number of instances or keys in one request. A lookup may name as many services, or 5,000."
     ] = 5_000
-    cache_bytes_max: Annotated[Bytes, "Size of the cache of look-up responses."] = 64 * 1024 * 1024
+    cache_bytes_max: Annotated[Bytes, "Size of the lookup response cache."] = 64 * 1024 * 1024
     held_bytes_max: Annotated[
         Bytes,
-        "Memory for what clients leave unfinished: incomplete and waiting requests, responses they do not read, and the"
-        " services they watch. Beyond it, requests get 503, and the oldest unread responses are dropped.",
+        "Memory limit for incomplete and queued requests, unread responses and watch subscriptions. Beyond it, "
+        "requests get 503, and the oldest unread responses are dropped.",
     ] = HELD_BYTES_MAX
     client_percent_max: Annotated[
         int,
         Meta(ge=1, le=100),
-        "The part of connections_max, sockets_max and held_bytes_max that one client address may use. Each of"
-        " rate_limits is the same part of what all clients together may send.",
+        "Percentage of connections_max, sockets_max and held_bytes_max that one client address may use. Each of "
+        "rate_limits is the same percentage of the limit for all clients together.",
     ] = 50
     client_percent_exempt: Annotated[
-        IpNetworks, "Balancers, proxies and NAT gateways, which may use the whole for the clients behind them."
+        IpNetworks, "Load balancers, proxies and NAT gateways, which are exempt from the per-client limits."
     ] = ()
     sockets_max: Annotated[
         int, Meta(ge=0, le=1_000_000), "Maximum number of WebSockets. Further ones are refused with 503."
@@ -285,17 +288,17 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
     watch_bookmark_ms: Annotated[
         Milliseconds, "Interval between progress messages on an idle watch over a WebSocket, plus or minus 25 %."
     ] = 10_000
-    change_cache_bytes_max: Annotated[Bytes, "Size of the cache of changes for watches."] = 8 * 1024 * 1024
+    change_cache_bytes_max: Annotated[Bytes, "Size of the change cache for watches."] = 8 * 1024 * 1024
 
-    default_ttl_ms: Annotated[Ttl, "Lease of an instance that does not ask for one."] = 20_000
+    default_ttl_ms: Annotated[Ttl, "Default lease TTL, if neither of the next two settings applies."] = 20_000
     java_registry_ttl_ms: Annotated[
-        Ttl, "The same for an instance whose metadata has java_registry."  # ``java-http.md`` 5.2
+        Ttl, "Default lease TTL of an instance whose metadata contains java_registry."  # ``java-http.md`` 5.2
     ] = 90_000
     snake_ttl_ms: Annotated[
-        Ttl, "The same for an instance registered by a client of the earlier Rust server, which renews every 30 s."
+        Ttl, "Default lease TTL of snake_case registrations and of clients of the Rust server, which renew every 30 s."
     ] = 90_000
-    ttl_ms_min: Annotated[Ttl, "Shortest lease an instance may ask for."] = 1_000
-    ttl_ms_max: Annotated[Ttl, "Longest lease an instance may ask for."] = 7 * DAY_MS
+    ttl_ms_min: Annotated[Ttl, "Minimum lease TTL an instance may request."] = 1_000
+    ttl_ms_max: Annotated[Ttl, "Maximum lease TTL an instance may request."] = 7 * DAY_MS
 
     push: PushSettings = PushSettings()
     access: AccessSettings = AccessSettings()
@@ -306,13 +309,13 @@ class DnsSettings(Struct, frozen=True, kw_only=True, rename="dns_{}".format):
     """Settings of the DNS server."""
 
     listen: Annotated[
-        HostPort | None, "Address on which this node answers DNS questions, over UDP and TCP. Without it, it does not."
+        HostPort | None, "Address on which this node serves DNS, over UDP and TCP. If unset, DNS is disabled."
     ] = None
-    domain: Annotated[DomainName, "Domain of the names that this node answers."] = "artemis."
+    domain: Annotated[DomainName, "DNS domain for which this node is authoritative."] = "artemis."
     allowed: Annotated[
-        IpNetworks, "Networks whose DNS questions are answered. Those from the machine of the node always are."
+        IpNetworks, "Networks that may send DNS queries. Queries from the node's own machine are always allowed."
     ] = ()
-    ttl_s: Annotated[int, Meta(ge=0, le=86_400), "Time for which resolvers may keep an answer."] = 0
+    ttl_s: Annotated[int, Meta(ge=0, le=86_400), "TTL of DNS records: how long resolvers may cache a response."] = 0
 
 
 class Config(Struct, frozen=True, kw_only=True):
@@ -320,9 +323,9 @@ class Config(Struct, frozen=True, kw_only=True):
 
     node_id: Annotated[Name, "Name of this node in the cluster."]
     peers: Annotated[Peers, "All members with their Raft addresses, this node included; the same on every member."]
-    raft_listen: Annotated[HostPort | None, "Address on which this node accepts the other members."] = None
+    raft_listen: Annotated[HostPort | None, "Address on which this node listens for other members."] = None
     read_replica: Annotated[
-        bool, "Never ask for a vote, if this member is added to a cluster. It answers look-ups, and passes writes on."
+        bool, "Stay a learner (non-voter) after being added to a cluster. A learner serves lookups and forwards writes."
     ] = False
     bootstrap: Annotated[
         bool,
@@ -336,16 +339,17 @@ class Config(Struct, frozen=True, kw_only=True):
     secret_file: Annotated[
         Files,
         "File with the secret all members share: at least 16 bytes, readable by its owner only (chmod 600; 640 is"
-        " accepted for a file of root's if the node runs as another user). While it changes, several: this member uses"
-        " the first, and accepts all.",
+        " accepted for a file of root's if the node runs as another user). To rotate it, list several files: this "
+        "member uses the first and accepts all.",
     ] = ()
     insecure: Annotated[
-        bool, "Allow addresses other than loopback without a secret between members, and without rights for clients."
+        bool,
+        "Allow non-loopback addresses without a shared secret between members and without access control for clients.",
     ] = False
 
-    listen: Annotated[HostPort, "Address on which this node accepts clients."] = Address("127.0.0.1:8080")
+    listen: Annotated[HostPort, "Address on which this node listens for clients."] = Address("127.0.0.1:8080")
     advertise: Annotated[
-        Annotated[Url, _format("URL", "an http:// or https:// URL with a host, a port and a path at most")],
+        Annotated[Url, _format("URL", "an http:// or https:// URL with a host, and optionally a port and a path")],
         "URL at which clients reach this node.",
     ]
     connections_max: Annotated[

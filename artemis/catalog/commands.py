@@ -71,10 +71,11 @@ class Quota(
     instances: Annotated[
         int,
         Meta(ge=1, le=10_000_000),
-        "Maximum number of instances. At a quota, new instances are refused; renewals and removals go on. The cluster"
+        "Maximum number of instances. Once a quota is reached, new instances are refused; renewals and removals "
+        "continue. The cluster"
         " uses the quotas of the member that started last.",
     ] = 500_000
-    bytes: Annotated[int, Meta(ge=1, le=1 << 40), "Maximum size of all instances."] = 256 * 1024 * 1024
+    bytes: Annotated[int, Meta(ge=1, le=1 << 40), "Maximum total size of all instances."] = 256 * 1024 * 1024
     instance_bytes: Annotated[int, Meta(ge=1, le=1 << 24), "Maximum size of one instance."] = 64 * 1024
 
 

@@ -55,7 +55,7 @@ class ProtectionSettings(
 
     enabled: Annotated[
         bool,
-        "Keep expired leases when too many would end at once. The cluster uses the protection settings of the member"
+        "Keep overdue leases when too many would expire at once. The cluster uses the protection settings of the member"
         " that started last.",
     ] = True
     # 100 disables protection in effect.
@@ -67,10 +67,12 @@ class ProtectionSettings(
     leases_min: Annotated[
         int,
         Meta(ge=1, le=1_000_000_000),
-        "Minimum number of leases for protection. Fewer may always end within the window.",
+        "Minimum number of leases for protection. Fewer may always expire within the window.",
     ] = 50
     window_ms: Annotated[
-        int, Meta(ge=1_000, le=_DAY_MS), "The window. Protection ends after a window without too many expired leases."
+        int,
+        Meta(ge=1_000, le=_DAY_MS),
+        "Length of the protection window. Protection ends after a window without too many expired leases.",
     ] = 10_000
     hold_ms: Annotated[int, Meta(ge=1_000, le=7 * _DAY_MS), "Maximum time an expired lease is kept."] = 300_000
 
