@@ -134,7 +134,7 @@ class HttpMetrics(Collector):
         labels = ("operation", "outcome")
         requests = CounterMetricFamily("artemis_http_requests", "Requests by operation and outcome.", labels=labels)
         yield _labelled(requests, self._counts.items())
-        text = "Time from the request's arrival to the last byte of its answer."
+        text = "Time from the arrival of a request to the last byte of its response."
         family = HistogramMetricFamily("artemis_http_request_duration_seconds", text, labels=["operation"])
         for operation, durations in sorted(self._durations.items()):
             family.add_metric([operation], _buckets(durations.bounds_s, durations.counts), durations.seconds)
@@ -163,12 +163,12 @@ class EventLoopMetrics(Collector):
         self._work_lags.observe(worked_s)
 
     def collect(self) -> Iterator[Metric]:
-        text = f"Stalls of the event loop of more than {THRESHOLD_S * 1000:.0f} ms."
+        text = f"Event-loop stalls longer than {THRESHOLD_S * 1000:.0f} ms."
         name = "artemis_event_loop_stall_seconds"
         yield SummaryMetricFamily(name, text, count_value=self._stalls, sum_value=self._stalled_s)
         for name, text, lags in (
-            ("lag_seconds", "Delay of a timer of the event loop.", self._lags),
-            ("work_lag_seconds", "The part of that delay in which the event loop was working.", self._work_lags),
+            ("lag_seconds", "Event-loop lag: how late a periodic timer fires.", self._lags),
+            ("work_lag_seconds", "The part of the event-loop lag during which the loop was busy.", self._work_lags),
         ):
             yield _histogram(f"artemis_event_loop_{name}", text, lags)
 
@@ -178,18 +178,18 @@ def link_metrics(counters: TransportCounters) -> Iterator[Metric]:
     yield from _counters(
         ("artemis_raft_link_accepted", "Authenticated connections from peers.", counters.accepted),
         ("artemis_raft_link_connects", "Connections established to peers.", counters.connects),
-        ("artemis_raft_link_reconnects", "Connections to a peer after the first one.", counters.reconnects),
-        ("artemis_raft_link_frames_received", "Frames from peers.", counters.frames_in),
-        ("artemis_raft_link_frames_sent", "Frames to peers.", counters.frames_out),
+        ("artemis_raft_link_reconnects", "Reconnections to peers.", counters.reconnects),
+        ("artemis_raft_link_frames_received", "Frames received from peers.", counters.frames_in),
+        ("artemis_raft_link_frames_sent", "Frames sent to peers.", counters.frames_out),
         (
             "artemis_raft_link_received_bytes",
-            "Bytes received on the Raft port, also from strangers.",
+            "Bytes received on the Raft port, including from unauthenticated peers.",
             counters.bytes_in,
         ),
-        ("artemis_raft_link_sent_bytes", "Bytes to peers.", counters.bytes_out),
+        ("artemis_raft_link_sent_bytes", "Bytes sent to peers.", counters.bytes_out),
         (
             "artemis_raft_link_messages_dropped",
-            "Messages dropped because the link was down.",
+            "Messages dropped because the peer was not connected.",
             counters.messages_dropped,
         ),
     )
@@ -206,7 +206,7 @@ def log_metrics(
     """Write latency and disk usage of the replicated log."""
     text = "Time to write to the journal, fsync included."
     yield _histogram("artemis_journal_sync_duration_seconds", text, journal_syncs)
-    text = "Time until an entry of this leader was on a majority and applied."
+    text = "Time for an entry proposed by this leader to be committed and applied."
     yield _histogram("artemis_raft_commit_duration_seconds", text, commits)
     size = GaugeMetricFamily("artemis_disk_bytes", "Size of the files in data_dir, by kind.", labels=("kind",))
     yield _labelled(size, disk_bytes().items())
@@ -215,9 +215,9 @@ def log_metrics(
 def dns_metrics(process: DnsProcess) -> Iterator[Metric]:
     """The counters that the DNS process last reported, at most a second ago. They reset when it restarts."""
     report = process.report
-    answers = CounterMetricFamily("artemis_dns_answers", "DNS answers, by response code.", labels=("code",))
+    answers = CounterMetricFamily("artemis_dns_answers", "DNS responses, by response code.", labels=("code",))
     yield _labelled(answers, report.answers.items())
-    text = "DNS questions that got no answer, or were told to ask over TCP, by reason."
+    text = "DNS queries that were dropped or got a truncated response, by reason."
     yield _labelled(CounterMetricFamily("artemis_dns_ignored", text, labels=("reason",)), report.ignored.items())
     yield from _gauges(
         ("artemis_dns_connections", "Open TCP connections for DNS.", report.connections),
@@ -250,7 +250,7 @@ def check_metrics(node: ReplicatedRegistry, job: CheckJob) -> Iterator[Metric]:
     delay_text = "How long the most overdue probe of this node has been waiting to start."
     yield from _gauges(
         ("artemis_check_probers", "Members that probe health checks.", len(job.probers)),
-        ("artemis_check_probers_required", "Probers that it takes for a check to fail.", job.probers_required),
+        ("artemis_check_probers_required", "Probers that must agree before a check fails.", job.probers_required),
         ("artemis_check_delay_seconds", delay_text, job.process.delay_ms / 1000),
     )
     text = "Probes of this node, by type and result. The result none means that the probing process was overloaded."
@@ -266,7 +266,7 @@ def backup_metrics(found: BackupSchedule | None) -> Iterator[Metric]:
     text = "Time since the last backup of this node, or since its start if there is none."
     yield from _gauges(
         ("artemis_backup_age_seconds", text, age),
-        ("artemis_backup_interval_seconds", "Time between two backups.", interval),
+        ("artemis_backup_interval_seconds", "Interval between backups.", interval),
     )
     yield from _counters(("artemis_backup_failures", "Backups that could not be written.", failures))
 
@@ -274,32 +274,34 @@ def backup_metrics(found: BackupSchedule | None) -> Iterator[Metric]:
 def certificate_metrics(found: Certificates | None) -> Iterator[Metric]:
     """State of the node's certificate. Without TLS, the metrics have no samples."""
     ends, failures, errors = (found.current.not_after, found.failures, found.client_errors) if found else (None,) * 3
-    text = "When the certificate of this node or its CA ends, in seconds since 1970."
+    text = "Expiry of this node's certificate or its CA, as a Unix timestamp."
     yield from _gauges(("artemis_tls_not_after_seconds", text, ends))
     yield from _counters(
         ("artemis_tls_reload_failures", "Changed certificate files that cannot be used.", failures),
-        ("artemis_tls_client_errors", "Client connections that TLS ended.", errors),
+        ("artemis_tls_client_errors", "Client connections closed because of a TLS error.", errors),
     )
 
 
 def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
     """State of the registry, Raft and the HTTP layer."""
-    build = GaugeMetricFamily("artemis_build_info", "1, with the versions.", labels=("version", "python"))
+    build = GaugeMetricFamily(
+        "artemis_build_info", "Always 1; the labels give the versions.", labels=("version", "python")
+    )
     yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
     yield from _registry(registry)
     yield from _gauges(
         (
             "artemis_http_cache_bytes",
-            "Size of the caches of encoded answers.",
+            "Size of the response caches.",
             deps.service_cache.size_bytes + views.size_bytes,
         ),
         ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used),
     )
     yield from _resources(deps.resources.all)
-    waits = "Steps of busy clients that waited for other clients."
+    waits = "Times the scheduler throttled a client that was over its share."
     yield from _counters(("artemis_client_waits", waits, deps.resources.waits))
-    text = "Requests and instances refused for a missing right, or allowed with a warning."
+    text = "Requests and instances denied for a missing permission, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
     yield _labelled(refused, deps.layer.authorizer.refused.items())
     audit = deps.layer.authorizer.audit
@@ -319,11 +321,11 @@ def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSocket
 
 def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
     """Usage of the resource limits that clients share, labelled by setting."""
-    used = GaugeMetricFamily("artemis_limit_used", "Present use of a limit, by setting.", labels=("setting",))
+    used = GaugeMetricFamily("artemis_limit_used", "Current usage of a limit, by setting.", labels=("setting",))
     yield _labelled(used, [(budget.setting, budget.used) for budget in resources])
     most = GaugeMetricFamily("artemis_limit_max", "Maximum for all clients together, by setting.", labels=("setting",))
     yield _labelled(most, [(budget.setting, budget.capacity) for budget in resources])
-    text = "How often a limit was reached, that of the node or of one client (client_percent_max)."
+    text = "Times a node-wide or per-client (client_percent_max) limit was reached."
     reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))
     yield _labelled(reached, [((each.setting, of), count) for each in resources for of, count in each.reached.items()])
 
@@ -337,7 +339,7 @@ def _registry(registry: Registry) -> Iterator[Metric]:
         ("artemis_registry_services", "Services with at least one instance.", registry.service_count),
         ("artemis_registry_bytes", "Size of all instances, as it counts towards the quota.", registry.size_bytes),
         ("artemis_registry_instances_quota", "Maximum number of instances.", registry.quota.instances),
-        ("artemis_registry_bytes_quota", "Maximum size of all instances.", registry.quota.bytes),
+        ("artemis_registry_bytes_quota", "Maximum total size of all instances.", registry.quota.bytes),
         ("artemis_registry_revision", "Revision of the applied state.", registry.revision),
         ("artemis_lease_clock_seconds", "Lease clock of the applied state.", registry.clock_ms / 1000),
     )
@@ -359,7 +361,7 @@ def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
     )
     yield HistogramMetricFamily(
         "artemis_lease_expiry_lateness_seconds",
-        "Lease time between the deadline of a lease and its end, held leases included.",
+        "Lease time from a lease's deadline to its removal, including held leases.",
         buckets=_buckets([bound / 1000 for bound in LATENESS_BUCKETS_MS], stats.lateness_ms),
         sum_value=stats.lateness_ms_sum / 1000,
     )
@@ -367,7 +369,7 @@ def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
     yield from _gauges(
         (
             "artemis_lease_clock_age_seconds",
-            "Real time since the lease clock advanced on this node. Leases are extended by the time it stands still.",
+            "Real time since the lease clock advanced on this node. Leases are extended for as long as it is paused.",
             status.lease_clock_age_ms / 1000,
         ),
         (
@@ -377,7 +379,7 @@ def _leases(registry: Registry, status: NodeStatus) -> Iterator[Metric]:
         ),
         ("artemis_protection_active", "1 if the whole registry is protected.", protection.since_ms is not None),
         ("artemis_protection_services", "Services that are protected individually.", len(protection.services)),
-        ("artemis_protection_held_leases", "Expired leases that are kept now.", protection.held),
+        ("artemis_protection_held_leases", "Overdue leases that protection currently holds.", protection.held),
     )
 
 
@@ -396,19 +398,19 @@ def _raft(status: NodeStatus) -> Iterator[Metric]:
         ("artemis_state_quarantined", "1 if this node's state differs from its peers'.", status.quarantined),
         (
             "artemis_state_verified_index",
-            "Last entry at which the state equalled that of a majority.",
+            "Last log index at which this node's state matched a quorum's.",
             status.verified_index,
         ),
         (
             "artemis_state_differing_peers",
-            "Members whose state differs from that of a majority.",
+            "Members whose state differs from a quorum's.",
             len(status.differing),
         ),
         ("artemis_node_ready", "1 if the node is ready.", status.ready),
     )
     role = GaugeMetricFamily("artemis_raft_role", "1 for the current role of this node.", labels=("role",))
     yield _labelled(role, [(name, status.role == name) for name in _ROLES])
-    peers = GaugeMetricFamily("artemis_raft_peer_connected", "1 if the link to the peer is up.", labels=("peer",))
+    peers = GaugeMetricFamily("artemis_raft_peer_connected", "1 if the peer is connected.", labels=("peer",))
     yield _labelled(peers, [(peer.node_id, peer.connected) for peer in status.peers])
 
 
@@ -442,13 +444,13 @@ def _watches(watches: WatchService) -> Iterator[Metric]:
     yield from _gauges(("artemis_watch_lag_revisions", lag, watches.lag_revisions))
     counters = watches.counters
     for name, text, by_kind in (
-        ("batches", "Answers and messages with changes.", counters.batches),
+        ("batches", "Watch responses and messages with changes.", counters.batches),
         ("changes", "Changes sent to watches.", counters.changes),
-        ("bookmarks", "Answers and messages without changes.", counters.bookmarks),
+        ("bookmarks", "Watch responses and messages without changes.", counters.bookmarks),
     ):
         yield _labelled(CounterMetricFamily(f"artemis_watch_{name}", text, labels=("kind",)), by_kind.items())
     compacted = "Watches that started at a compacted revision."
     yield from _counters(
         ("artemis_watch_compacted", compacted, counters.compacted),
-        ("artemis_watch_resyncs", "Watches that fell behind the oldest kept change.", counters.resyncs),
+        ("artemis_watch_resyncs", "Watches that fell behind the oldest retained change.", counters.resyncs),
     )

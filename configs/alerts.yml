@@ -5,7 +5,7 @@ groups:
       - alert: ArtemisNodeDown
         expr: up{job="artemis"} == 0
         for: 1m
-        annotations: {summary: "{{ $labels.instance }} does not respond"}
+        annotations: {summary: "{{ $labels.instance }} cannot be scraped"}
       - alert: ArtemisNodeNotReady
         expr: artemis_node_ready == 0
         for: 1m
@@ -20,15 +20,15 @@ groups:
       - alert: ArtemisStateDiffers
         expr: artemis_state_quarantined == 1 or artemis_state_differing_peers > 0
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} reports a state that differs from the majority"}
+        annotations: {summary: "{{ $labels.instance }} reports a state that differs from the quorum's"}
       - alert: ArtemisLinkDown
         expr: artemis_raft_peer_connected == 0
         for: 1m
-        annotations: {summary: "{{ $labels.instance }} has no link to {{ $labels.peer }}"}
+        annotations: {summary: "{{ $labels.instance }} is not connected to {{ $labels.peer }}"}
       - alert: ArtemisStateOld
         expr: artemis_raft_apply_lag_seconds > 2
         for: 1m
-        annotations: {summary: "the state of {{ $labels.instance }} is {{ $value }} s old"}
+        annotations: {summary: "the state of {{ $labels.instance }} may be {{ $value }} s stale"}
       # A write that takes longer than an election timeout counts as a failed disk.
       - alert: ArtemisDiskSlow
         expr: histogram_quantile(0.99, rate(artemis_journal_sync_duration_seconds_bucket[5m])) > 0.25
@@ -39,19 +39,19 @@ groups:
         annotations: {summary: "the event loop of {{ $labels.instance }} was blocked {{ $value }} times in ten minutes"}
       - alert: ArtemisLeaseClockStands
         expr: artemis_registry_leases > 0 and artemis_lease_clock_age_seconds > 10
-        annotations: {summary: "the lease clock has stopped, and no lease ends"}
+        annotations: {summary: "the lease clock is paused, so no lease expires"}
       - alert: ArtemisLeasesEndLate
         expr: histogram_quantile(0.99, rate(artemis_lease_expiry_lateness_seconds_bucket[10m])) > 1
-        annotations: {summary: "leases end {{ $value }} s late"}
+        annotations: {summary: "leases expire {{ $value }} s late"}
       - alert: ArtemisProtection
         expr: artemis_protection_active == 1 or artemis_protection_services > 0
-        annotations: {summary: "too many leases would end together; the rest is held"}
+        annotations: {summary: "too many leases would expire at once, so protection holds them"}
       - alert: ArtemisQuotaNearlyUsed
         expr: artemis_registry_bytes / artemis_registry_bytes_quota > 0.8 or artemis_registry_instances / artemis_registry_instances_quota > 0.8
         annotations: {summary: "the registry has used more than 80 % of its quota; new instances will be refused"}
       - alert: ArtemisCertificateEnds
         expr: artemis_tls_not_after_seconds - time() < 14 * 86400
-        annotations: {summary: "the certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"}
+        annotations: {summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"}
       - alert: ArtemisBackupOld
         expr: artemis_backup_age_seconds > 2 * artemis_backup_interval_seconds
         annotations: {summary: "{{ $labels.instance }} wrote its last backup {{ $value | humanizeDuration }} ago"}
@@ -65,7 +65,7 @@ groups:
         annotations: {summary: "only {{ $value }} members probe, so no health check can fail; is check_networks set on all?"}
       - alert: ArtemisChecksHeld
         expr: artemis_checks{verdict="held"} > 0
-        annotations: {summary: "too many instances stopped answering together; {{ $value }} checks are held"}
+        annotations: {summary: "too many instances failed their checks at once; {{ $value }} checks are held"}
       - alert: ArtemisProbesDelayed
         expr: artemis_check_delay_seconds > 10 or rate(artemis_check_probes_total{result="none"}[2m]) > 1
         for: 1m

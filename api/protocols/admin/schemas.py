@@ -20,8 +20,10 @@ INT64 = {"format": "int64"}
 
 Revision = Annotated[int, Meta(ge=0, extra_json_schema=INT64)]
 Millis = Annotated[int, Meta(description="Milliseconds since 1970-01-01 UTC.", extra_json_schema=INT64)]
-Truncated = Annotated[bool, Meta(description="There are more than the response lists.")]
-OperationName = Annotated[str, Meta(description="Its name, if it came from a tool of the Java server.")]
+Truncated = Annotated[bool, Meta(description="Whether the list was truncated.")]
+OperationName = Annotated[
+    str, Meta(description="The operation's name, if it was made through the Java server's management API.")
+]
 TargetKind = Literal["instance", "machine", "zone", "group"]
 
 
@@ -60,11 +62,13 @@ class CheckState(Struct, kw_only=True):
     name: str | None = None
     verdict: Verdict
     since: Millis
-    reason: Annotated[str | None, Meta(description="Why it is not passing, such as `refused` or `status`.")] = None
+    reason: Annotated[str | None, Meta(description="Why the check is not passing, such as `refused` or `status`.")] = (
+        None
+    )
     code: Annotated[int | None, Meta(description="The HTTP or gRPC status.")] = None
     seen_by: Annotated[list[str], Meta(description="The members whose probes caused the verdict.")]
     note: Annotated[str | None, Meta(description="The text of a TTL report.")] = None
-    summary: Annotated[str, Meta(description="Reason, members and note, for people.")]
+    summary: Annotated[str, Meta(description="Human-readable summary of reason, members and note.")]
 
 
 class ListedCheck(CheckState, kw_only=True):
@@ -78,7 +82,7 @@ class ListedCheck(CheckState, kw_only=True):
     timeout_ms: int | None = None
     ttl_ms: Annotated[int, Meta(extra_json_schema=INT64)] | None = None
     remove_after_ms: Annotated[int, Meta(extra_json_schema=INT64)] | None = None
-    probers: Annotated[list[str], Meta(description="The members that probe it now.")]
+    probers: Annotated[list[str], Meta(description="The members that currently probe the check.")]
     suspected_by: Annotated[str | None, Meta(description="A member whose failure is not confirmed yet.")] = None
 
 
@@ -107,7 +111,7 @@ class Listener(Struct, kw_only=True):
     """A watcher, and the number of changes that it has not received yet."""
 
     address: Annotated[str | None, Meta(description="Absent behind a proxy.")] = None
-    services: Annotated[list[str] | None, Meta(description="At most 20. Absent: all.")] = None
+    services: Annotated[list[str] | None, Meta(description="At most 20. Absent if all services are watched.")] = None
     service_count: int | None = None
     behind: int
 
@@ -125,10 +129,10 @@ class ClusterMember(Struct, kw_only=True):
     incarnation: Annotated[int, Meta(description="How many earlier members had this name.")]
     votes: Annotated[bool, Meta(description="A new member is a learner until it is promoted.")]
     leads: bool
-    connected: Annotated[bool, Meta(description="Whether the responding node reaches it.")]
-    behind: Annotated[int | None, Meta(description="Log entries that it lacks. Known only to the leader.")] = None
-    address: Annotated[str | None, Meta(description="For the other members.")] = None
-    url: Annotated[str, Meta(description="For clients. Empty until it has started.")]
+    connected: Annotated[bool, Meta(description="Whether the responding node can reach the member.")]
+    behind: Annotated[int | None, Meta(description="Replication lag, in log entries. Known only to the leader.")] = None
+    address: Annotated[str | None, Meta(description="The member's Raft address.")] = None
+    url: Annotated[str, Meta(description="The member's client URL. Empty until it has started.")]
     region_id: str
     zone_id: str
 
@@ -145,12 +149,14 @@ class Report(Struct, kw_only=True):
     cluster_id: Annotated[str | None, Meta(description="Absent until all members run 0.3.0 or later.")] = None
     version: str
     ready: bool
-    reasons: Annotated[Sequence[str], Meta(description="Why it is not ready.")]
+    reasons: Annotated[Sequence[str], Meta(description="Why the node is not ready.")]
     warnings: list[str]
     role: str
     leader_id: Annotated[str | None, Meta(description="Absent without a leader.")] = None
     term: int
-    state_age_ms: Annotated[int | None, Meta(description="How old its state may be. Absent: unknown.")] = None
+    state_age_ms: Annotated[
+        int | None, Meta(description="Upper bound on the staleness of the node's state. Absent if unknown.")
+    ] = None
     applied_index: int
     committed_index: int
     revision: Revision
@@ -164,10 +170,14 @@ class Report(Struct, kw_only=True):
 class AccessToken(Struct, kw_only=True):
     id: str
     right: Permission
-    services: Annotated[list[str], Meta(description="Prefixes of the services that it may register. Empty: all.")]
+    services: Annotated[
+        list[str], Meta(description="Prefixes of the services that the token may register. Empty for all services.")
+    ]
     ends_at: Millis | None = None
     used_at: Millis | None = None
-    certificate: Annotated[bool, Meta(description="It has no secret: clients present a certificate with its name.")]
+    certificate: Annotated[
+        bool, Meta(description="The token has no secret: clients present a certificate with its name.")
+    ]
 
 
 class Tokens(Struct):

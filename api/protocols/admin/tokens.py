@@ -30,13 +30,15 @@ class NewToken(TokenName, frozen=True, forbid_unknown_fields=True):
         tuple[Annotated[str, Meta(min_length=1, max_length=1024)], ...],
         Meta(
             max_length=100,
-            description="The right `register` counts for services whose names begin so. Empty: for all.",
+            description="Limits the `register` permission to services with these prefixes. Empty for all services.",
         ),
     ] = ()
-    days: Annotated[int, Meta(ge=1, le=3650, description="It ends then. Absent: never.")] | UnsetType = UNSET
-    certificate: Annotated[bool, Meta(description="It has no secret: clients show a certificate with its name.")] = (
-        False
-    )
+    days: (
+        Annotated[int, Meta(ge=1, le=3650, description="When the token expires. If absent, it never does.")] | UnsetType
+    ) = UNSET
+    certificate: Annotated[
+        bool, Meta(description="The token has no secret: clients present a certificate with its name.")
+    ] = False
 
 
 class TokenRoutes:

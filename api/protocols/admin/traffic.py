@@ -34,10 +34,10 @@ ROWS_MAX = 1_000
 ROWS_BYTES_MAX = 256 * 1024
 
 T = TypeVar("T")
-Name = Annotated[str, Meta(pattern=r"\S", description="Compared without case.")]
+Name = Annotated[str, Meta(pattern=r"\S", description="Case-insensitive.")]
 Reason = Annotated[str, Meta(pattern=r"\S", max_length=1_000)]
-By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="Who wants it: a person or a program.")]
-DryRun = Annotated[bool, Meta(description="Only say what it would do.")]
+By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="The person or program that requests the change.")]
+DryRun = Annotated[bool, Meta(description="Report the effect without changing anything.")]
 Region = Annotated[str, Meta(description="The region of the node if absent; empty for none.")] | UnsetType
 
 
@@ -93,7 +93,7 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
             int,
             Meta(
                 ge=0,
-                description="It returns by itself then. In milliseconds since 1970-01-01 UTC.",
+                description="When the pull-out expires, in milliseconds since 1970-01-01 UTC.",
                 extra_json_schema={"format": "int64"},
             ),
         ]

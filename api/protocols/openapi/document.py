@@ -32,10 +32,10 @@ from artemis.model import Verdict
 Json = dict[str, object]
 
 _DESCRIPTION = (
-    "A strongly consistent service registry. Decisions of the registry are HTTP 200: `response_status` tells success "
-    "from refusal. Requests that cannot be read are 4xx. Unknown fields are ignored.\n\n"
-    "Nodes also serve other prefixes, `.json` at the end of paths, camelCase, and the management plane of the earlier "
-    "Java servers, for earlier clients. `docs/contracts/` in the source describes these."
+    "A strongly consistent service registry. Well-formed requests get HTTP 200, and `response_status` says whether "
+    "they succeeded. Malformed requests get 4xx. Unknown fields are ignored.\n\n"
+    "Nodes also serve other prefixes, `.json` at the end of paths, camelCase, and the management API of the Java "
+    "server, for existing clients. `docs/contracts/` in the source describes these."
 )
 _TEXT: Json = {"type": "string"}
 _NULL: Json = {"type": "null"}
@@ -47,17 +47,17 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "zone_id": ("Show only instances of these zones, separated by commas.", _TEXT),
     "since": ("The last revision that was seen, or `now`.", {**_TEXT, "example": "0"}),
     "history:since": ("Only events since this time, in milliseconds since 1970-01-01 UTC.", _COUNT),
-    "limit": ("How many to list at most.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
-    "text": ("A part of what is looked for, in any case.", _TEXT),
+    "limit": ("Maximum number of results.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
+    "text": ("Case-insensitive substring to search for.", _TEXT),
     "trouble": ("Only instances that fail a check or are not up, or services that have some.", {"type": "boolean"}),
     "verdict": ("Only checks with this verdict.", {**_TEXT, "enum": list(get_args(Verdict))}),
-    "after": ("`next` of the page before.", _TEXT),
+    "after": ("The `next` value of the previous page.", _TEXT),
     "service": ("The service.", _TEXT),
     "instance": ("The instance of the service.", _TEXT),
     "ip": ("The IP address of a machine.", _TEXT),
     "region": ("The region of the client.", _TEXT),
     "zone": ("The zone of the client.", _TEXT),
-    "wait": ("Milliseconds until a response without changes.", {**_COUNT, "example": 30_000}),
+    "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),
     "services": ("Watch only these services.", {"type": "array", "items": _TEXT}),
     "x-artemis-consistency": (
         "`linearizable`: every write acknowledged before the request. `session`: at least `x-artemis-min-revision`. "
@@ -69,7 +69,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "x-artemis-instance-revisions": ("Show revision and lease epoch of each instance.", {"type": "boolean"}),
     "x-artemis-timeout-ms": ("Timeout of the request.", {**_COUNT, "minimum": 1}),
     "x-artemis-request-id": (
-        "Names the write. A retry with the same id, at any node, gets the outcome of the first attempt.",
+        "Idempotency key of the write. A retry with the same id, at any node, gets the outcome of the first attempt.",
         {**_TEXT, "minLength": 1, "maxLength": REQUEST_ID_CHARACTERS_MAX, "pattern": "^[!-~]+$"},
     ),
 }
@@ -79,7 +79,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
 _REVISION: Json = {"x-artemis-revision": {"description": "The revision of the response.", "schema": _COUNT}}
 _OUTCOME: Json = {
     "x-artemis-outcome": {
-        "description": "Of a write that was not acknowledged: whether it may still be applied.",
+        "description": "Whether an unacknowledged write may still be applied.",
         "schema": {**_TEXT, "enum": ["not-applied", "unknown"]},
     }
 }
@@ -155,7 +155,7 @@ def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
                 "content": _json(one.response, example),
             },
             "429": {"description": "Too many requests.", "headers": headers, "content": _json(one.response)},
-            "default": {"description": "The request was not understood.", "content": _json(Fault)},
+            "default": {"description": "The request is malformed.", "content": _json(Fault)},
         },
     }
     if one.body is not None:

@@ -218,7 +218,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "bringBack",
             "POST /api/bring-back",
             "Bring instances back",
-            "Ends all operations on this target. Instances that are also out for another target stay out.",
+            "Removes all pull-outs of this target. Instances that another pull-out covers stay out.",
             _OPERATED,
             {"summary": "1 of 1 instances of orders", "services": [{**_COVERED, "in_traffic": 1}]},
             _WRITE,
@@ -228,7 +228,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getHistory",
             "GET /api/history",
-            "What happened to instances",
+            "List instance and operator events",
             "The newest events first, with the actions of operators.",
             response(
                 "History",
@@ -256,8 +256,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "explain",
             "GET /api/why",
-            "Why is an instance not there?",
-            "Needs `service` and `instance`, or `ip`. `region` and `zone` are those of the client that does not find"
+            "Explain why an instance is not listed",
+            "Requires `service` and `instance`, or `ip`. `region` and `zone` are those of the client that does not find"
             " it.",
             response("Reasons", reasons=list[schemas.Reason], truncated=admin.Truncated),
             {
@@ -277,7 +277,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listServiceCounts",
             "GET /api/services",
             "List services with the number of their instances",
-            "Those whose name contains `text`, by name and in pages.",
+            "Services whose name contains `text`, sorted by name and paginated.",
             response("ServiceList", services=list[ServiceCounts], next=schemas.Next),
             {"services": [{"service_id": "orders", "registered": 1, "in_traffic": 1, "up": 1, "zones": ["zone1"]}]},
             ("text", "trouble", "after", "limit", *_READ),
@@ -286,7 +286,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listInstances",
             "GET /api/instances",
             "List instances with their leases",
-            "Also those that lookups do not show. Those whose id, address, machine or URL contains `text`, in pages.",
+            "Instances whose id, address, machine or URL contains `text`, paginated. Includes instances that lookups "
+            "hide.",
             response("InstanceList", instances=list[schemas.RegisteredInstance], next=schemas.Next),
             {
                 "instances": [
@@ -309,7 +310,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getTraffic",
             "GET /api/traffic",
-            "What is out of traffic, and how do route rules divide requests?",
+            "List pull-outs and route rules",
             "With `service`: what concerns this service, and all machines.",
             response(
                 "Traffic",
@@ -372,8 +373,8 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
         DocumentedOperation(
             "getReport",
             "GET /api/status/report",
-            "Is the cluster healthy, and who are its members?",
-            "What the responding node knows. It needs no leader.",
+            "Show cluster health and members",
+            "The responding node's view of the cluster. Works without a leader.",
             response_of(admin.Report, admin.Members),
             {
                 "node_id": "n1",
@@ -408,7 +409,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "listTokens",
             "GET /api/tokens",
             "List tokens",
-            "Without their secrets.",
+            "Secrets are not included.",
             response_of(admin.Tokens),
             {"tokens": [{"id": "ci", "right": "register", "services": ["orders"], "certificate": False}]},
         ),

@@ -66,7 +66,7 @@ def response_of(*bodies: type[Struct]) -> type:
     )
 
 
-Name = described(str, "Compared without case.", pattern=r"\S")
+Name = described(str, "Case-insensitive.", pattern=r"\S")
 Port = Annotated[int, Meta(ge=0, le=PORT_MAX)]
 Duration = described(int, "Milliseconds.", ge=0, extra_json_schema=INT64)
 Held = described(bool, "The instance has stopped renewing or its check is silent, but protection keeps it listed.")
@@ -104,8 +104,10 @@ NewCheck = derive(
     service=described(str, "For `grpc`: the service to ask about. If absent, the whole server."),
     interval_ms=described(int, "10000 if absent.", ge=definitions.INTERVAL_MS_MIN, le=definitions.INTERVAL_MS_MAX),
     timeout_ms=described(int, "2000 if absent.", ge=definitions.TIMEOUT_MS_MIN, le=definitions.TIMEOUT_MS_MAX),
-    failures=described(int, "Failed probes in a row at one member. 2 if absent.", ge=1, le=definitions.THRESHOLD_MAX),
-    passes=described(int, "Successful probes in a row. 1 if absent.", ge=1, le=definitions.THRESHOLD_MAX),
+    failures=described(
+        int, "Consecutive failed probes at one member. 2 if absent.", ge=1, le=definitions.THRESHOLD_MAX
+    ),
+    passes=described(int, "Consecutive successful probes. 1 if absent.", ge=1, le=definitions.THRESHOLD_MAX),
     initial=Literal["starting", "passing"],
     remove_after_ms=described(
         int,
@@ -115,7 +117,11 @@ NewCheck = derive(
         extra_json_schema=INT64,
     ),
     ttl_ms=described(
-        int, "For `ttl`: it fails without a report.", ge=1, le=definitions.DURATION_MS_MAX, extra_json_schema=INT64
+        int,
+        "For `ttl`: the check fails if no report arrives within this time.",
+        ge=1,
+        le=definitions.DURATION_MS_MAX,
+        extra_json_schema=INT64,
     ),
 )
 NewInstance = derive(
@@ -127,7 +133,9 @@ NewInstance = derive(
     status=described(str, "`up` if absent. Lookups of a service show only instances that are up."),
     lease_ttl_ms=described(int, "Renew every third of this time.", ge=1, le=31_622_400_000, extra_json_schema=INT64),
     permanent=described(bool, "The instance has no lease. Without a check, this requires the `operate` permission."),
-    checks=described(list[NewCheck], "All must pass.", max_length=definitions.INSTANCE_CHECKS_MAX),
+    checks=described(
+        list[NewCheck], "Health checks, all of which must pass.", max_length=definitions.INSTANCE_CHECKS_MAX
+    ),
     **_CONDITIONAL,
 )
 InstanceKey = derive(
@@ -161,7 +169,7 @@ RegisteredInstance = derive(
     omit="health",
     port=Port,
     in_traffic=described(bool, "No operator has pulled it out, and no check hides it."),
-    permanent=described(bool, "It has no lease. `lease_ttl_ms` and `lease_left_ms` are 0."),
+    permanent=described(bool, "The instance has no lease. `lease_ttl_ms` and `lease_left_ms` are 0."),
     verdict=described(model.Verdict, "The worst verdict of its checks. Absent without checks."),
     pulled_out=described(bool, "Whether an operator has pulled it out. Absent without checks."),
     checks=list[CheckState],
@@ -175,7 +183,7 @@ RegisteredInstance = derive(
 )
 Event = derive(
     "Event",
-    "What happened to an instance. Or the action of an operator, with its target: then it has `by` and `reason`.",
+    "An instance event, or an operator action with its target, `by` and `reason`.",
     InstanceEvent,
     OperatorEvent,
     TargetFields,
