@@ -231,7 +231,7 @@ def _parts(
             raise _start_error(config, exc) from exc
 
     def make_app(node: Node) -> ASGIApp:
-        logger.info("node %s has its data and serves %s", config.node_id, config.advertise)
+        logger.info("node %s has loaded its data and serves %s", config.node_id, config.advertise)
         tasks.extend(_start_background_jobs(config, node, reloader, listeners[0].certificates, metrics))
         ProtectionLog(node)
         skipped, filters = SkippedInstances(), installed()
@@ -260,7 +260,7 @@ def _parts(
 
     def on_stall(seconds: float) -> None:
         loop_metrics.observe_stall(seconds)
-        logger.warning("the event loop stood still for %d ms", int(seconds * 1000))
+        logger.warning("the event loop stalled for %d ms", int(seconds * 1000))
 
     return Parts(
         listeners=listeners,
@@ -303,7 +303,7 @@ def _start_error(config: Config, exc: OSError) -> StartError:
     if exc.errno == errno.EADDRINUSE:
         return StartError(f"raft_listen = {config.raft_listen}: cannot listen there: {reason}")
     if exc.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        reason += f"; uid {os.geteuid()} must be able to write there, and own the files of an earlier start"
+        reason += f"; uid {os.geteuid()} must be able to write there, and own the existing files"
     elif exc.errno in (errno.ENOSPC, errno.EDQUOT):
         reason += "; make room for 64 MiB there, and delete nothing in it"
     file = Path(str(exc.filename)).name if exc.filename is not None else ""

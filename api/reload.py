@@ -79,7 +79,7 @@ class Reloader:
             except OSError as exc:
                 logger.error("data_dir cannot be written: %s", exc)
         if result.changed:
-            logger.info("changed settings are in force: %s", ", ".join(result.changed))
+            logger.info("applied changed settings: %s", ", ".join(result.changed))
         if result.waiting:
             logger.warning("these changed settings need a restart: %s", ", ".join(result.waiting))
         return result
@@ -93,7 +93,7 @@ class Reloader:
         while True:
             await self._hangup.wait()
             self._hangup.clear()
-            logger.info("SIGHUP: settings and certificate files are read again")
+            logger.info("SIGHUP: reloading settings and certificate files")
             await _log_failure(self.reload())
 
     async def watch_certificates(self) -> None:
@@ -146,7 +146,7 @@ async def _log_failure(reload: Awaitable[object]) -> None:
     """Await a reload that has no caller to report to. No failure may end the loop that triggers the next one."""
     (outcome,) = await asyncio.gather(reload, return_exceptions=True)
     if isinstance(outcome, ConfigError):
-        logger.error("the settings stay as they were: %s", outcome)
+        logger.error("the settings are unchanged: %s", outcome)
     elif isinstance(outcome, BaseException):
         logger.error("the reload failed", exc_info=outcome)
 

@@ -117,7 +117,7 @@ def _counters(cluster: Cluster) -> dict[str, float]:
         "probes": 0.0,
     }
     for node, process in cluster.nodes.items():
-        probers = re.findall(r"checks starts as process (\d+)", process.log_path.read_text())
+        probers = re.findall(r"checks started as process (\d+)", process.log_path.read_text())
         if len(probers) > 1:
             raise BenchmarkError(f"the probing process of {node} was restarted")
         counters[f"node {node}"] = processor_us(process.pid)

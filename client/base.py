@@ -234,7 +234,7 @@ class BaseClient(ABC, Generic[HttpT, TransportT, RegistrationT]):
             if (cause := raised_by_signal_handler(exc)) is not None:
                 raise cause from None
             if isinstance(exc, TimeoutError):
-                return TransportFailure("no complete answer in time", definite=False)
+                return TransportFailure("no complete response in time", definite=False)
             is_reusable = True
             return TransportFailure(_describe_failure(exc), definite=isinstance(exc, _NOT_SENT_ERRORS))
         finally:

@@ -70,14 +70,14 @@ class ClientSession:
         """Record a failed call. Only the first failure of an outage is logged, not stragglers from an earlier one."""
         if self.outage_call is None and started_at >= self._outage_ended:
             self.outage_call, self._outage_began = what, now
-            logger.warning("the registry does not answer; the client keeps trying: %s", error)
+            logger.warning("the registry does not respond; the client keeps trying: %s", error)
 
     def succeeded(self, what: str, consistency: str | None, now: float) -> None:
         """Record a successful call. A stale read does not end another call's outage, because nodes serve those without
         a quorum."""
         if self.outage_call == what or (self.outage_call is not None and consistency in ("linearizable", None)):
             self.outage_call, self._outage_ended = None, now
-            logger.warning("the registry answers again after %.1f s", now - self._outage_began)
+            logger.warning("the registry responds again after %.1f s", now - self._outage_began)
 
     def observe_revision(self, provenance: Provenance, *, revision_at_start: int, current: bool) -> None:
         """Advance the session to the revision of a response.
@@ -236,16 +236,16 @@ class Call(Generic[T_co]):
         self._record_attempt(reason, definite, now, reached=reached)
         failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:
-            self._give_up(f"all {self._policy.attempts_max} attempts are used up", now)
+            self._give_up(f"all {self._policy.attempts_max} attempts have failed", now)
         delay_s = self._policy.backoff_s(failures, self._rng)
         if now + delay_s >= self._deadline:
             self._fail_deadline(now)
         if not self._retries.withdraw(now):
-            self._give_up("the client's retry budget is used up", now)
+            self._give_up("the client's retry budget is exhausted", now)
         return delay_s
 
     def _fail_deadline(self, now: float) -> NoReturn:
-        self._give_up(f"the time budget of {self._policy.budget_s:g} s is used up", now)
+        self._give_up(f"the timeout of {self._policy.budget_s:g} s has expired", now)
 
     def _give_up(self, stopped_by: str, now: float) -> NoReturn:
         error = self.error(stopped_by, now)

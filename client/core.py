@@ -183,7 +183,7 @@ class ClientCore:
         headers = self._consistency_headers(consistency, max_stale_ms)
         if versions:
             headers["x-artemis-instance-revisions"] = "true"
-        what, parse = f"look-up of {service_id!r}", make_parser(wire.ServicesResponse, accept)
+        what, parse = f"lookup of {service_id!r}", make_parser(wire.ServicesResponse, accept)
         return self._call(what, wire.LOOKUP_PATH, parse, body, headers=headers)
 
     def services(self, consistency: Consistency, max_stale_ms: int | None) -> Call[Services]:
@@ -191,9 +191,7 @@ class ClientCore:
             wire.encode_scope(self._region_id, self._zone_id),
             self._consistency_headers(consistency, max_stale_ms),
         )
-        return self._call(
-            "look-up of all services", wire.SERVICES_PATH, responses.parse_services, body, headers=headers
-        )
+        return self._call("lookup of all services", wire.SERVICES_PATH, responses.parse_services, body, headers=headers)
 
     def poll(
         self, names: Sequence[str] | None, revision: int, wait_ms: int, *, reloads: bool = False

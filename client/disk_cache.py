@@ -54,7 +54,7 @@ class DiskCache:
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.DecodeError) as exc:
-            logger.warning("ignored the kept instances of %r in %s: %s", cached.service_id, path, exc)
+            logger.warning("ignored the cached instances of %r in %s: %s", cached.service_id, path, exc)
             return
         age_s = max(0.0, time.time() - found.st_mtime)
         instances = {key_of(instance): instance for instance in map(wire.from_wire, content.instances)}
@@ -75,7 +75,7 @@ class DiskCache:
         except OSError as exc:
             self._written.clear()
             if not self._is_failing:
-                logger.warning("cannot keep the instances of services in files: %s", exc)
+                logger.warning("cannot write the service cache to disk: %s", exc)
             self._is_failing = True
         else:
             self._is_failing = False

@@ -73,7 +73,7 @@ def _summary(attempts: tuple[Attempt, ...], took_s: float) -> str:
     why = reasons[0][0] if len(reasons) == 1 else ", ".join(f"{count} x {reason}" for reason, count in reasons)
     who = f"none of {len(nodes)} nodes" if len(nodes) > 1 else attempts[0].node
     if _reached_a_node(attempts):
-        did = "gave a usable answer" if len(nodes) > 1 else "gave no usable answer"
+        did = "gave a usable response" if len(nodes) > 1 else "gave no usable response"
     else:
         did = "accepts connections" if len(nodes) > 1 else "accepts no connections"
     times = "1 attempt" if len(attempts) == 1 else f"{len(attempts)} attempts"

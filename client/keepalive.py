@@ -219,7 +219,9 @@ class LeaseKeeper(Registrar[HttpT, TransportT, RegistrationT]):
                     if not is_too_large(exc) or not size:
                         raise
         except ArtemisError as exc:
-            logger.warning("closed without unregistering %d instances, so their TTL ends them: %s", len(leases), exc)
+            logger.warning(
+                "closed without unregistering %d instances, so their leases will expire: %s", len(leases), exc
+            )
 
 
 def _invoke(callback: Callable[[], object]) -> object:

@@ -225,7 +225,7 @@ class HeartbeatScheduler:
         lease clock pauses while the cluster has no quorum."""
         return [
             self._mark_lost(
-                lease, f"no renewal was acknowledged for {lease.ttl_ms} ms ({lease.last_error or 'no answer'})"
+                lease, f"no renewal was acknowledged for {lease.ttl_ms} ms ({lease.last_error or 'no response'})"
             )
             for lease in self._leases.values()
             if lease.lost_at <= now

@@ -200,7 +200,7 @@ class ServiceCache:
                     cached.replace_instances(_by_key(service.instances), result.revision or 0, now - age_s)
             return
         if self.last_error is not None:
-            logger.debug("the registry answers again, also about %d followed services", len(self._services))
+            logger.debug("the registry responds again; %d followed services are up to date", len(self._services))
             self.last_error = None
         match result:
             case Compacted():

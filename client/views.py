@@ -115,7 +115,7 @@ class ServiceView:
     def _explain_no_instance(self) -> str:
         service = self._service
         if service.revision is None:
-            why = self._services.last_error or "no node has answered yet"
+            why = self._services.last_error or "no node has responded yet"
             return f"nothing is known of service {service.service_id!r}: {why}"
         seen = f"as of revision {service.revision}, {self.age_s:.0f} s ago"
         statuses = Counter(instance.status for instance in service.balancer.by_key.values())

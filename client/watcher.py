@@ -114,7 +114,7 @@ class ServiceWatcher(LeaseKeeper[HttpT, TransportT, RegistrationT]):
             if token is None and raised_by_signal_handler(exc):
                 raise
             if not isinstance(exc, ArtemisError):
-                logger.exception("unexpected error in the watch of followed services; it goes on")
+                logger.exception("unexpected error in the watch of followed services; the watch continues")
             with self._lock:
                 if not self._stopping.is_set() and token in (None, self._watcher_token):
                     self._services.on_error(request, exc, self._clock())

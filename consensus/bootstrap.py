@@ -158,7 +158,7 @@ class Bootstrap:
         if others := [peer for peer in sorted(self._empty) if not self._has_same_backup(peer)]:
             return f"this member and {', '.join(others)} were not restored from the same backup"
         if missing := [peer for peer in self.core.peers() if peer not in self._empty]:
-            return f"no data yet: waits for {', '.join(missing)}, because a new cluster starts when all members run"
+            return f"no data yet: waiting for {', '.join(missing)}; bootstrap requires all members to be running"
         return "bootstrapping the cluster"
 
     def _cluster_ids(self) -> set[bytes]:
@@ -262,7 +262,7 @@ class Bootstrap:
         reply = self._replies[peer]
         if self._is_restored:
             return (
-                f"data_dir was restored from a backup, and {peer} has the data of a cluster that runs. To restore the"
+                f"data_dir was restored from a backup, and {peer} has the data of a running cluster. To restore the"
                 f" cluster, restore {peer} too, which still has the former data. To join it instead, {REJOIN_ADVICE}"
             )
         if reply.founders.get(self.core.node_id) == self.core.journal.journal_id:

@@ -101,7 +101,7 @@ class StateDigests:
             return self.quarantined
         if self._mismatch is not None and self.clock() - self._mismatch[0] >= MISMATCH_GRACE_SECONDS:
             others = ", ".join(self._mismatch[2])
-            return f"state differs from {others} at entry {self._mismatch[1]}, and no majority decides which is right"
+            return f"state differs from {others} at entry {self._mismatch[1]}, and no quorum agrees on either"
         return None
 
     def set_members(self, peers: tuple[str, ...], voters: frozenset[str]) -> None:
@@ -201,7 +201,7 @@ class StateDigests:
 
     def _on_quorum_digest(self, index: int, quorum_digest: int, by_member: dict[str, int]) -> None:
         if by_member[self.node_id] != quorum_digest:
-            self._quarantine(f"state differs from the majority at entry {index}")
+            self._quarantine(f"state differs from the quorum's at entry {index}")
             return
         self.verified_index = max(self.verified_index, index)
         if self._mismatch is not None and index >= self._mismatch[1]:
@@ -210,10 +210,10 @@ class StateDigests:
             if digest == quorum_digest:
                 if self.differing.get(member, index) < index:
                     del self.differing[member]
-                    log.warning("state of %s agrees with the majority again, at entry %d", member, index)
+                    log.warning("state of %s matches the quorum's again, at entry %d", member, index)
             elif self.differing.get(member, 0) < index:
                 if member not in self.differing:
-                    log.error("state of %s differs from the majority at entry %d", member, index)
+                    log.error("state of %s differs from the quorum's at entry %d", member, index)
                 self.differing[member] = index
 
     def _advance_scrub(self, now: float) -> None:

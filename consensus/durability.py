@@ -152,5 +152,5 @@ class Durability:
     def _failed(self, error: Exception) -> None:
         self._repair_at = self.clock() + REPAIR_SECONDS
         if self._failure is None:
-            log.error("the journal cannot be written; this node stops leading and acknowledging: %s", error)
+            log.error("the journal cannot be written; this node steps down and stops acknowledging entries: %s", error)
         self._failure = str(error)

@@ -397,7 +397,7 @@ class Engine:
                 self.timer.wake()  # apply the next slice after the messages that arrived meanwhile
         if core.role == "leader" and (not self._may_campaign() or self.leadership.was_stalled):
             reason = self.durability.reason() or self.digests.quarantined or "its event loop stalled"
-            log.warning("this node stops leading: %s", reason)
+            log.warning("this node steps down as leader: %s", reason)
             core.elections.step_down()
         if (core.term, core.leader_id) != self._seen_leadership:
             self._notice_leadership()

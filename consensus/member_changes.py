@@ -81,7 +81,7 @@ class MemberChanges:
         """Request a membership change. Raises ``Unavailable`` if this node is not serving or too many are pending."""
         self.refuse_if_stopped()
         if len(self._pending) >= PENDING_MAX:
-            raise Unavailable("too many changes of the members are waiting on this node", definite=True)
+            raise Unavailable("too many membership changes are waiting on this node", definite=True)
         self.last_number += 1
         self._pending[self.last_number] = _PendingChange(change, self.timer.deadline(timeout_ms), done)
         self._sent_at = float("-inf")
@@ -122,7 +122,9 @@ class MemberChanges:
         self.expire(now)
         for number, request in list(self._pending.items()):
             if not self.membership.changes_supported:
-                request.reason = "not all members are known to understand this: one is away or runs an older version"
+                request.reason = (
+                    "not all members are known to support this: one is unreachable or runs an older version"
+                )
             elif core.role == "leader":
                 request.sent = True
                 self.on_reply(self.handle_request(number, request.change))
@@ -219,12 +221,14 @@ class MemberChanges:
         """Append the configuration ``wanted``. Raises ``InvalidInput`` or ``_RetryLater``."""
         core = self.core
         if change.verb == "promote" and not self._is_caught_up(change.node_id, self.clock()):
-            raise _RetryLater(f"{change.node_id} has not caught up yet, or does not answer")
+            raise _RetryLater(f"{change.node_id} has not caught up yet, or does not respond")
         if change.verb == "add" and self._address_of(core.node_id) is None:
-            raise InvalidInput("id", f"{core.node_id} listens for no other member: set its peers and raft_listen first")
+            raise InvalidInput(
+                "id", f"{core.node_id} does not listen for other members: set its peers and raft_listen first"
+            )
         if change.node_id == core.node_id and change.verb == "remove":
             if core.alone:
-                raise InvalidInput("id", f"{change.node_id} is the last member with a vote")
+                raise InvalidInput("id", f"{change.node_id} is the last voter")
             # PySyncObj counts the leader in every quorum, so the next leader has to remove this node.
             self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None)
             raise _RetryLater(f"{change.node_id} is the leader and must transfer leadership first")
@@ -233,7 +237,7 @@ class MemberChanges:
         # Without a responsive quorum in the new configuration, the cluster could commit nothing, not even an undo.
         if voters != config.voters and len(voters & responsive) <= len(voters) // 2:
             silent = ", ".join(sorted(voters - responsive))
-            raise InvalidInput("id", f"without an answer from {silent}, the members that are left would be no majority")
+            raise InvalidInput("id", f"without a response from {silent}, the remaining members would not form a quorum")
         self.membership.append(wanted)
 
     def _transfer_leadership_to(self, node_id: str) -> None:
@@ -245,10 +249,10 @@ class MemberChanges:
         if node_id == core.node_id:
             return
         if node_id not in core.voters:
-            raise InvalidInput("id", f"{node_id} has no vote: {', '.join(sorted(core.voters))} have one")
+            raise InvalidInput("id", f"{node_id} is a learner; the voters are {', '.join(sorted(core.voters))}")
         if not self.leadership.is_transferring:
             self.leadership.transfer_leadership(TRANSFER_TIMEOUT_MS, lambda: None, node_id)
-        raise _RetryLater(f"{node_id} has not taken over from {core.node_id} yet")
+        raise _RetryLater(f"{node_id} has not taken over leadership from {core.node_id} yet")
 
     def _address_of(self, node_id: str) -> Address | None:
         return self.membership.address_of(node_id)

@@ -110,7 +110,7 @@ def apply_change(
             return config
         if change.verb == "add" and config.identity is None:
             rule = "was removed, and can be added again once all members run version 0.3.0 or later"
-            raise InvalidInput("id", f"{node_id} {rule}; until then take another id")
+            raise InvalidInput("id", f"{node_id} {rule}; until then use another id")
     if change.address is not None:
         for other in members:
             if other.node_id != node_id and change.address == (other.address or address_of(other.node_id)):

@@ -117,11 +117,11 @@ class Membership:
         """
         core = self.core
         if core.role != "leader":
-            return "this member does not lead"
+            return "this member is not the leader"
         if not core.leader_ready:
             return "the leader has not committed an entry of its term yet"
         if core.journal.configurations.newest_index > core.commit_index:
-            return "the change before is not committed yet"
+            return "the previous membership change is not committed yet"
         return None
 
     def append(self, config: Configuration) -> None:

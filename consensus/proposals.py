@@ -103,7 +103,7 @@ class ProposalSession:
         registry = self._state.registry
         if registry.log_format < command.since_format:
             raise Unavailable(
-                "not all members are known to understand this: one is away or runs an older version", definite=True
+                "not all members are known to support this: one is unreachable or runs an older version", definite=True
             )
         if len(self._pending) >= self._limits.pending_proposals or self._pending_bytes >= self._limits.pending_bytes:
             raise Unavailable("too many writes are waiting on this node", definite=True)
@@ -179,7 +179,7 @@ class ProposalSession:
             self._time_out(pending)
 
     def _time_out(self, pending: PendingProposal) -> None:
-        reason = "no majority confirmed the write in time" if pending.sent else NOT_SENT
+        reason = "no quorum confirmed the write in time" if pending.sent else NOT_SENT
         self._take(pending.seq).resolve(Unavailable(reason, definite=not pending.sent))
 
     def hold_unsent(self, now: float, reason: str) -> float:

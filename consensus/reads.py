@@ -219,7 +219,7 @@ class ReadBarriers:
         for number in [n for n, round_ in self._rounds.items() if not round_.waiters]:
             del self._rounds[number]
         for waiter in late:
-            waiter.done(Unavailable("no leader with a majority confirmed the read in time", definite=True))
+            waiter.done(Unavailable("no leader with a quorum confirmed the read in time", definite=True))
 
     def fail_all(self, reason: str) -> None:
         """Fail all waiting reads with ``reason``."""

@@ -37,7 +37,7 @@ class StallDetector:
         """Why the node is not ready, or None."""
         if now - self._ended_at >= STALL_NOT_READY_SECONDS:
             return None
-        return f"the event loop stood still for {self._seconds * 1000:.0f} ms, {now - self._ended_at:.0f} s ago"
+        return f"the event loop stalled for {self._seconds * 1000:.0f} ms, {now - self._ended_at:.0f} s ago"
 
 
 STALL_SECONDS = 0.1

@@ -57,7 +57,7 @@ def write(path: Path, pieces: Iterable[bytes], check: Callable[[Path], T]) -> T:
 def _check(path: Path) -> None:
     with path.open("rb") as file:
         if not backup.has_valid_checksum(iter(partial(file.read, READ_BYTES), b"")):
-            raise DataDamaged(f"{path}: the disk returns other bytes than were written")
+            raise DataDamaged(f"{path}: the data read back differs from what was written")
 
 
 def label_of(node: ReplicatedRegistry, cluster: str, now_ms: int) -> backup.Label:

@@ -46,7 +46,7 @@ class ChildProcess:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=pass_fds)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        logger.info("%s starts as process %d", self.name, self._process.pid)
+        logger.info("%s started as process %d", self.name, self._process.pid)
         return self._process
 
     def mark_up(self) -> None:

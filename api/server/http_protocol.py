@@ -221,7 +221,7 @@ class HttpProtocol(HttpToolsProtocol):
         """The head of the request without its ``Upgrade`` header. Raises ``HttpParserError`` for CONNECT."""
         method = self.parser.get_method()
         if method == b"CONNECT":
-            raise httptools.HttpParserError("this server is no proxy")
+            raise httptools.HttpParserError("this server is not a proxy")
         lines = [b"%b %b HTTP/%b\r\n" % (method, self.url, self.parser.get_http_version().encode())]
         lines += [b"%b: %b\r\n" % (name, value) for name, value in self.headers if name != b"upgrade"]
         return b"".join((*lines, b"\r\n"))

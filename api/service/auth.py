@@ -149,7 +149,7 @@ class Authorizer:
             return principal  # ``service_denial`` warns about a write, because it can name the service
         if enforced and principal.token is None and credentials.certificate_names:
             self._require_ready()
-        message = f"{principal.name} may not do this: it needs the right {permission}"
+        message = f"{principal.name} may not do this: it requires the {permission} permission"
         logged = f"{message} ({resource[:RESOURCE_CHARACTERS_MAX]})"
         self._log_denial(principal.address, "right", logged, refused=enforced)
         if enforced:

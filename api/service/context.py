@@ -24,8 +24,8 @@ class Deadline(Struct, frozen=True, gc=False):
         waited_ms = int(self.elapsed() * 1000)
         if waited_ms >= self.timeout_ms:
             raise Unavailable(
-                f"the request may be {waited_ms} ms old, because this node stood still or was busy;"
-                f" its time budget is {self.timeout_ms} ms",
+                f"the request may be {waited_ms} ms old, because this node was stalled or busy; its timeout is "
+                f"{self.timeout_ms} ms",
                 definite=True,
             )
         return self.timeout_ms - waited_ms

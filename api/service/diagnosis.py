@@ -114,7 +114,7 @@ class Diagnosis:
             names = [record.instance_id for record in view.all_records]
             wanted, what = instance, f"instance of {view.service_id}"
         if similar := await _closest_name(wanted, names):
-            return Finding("other-spelling", f"There is no {what} {wanted!r}, but {similar!r}.")
+            return Finding("other-spelling", f"No {what} named {wanted!r}. Did you mean {similar!r}?")
         return self._never_seen(f"No instance {instance!r} of {service!r} has registered")
 
     def _never_seen(self, sentence: str) -> Finding:
@@ -162,11 +162,15 @@ class Diagnosis:
             subject = f"Its check {status.type} {target or ''}".rstrip()
             since, why = _format_time(status.at_ms), status_text(status)
             if status.verdict == "failing":
-                yield "check-failing", f"{subject} fails since {since}: {why}."
+                yield "check-failing", f"{subject} has been failing since {since}: {why}."
             elif status.verdict == "held":
-                yield "held", f"{subject} fails since {since}: {why}. Protection against mass failure holds it for now."
+                yield (
+                    "held",
+                    f"{subject} has been failing since {since}: {why}. Protection against mass failure holds it for "
+                    "now.",
+                )
             elif status.verdict == "warning":
-                yield "check-warning", f"{subject} warns since {since}: {why}. That does not hide it."
+                yield "check-warning", f"{subject} has been warning since {since}: {why}. That does not hide it."
             elif status.verdict == "starting":
                 yield "check-starting", f"{subject} has not passed since it began at {since}.{self._obstacle(check)}"
 
@@ -268,7 +272,7 @@ class Diagnosis:
                 continue
             ended, renewed = _format_time(row.at_ms), _format_time(row.at_ms - row.silent_ms)
             if row.because == "expired":
-                text = f"Its lease ended at {ended}, because it was last renewed at {renewed}."
+                text = f"Its lease expired at {ended}, because it was last renewed at {renewed}."
             elif row.because == "check-removed":
                 text = f"It was removed at {ended}, because a check had been failing for its remove_after_ms."
             else:

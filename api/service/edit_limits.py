@@ -54,7 +54,7 @@ def bounded_edits(edits: Iterable[Edit]) -> tuple[Edit, ...]:
     for edit in edits:
         things += len(edit.instance_ids) if isinstance(edit, PutMembers | DeleteMembers) else 1
         if things > ITEMS_MAX:
-            raise Rejected(f"one request must not change more than {ITEMS_MAX} things")
+            raise Rejected(f"one request must not make more than {ITEMS_MAX} changes")
         found.append(edit)
     return tuple(found)
 

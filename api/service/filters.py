@@ -37,7 +37,7 @@ def installed() -> dict[str, Filter]:
         try:
             found[entry.name] = entry.load()
         except Exception:
-            logger.exception("the discovery filter %s cannot be loaded; look-ups go on without it", entry.name)
+            logger.exception("the discovery filter %s cannot be loaded; lookups continue without it", entry.name)
     return found
 
 

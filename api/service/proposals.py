@@ -58,7 +58,7 @@ def _error_for(outcome: object, command: Command, registry: Registry) -> Artemis
     quota = registry.quota
     match outcome.reason, command:
         case "expired", _:
-            return Unavailable("the time budget ran out before the write was ordered", definite=True)
+            return Unavailable("the deadline passed before the write was proposed", definite=True)
         case "instance-size", _:
             return InvalidInput("instance", f"must not exceed quota_instance_bytes = {quota.instance_bytes}")
         case "check-quota", _:

@@ -81,7 +81,7 @@ class Batch(Generic[Item, Result]):
         self.closed = True
         remaining_ms = int((self.deadline - clock()) * 1000)
         if remaining_ms <= 0:
-            return Unavailable("the time budget ran out before the write was sent", definite=True)
+            return Unavailable("the deadline passed before the write was sent", definite=True)
         try:
             return await send(tuple(self.items), remaining_ms)
         except ArtemisError as exc:

@@ -39,7 +39,7 @@ class TokenService:
         """
         prefixes = tuple(dict.fromkeys(map(canonical, services)))
         if prefixes and permission != "register":
-            raise InvalidInput("services", "only the right register can be limited to services")
+            raise InvalidInput("services", "only the register permission can be limited to services")
         secret = None if certificate else new_secret()
         digest = b"" if secret is None else digest_of(secret.encode())
         expires_ms = None if days is None else self._clock.now_ms() + days * DAY_MS

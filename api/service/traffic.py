@@ -135,7 +135,7 @@ class TrafficService:
             async with asyncio.timeout(call.deadline.remaining_ms() / 1000):
                 await self._editing.acquire()
         except TimeoutError:
-            message = "other changes of the management plane took the whole time budget"
+            message = "the deadline passed while waiting for other management changes"
             raise Unavailable(message, definite=True) from None
         try:
             check_cost(command, self._node.registry.management)
@@ -210,7 +210,9 @@ class TrafficService:
         queued = node.registry.sweep.queued
         while node.registry.sweep.finished < queued:
             if monotonic() >= deadline:
-                raise Unavailable("the order is stored, but has not reached all of its instances yet", definite=False)
+                raise Unavailable(
+                    "the change is stored, but has not been applied to all of its instances yet", definite=False
+                )
             await asyncio.sleep(SWEEP_POLL_S)
         return node.registry.revision
 

@@ -128,7 +128,7 @@ class FileDisk:
 
     def _file(self, name: str) -> Path:
         if "/" in name or name in ("", ".", "..", _LOCK):
-            raise ValueError(f"{name!r} is no plain file name")
+            raise ValueError(f"{name!r} is not a plain file name")
         return self.path / name
 
 

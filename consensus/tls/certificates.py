@@ -114,7 +114,7 @@ class Certificates:
 
     def client_failed(self, error: ssl.SSLError) -> None:
         self.client_errors += 1
-        logger.debug("TLS ended the connection of a client: %s", error)
+        logger.debug("a client connection failed with a TLS error: %s", error)
 
     def _validate(self, candidate: Contexts, policy: TlsPolicy, *, files_changed: bool) -> None:
         before, after = _problems(self.current, self.policy), _problems(candidate, policy)

@@ -59,7 +59,7 @@ class Acceptor:
             except OSError as exc:
                 # Out of file descriptors or memory. The connection stays in the backlog, so the socket stays readable,
                 # and the loop would spin.
-                _log.warning("cannot accept connections of peers, next attempt in %s s: %s", _RETRY_S, exc)
+                _log.warning("cannot accept peer connections, next attempt in %s s: %s", _RETRY_S, exc)
                 self._loop.remove_reader(self._listener)
                 self._retry = self._loop.call_later(_RETRY_S, self._watch)
                 return

@@ -98,8 +98,8 @@ class RefusalReason(IntEnum):
 
 
 _EXPLANATIONS = {
-    RefusalReason.MALFORMED: "the bytes are not those of a link handshake",
-    RefusalReason.VERSION: "the two nodes speak different link format versions",
+    RefusalReason.MALFORMED: "the bytes are not a peer handshake",
+    RefusalReason.VERSION: "the two nodes speak different peer protocol versions",
     RefusalReason.CLUSTER: "the two nodes have different cluster names",
     RefusalReason.SECRET_REQUIRED: "the dialed node has a shared secret and the dialing node has none",
     RefusalReason.SECRET_UNEXPECTED: "the dialing node has a shared secret and the dialed node has none",
@@ -109,7 +109,7 @@ _EXPLANATIONS = {
     RefusalReason.PROOF: "the two nodes have different shared secrets, or the handshake was altered on its way",
     RefusalReason.SECOND_PROCESS: "two processes run with the node id of the dialing node",
     RefusalReason.CERTIFICATE: "the certificate does not name the node id",
-    RefusalReason.PLAIN: "the dialed node accepts links with TLS only",
+    RefusalReason.PLAIN: "the dialed node accepts only TLS connections",
     RefusalReason.REMOVED: "the dialing node was removed from the cluster",
     RefusalReason.FOREIGN: "the two nodes belong to different clusters with the same name",
 }

@@ -70,7 +70,7 @@ class DialerHandshake:
         kind = received[0]
         expected = tuple(MAC_LABELS) if self._transcript else (CHALLENGE, IDENTIFIED_CHALLENGE)
         if self.done or kind not in (*expected, REFUSED) or len(received) > REPLY_BYTES[kind]:
-            raise HandshakeRefused(RefusalReason.MALFORMED, "not the answer of a listener")
+            raise HandshakeRefused(RefusalReason.MALFORMED, "not a handshake response")
         if len(received) < REPLY_BYTES[kind]:
             return b""
         self._received = b""

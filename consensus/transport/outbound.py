@@ -72,7 +72,7 @@ class OutboundConnection(asyncio.BufferedProtocol):
             return
         if transport.get_extra_info("sockname") == transport.get_extra_info("peername"):
             # Nothing listens there, and the kernel connected the socket to itself.
-            self.abort("connect", "nobody listens there")
+            self.abort("connect", "connection refused")
             return
         connection: socket.socket = transport.get_extra_info("socket")
         set_socket_options(connection, dead_after_s=self._settings.stall_s)
@@ -240,7 +240,7 @@ class PeerDialer:
         """Close the connection without a callback. The caller must also cancel the ``run`` task."""
         self._closed = True
         if self.connection is not None:
-            self.connection.abort("closed", "this node closes its links")
+            self.connection.abort("closed", "this node is closing its connections")
 
     def on_up(self) -> None:
         """Report a completed handshake to the engine."""
@@ -249,7 +249,7 @@ class PeerDialer:
         self._context.counters.connects += 1
         self._context.counters.reconnects += self._once_up
         self._once_up = True
-        self._context.log.info((self.peer, "up"), f"link to {self._name} is up")
+        self._context.log.info((self.peer, "up"), f"connected to {self._name}")
         self._context.events.on_connected(self.peer)
 
     def on_down(self) -> None:
@@ -270,7 +270,7 @@ class PeerDialer:
     def _on_lost(self, reason: str, text: str) -> None:
         """Count and log a failed attempt or an ended connection."""
         self._context.counters.lost[reason] += 1
-        self._context.log.warn((self.peer, reason), f"no link to {self._name}: {text}")
+        self._context.log.warn((self.peer, reason), f"no connection to {self._name}: {text}")
 
     async def run(self) -> None:
         """Connect, and reconnect with backoff whenever the connection ends."""
@@ -293,14 +293,14 @@ class PeerDialer:
             async with asyncio.timeout(settings.connect_s):
                 await loop.create_connection(self._new_connection, *self._address)
         except OSError as exc:
-            self._on_lost("connect", str(exc) or f"no answer within {settings.connect_s} s")
+            self._on_lost("connect", str(exc) or f"no response within {settings.connect_s} s")
             return False
         connection = self.connection
         assert connection is not None
         try:
             await connection.gone.wait()
         finally:
-            connection.abort("closed", "this node closes its links")
+            connection.abort("closed", "this node is closing its connections")
             await connection.gone.wait()
         lasted = connection.up_since is not None and loop.time() - connection.up_since >= settings.lasted_s
         if lasted:

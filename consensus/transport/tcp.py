@@ -99,7 +99,7 @@ class TcpTransport:
         self._identity.set_secrets(secrets)
         for dialer in self._dialers.values():
             if dialer.connection is not None:
-                dialer.connection.abort("closed", "the settings of links have changed")
+                dialer.connection.abort("closed", "the transport settings have changed")
         for connection in () if self._inbound is None else tuple(self._inbound.by_peer.values()):
             connection.close()
 
@@ -110,7 +110,7 @@ class TcpTransport:
         while RefusalReason.SECOND_PROCESS in await asyncio.gather(*map(self._refusal, self._addresses)):
             if loop.time() >= deadline:
                 raise InvalidInput("node_id", "another process runs with this id; the other members log its address")
-            log.warn(("", "second_process"), "another process runs with this node's id; waiting for its end")
+            log.warn(("", "second_process"), "another process runs with this node's id; waiting for it to exit")
             await asyncio.sleep(self.settings.redial_max_s)
 
     async def _refusal(self, peer: str) -> RefusalReason | None:
@@ -140,7 +140,7 @@ class TcpTransport:
     def start(self, events: environment.TransportEvents) -> None:
         """Connect to the other members. Needs a running loop. No callback comes before this call returns."""
         if self._inbound is not None or self._closed:
-            raise RuntimeError("links start once")
+            raise RuntimeError("the transport can be started only once")
         self._loop = loop = asyncio.get_running_loop()
         self._context = context = ConnectionContext(
             identity=self._identity,

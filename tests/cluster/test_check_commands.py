@@ -43,7 +43,7 @@ def test_a_permanent_instance_is_checked_listed_and_explained(artemis, service):
     until(lambda: verdicts(artemis, service) == ["failing"])
     for line in "checks", "checks --verdict failing", *(f"{verb} {service}" for verb in ("instances", "history")):
         assert "connection refused, seen by n" in artemis(line).out, line
-    assert f"Its check tcp {address} fails since" in artemis(f"describe {service} db").out
+    assert f"Its check tcp {address} has been failing since" in artemis(f"describe {service} db").out
     assert artemis(f"checks run {service} db").code == 1
     assert artemis(f"unregister {service} db").code == 0
     assert artemis(f"checks {service}").code == 1

@@ -58,7 +58,7 @@ def test_children_are_isolated_restarted_and_reported(tmp_path, monkeypatch):
         (tmp_path / "script").rename(interpreter)
         wait_until_serving()
 
-        os.kill(int(re.findall(r"dns starts as process (\d+)", node.log_path.read_text())[-1]), signal.SIGSTOP)
+        os.kill(int(re.findall(r"dns started as process (\d+)", node.log_path.read_text())[-1]), signal.SIGSTOP)
         until(lambda: "because it does not respond" in node.log_path.read_text())
         wait_until_serving()
         assert node.terminate(READY_S) == 0

@@ -117,7 +117,7 @@ def test_who_may_not_hand_over_the_lead_logs_in_again(refused: Page, here: str, 
     refused.get_by_label("Token").fill(token)
     refused.keyboard.press("Enter")
     refused.get_by_role("button", name="Hand over").click()
-    expect(refused.locator("main")).to_contain_text("it needs the right admin")
+    expect(refused.locator("main")).to_contain_text("it requires the admin permission")
     refused.get_by_role("button", name="Log out").click()
     expect(refused.get_by_role("button", name="Log out")).to_have_count(0)
     refused.goto(f"{here}/ui/tokens")

@@ -61,4 +61,4 @@ def test_a_hangup_reopens_the_audit_log_even_if_the_settings_are_invalid(tmp_pat
         until(audit.exists, seconds=READY_S)
         register(cluster, "second")
         until(lambda: "second" in audit.read_text())
-        until(lambda: "the settings stay as they were" in cluster.nodes["n1"].log_path.read_text())
+        until(lambda: "the settings are unchanged" in cluster.nodes["n1"].log_path.read_text())

@@ -169,7 +169,7 @@ def test_the_process_starts_with_the_first_check_follows_reloads_and_ends_with_i
         ca.cert_pem.write_to_path(ca_file)
         config.write_text(f'check_networks = "127.0.0.2"\ncheck_ca_file = "{ca_file}"\n')
         reload_and_expect("failing")
-        (pid,) = re.findall(r"checks starts as process (\d+)", node.log_path.read_text())
+        (pid,) = re.findall(r"checks started as process (\d+)", node.log_path.read_text())
     until(lambda: has_exited(pid), "the probing process ends")
 
 

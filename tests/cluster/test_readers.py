@@ -64,7 +64,7 @@ def metric(cluster: Cluster, name: str) -> float:
 
 
 def reader_pid(cluster: Cluster) -> int:
-    return int(re.findall(r"reader-\d starts as process (\d+)", cluster.nodes["n1"].log_path.read_text())[-1])
+    return int(re.findall(r"reader-\d started as process (\d+)", cluster.nodes["n1"].log_path.read_text())[-1])
 
 
 def state_of(pid: int) -> str:

@@ -161,7 +161,7 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         with ArtemisClient(urls, token=token, verify=ca) as client:
             client.register(ORDERS)
             assert client.lookup("orders").instances
-        with ArtemisClient(urls, verify=ca) as stranger, pytest.raises(Refused, match="needs the right read"):
+        with ArtemisClient(urls, verify=ca) as stranger, pytest.raises(Refused, match="requires the read permission"):
             stranger.lookup("orders")
         assert tools.main(["wait", "orders", *admin[1:3], "--timeout=1s"]) == 4
         while tools.main(["status", *admin[1:]]) != 4:  # the others do not know the token of n1
@@ -176,7 +176,7 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         shown = str(home / "billing" / "cert.pem"), str(home / "billing" / "key.pem")
         with ArtemisClient(urls[:1], verify=ca, cert=shown) as client:
             assert not client.lookup("orders").instances
-            with pytest.raises(Refused, match="token billing may not do this: it needs the right register"):
+            with pytest.raises(Refused, match="token billing may not do this: it requires the register permission"):
                 client.register(ORDERS)
         capsys.readouterr()
         with (home / "n1" / "member.toml").open("r+") as file:

@@ -199,7 +199,7 @@ def test_only_a_service_that_never_was_may_be_misspelled() -> None:
     gone, unknown = (console.get("service", id=name).text for name in ("orders-2", "orders-3"))
     assert "No instance is registered." in gone
     assert "There is no service" not in gone
-    assert "There is no service 'orders-3', but 'orders-1'." in unknown
+    assert "No service named 'orders-3'. Did you mean 'orders-1'?" in unknown
 
 
 def test_a_service_is_found_among_a_thousand_others_that_contain_its_name() -> None:
@@ -280,8 +280,8 @@ def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:
     assert console.post("log-in", {"token": "read", "next": "//evil.test"}).headers["location"] == "/ui/evil.test"
     console.cookies["artemis-token"] = "read"
     assert "Services" in console.get("services").text
-    assert "it needs the right operate" in console.get("pull-out", status=403, ip="10.0.0.1").text
-    assert "it needs the right admin" in console.get("tokens", status=403).text
+    assert "it requires the operate permission" in console.get("pull-out", status=403, ip="10.0.0.1").text
+    assert "it requires the admin permission" in console.get("tokens", status=403).text
     assert "artemis-token=" in console.post("log-out", {}).headers["set-cookie"]
 
 

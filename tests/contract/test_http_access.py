@@ -183,7 +183,7 @@ def test_before_rights_are_enforced_all_is_allowed_and_what_would_be_refused_is_
     assert [record.getMessage() for record in caplog.records if "would refuse" in record.getMessage()] == [
         f"would refuse {STRANGER}: a client without a token may not register 'payments'",
         f"would refuse 2001:db8::1: {auth.UNKNOWN_TOKEN}",
-        "would refuse 2001:db8::1: a client without a token may not do this: it needs the right read"
+        "would refuse 2001:db8::1: a client without a token may not do this: it requires the read permission"
         " (/api/status/leases)",
     ]
     counted = site.ask("/metrics", method="GET").text

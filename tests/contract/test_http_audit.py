@@ -44,7 +44,10 @@ def test_the_audit_log_has_each_change_and_refusal_and_no_secret(tmp_path: Path)
     first = {"time": "2023-11-14T22:13:20.000Z", "node": "n1"}
     by = {"token": "register", "address": STRANGER}
     pay = "token register may not register 'pay'"
-    nobody = "a client without a token may not do this: it needs the right read (/artemis/api/discovery/services.json)"
+    nobody = (
+        "a client without a token may not do this: it requires the read permission"
+        " (/artemis/api/discovery/services.json)"
+    )
     assert lines(tmp_path) == [
         first | {"operation": "access", "outcome": "refused", "address": STRANGER, "message": pay},
         first | by | {

@@ -159,7 +159,8 @@ def test_operators_see_why_an_instance_is_hidden(node, api):
     assert "is permanent" in reasons(api)["listed"]
     observe(node, "fail", "refused")
     assert reasons(api) == {
-        "check-failing": "Its check tcp 10.0.0.1:8080 fails since 2023-11-14 22:13:20 UTC: connection refused,"
+        "check-failing": "Its check tcp 10.0.0.1:8080 has been failing since 2023-11-14 22:13:20 UTC:"
+        " connection refused,"
         " seen by n1 and n2."
     }
     event = api.get("/api/history").json()["events"][0]

@@ -119,7 +119,7 @@ def test_readyz_and_metrics_say_how_the_state_compares_with_the_others(monkeypat
     compared = replace(well, verified_index=7, differing=("n3",))
     monkeypatch.setattr(node, "status", lambda: compared)
     assert api.get("/readyz").status_code == 200
-    said = "[+]state compared with the others' (equal to a majority's at entry 7); n3 differs from it"
+    said = "[+]state compared with the others' (matched a quorum's at entry 7); n3 differs from it"
     assert said in api.get("/readyz?verbose").text
     assert samples(api)["artemis_state_differing_peers", ()] == 1
     wrong = replace(well, quarantined=True, ready=False, reasons=("its state differs from that of a majority",))

@@ -140,7 +140,7 @@ def test_the_log_says_once_what_began_protection_and_what_ended_it(caplog: pytes
     assert caplog.messages == [
         "protection began, because too many leases are overdue: 60 of 60 of 'svc1' (allowed: 49 in 10 s); they are held"
         " for up to 300 s",
-        "protection ended after 11 s: of 60 held leases 10 ended, the others were renewed or unregistered",
+        "protection ended after 11 s: of 60 held leases 10 expired, the others were renewed or unregistered",
     ]
 
 

@@ -95,7 +95,7 @@ def test_a_leader_that_does_not_answer_is_waited_for_half_of_the_budget(monkeypa
     async def silent(*, timeout_ms: int) -> None:
         asked.append(timeout_ms)
         await asyncio.sleep(0)
-        raise Unavailable("no leader with a majority confirmed the read in time", definite=True)
+        raise Unavailable("no leader with a quorum confirmed the read in time", definite=True)
 
     monkeypatch.setattr(node, "barrier", silent)
     answer = api.post(*SERVICE, x_artemis_timeout_ms="1000")

@@ -290,9 +290,13 @@ def reasons(api: Api, query: str) -> list[str]:
     [
         ("service=orders&instance=a", "listed", "It is listed at 10.0.0.1:8080, and last renewed its lease at 2023-"),
         ("service=orders&instance=zz9", "never-seen", "No instance 'zz9' of 'orders' has registered."),
-        ("service=order&instance=a", "other-spelling", "There is no service 'order', but 'orders'."),
-        ("service=orders&instance=canary_1", "other-spelling", "There is no instance of orders 'canary_1', but 'can"),
-        ("service=orders&instance=gone", "expired", "Its lease ended at 2023-11-14 22:13:25 UTC, because it was last"),
+        ("service=order&instance=a", "other-spelling", "No service named 'order'. Did you mean 'orders'?"),
+        ("service=orders&instance=canary_1", "other-spelling", "No instance of orders named 'canary_1'. Did you"),
+        (
+            "service=orders&instance=gone",
+            "expired",
+            "Its lease expired at 2023-11-14 22:13:25 UTC, because it was last",
+        ),
         (
             "service=orders&instance=left",
             "unregistered",
@@ -305,7 +309,7 @@ def reasons(api: Api, query: str) -> list[str]:
         ("service=orders&instance=a&zone=zone2", "other-zone", "It is in zone 'zone1', not 'zone2'."),
         ("ip=10.0.0.1", "listed", "It is listed at 10.0.0.1:8080"),
         ("ip=10.0.0.5", "replaced", "It was at 10.0.0.5. Since then it has registered at 10.0.0.55:8080."),
-        ("ip=10.0.0.8", "expired", "Its lease ended at "),
+        ("ip=10.0.0.8", "expired", "Its lease expired at "),
         ("ip=10.0.0.99", "never-seen", "No instance has registered with the address 10.0.0.99."),
     ],
 )
@@ -411,7 +415,7 @@ def test_an_instance_is_listed_with_its_lease_and_what_hides_it() -> None:
     ("path", "message"),
     [
         ("services?limit=0", "limit: must be 1 to 1000, not '0'"),
-        ("services?after=x", "after: must be next of an earlier answer"),
+        ("services?after=x", "after: must be the next value of a previous response"),
         ("services?service=a", "'service': is unknown; the parameters are text, trouble, after, limit"),
         ("services?trouble=yes", "trouble: must be true or false, not 'yes'"),
         ("instances?instance=a", "service: is required with instance"),
@@ -440,7 +444,7 @@ def test_a_large_order_succeeds_only_when_look_ups_show_all_of_it(monkeypatch: p
     cluster.sweeps = False
     late = api.post("/api/bring-back?timeout-ms=20", machine)
     assert (late.headers["x-artemis-outcome"], listed(api)) == ("unknown", ["a"])
-    assert "the order is stored" in late.text
+    assert "the change is stored" in late.text
 
 
 def test_long_reasons_shorten_the_list_of_what_is_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ def change_members_twice_at_once(patch: pytest.MonkeyPatch) -> None:
 
     def unguarded(self: Membership) -> str | None:
         reason = guarded(self)
-        return None if reason is not None and "before is not committed" in reason else reason
+        return None if reason is not None and "previous membership change is not committed" in reason else reason
 
     patch.setattr(Membership, "change_blocker", unguarded)
 

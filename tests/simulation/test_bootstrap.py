@@ -33,7 +33,7 @@ def test_a_cluster_begins_when_all_its_members_run() -> None:
     cluster.start("n2")
     cluster.world.run_for(20)
     assert cluster.leader() is None
-    assert any("waits for n3" in reason for reason in engine_of(cluster, "n1").readiness.status().reasons)
+    assert any("waiting for n3" in reason for reason in engine_of(cluster, "n1").readiness.status().reasons)
     cluster.start("n3")
     settle(cluster)
 
@@ -52,7 +52,7 @@ def test_a_member_that_waits_for_admission_refuses_within_the_time_budget(kind: 
     for budget_ms in range(10, 500, 35):
         ask[kind](budget_ms, answers.append)
         cluster.world.run_for(budget_ms / 1000 + 0.03)
-        assert answers, f"no answer within {budget_ms} ms"
+        assert answers, f"no response within {budget_ms} ms"
         refusal = answers.pop()
         assert isinstance(refusal, Unavailable)
         assert refusal.definite

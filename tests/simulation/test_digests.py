@@ -113,7 +113,7 @@ def test_while_nobody_can_tell_who_is_wrong_nobody_who_differs_serves_until_the_
         lambda: all(engine.digests.reason() is not None for engine in both),
         within=FOUND_WITHIN + MISMATCH_GRACE_SECONDS,
     )
-    assert all("no majority decides" in str(engine.digests.reason()) for engine in both)
+    assert all("no quorum agrees" in str(engine.digests.reason()) for engine in both)
     assert all(not engine.readiness.status().ready and len(refusals(engine)) == 3 for engine in both)
     assert quarantined(cluster) == []
 

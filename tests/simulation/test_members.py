@@ -265,7 +265,7 @@ def test_a_change_that_would_leave_no_majority_is_refused(verb: ChangeVerb) -> N
     cluster.world.run_for(1)
     refused = changed(cluster, leader, verb, other)
     assert isinstance(refused, InvalidInput)
-    assert f"without an answer from {away}" in refused.message
+    assert f"without a response from {away}" in refused.message
     assert changed(cluster, leader, verb, away) is None
 
 
@@ -333,7 +333,7 @@ def test_the_next_change_waits_until_the_last_is_committed() -> None:
     for name in followers_of(cluster):
         cluster.network.cut(leader, name)
     assert "not committed yet" in decided(cluster, leader, ConfigChange("remove", first))
-    assert "change before is not committed" in decided(cluster, leader, ConfigChange("remove", second))
+    assert "previous membership change is not committed" in decided(cluster, leader, ConfigChange("remove", second))
     assert voters_on(cluster, leader) == set(cluster.members) - {first}
 
 

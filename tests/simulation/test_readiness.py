@@ -113,7 +113,7 @@ def test_a_node_that_stood_still_says_so_for_a_while() -> None:
     cluster.world.run_for(2.0)
     cluster.resume(follower)
     assert cluster.world.run_until_true(
-        lambda: any("event loop stood still" in reason for reason in engine.readiness.status().reasons), within=1
+        lambda: any("event loop stalled" in reason for reason in engine.readiness.status().reasons), within=1
     )
     assert cluster.world.run_until_true(
         lambda: not engine.readiness.status().reasons, within=STALL_NOT_READY_SECONDS + 1

@@ -142,7 +142,7 @@ class LoopbackNode:
         self.cluster.spread()
         if self.loses_answers:
             self.loses_answers -= 1
-            raise Unavailable(f"no answer within {timeout_ms} ms", definite=False)
+            raise Unavailable(f"no response within {timeout_ms} ms", definite=False)
         outcome = outcomes[index]
         assert outcome is not None
         return outcome

@@ -244,7 +244,7 @@ def test_files_that_cannot_be_written_are_told_once(
     for name in "abc":
         cluster.register("orders", name)
         app.until(lambda name=name: name in ids(orders))  # type: ignore[misc]
-    assert len([record for record in caplog.records if "cannot keep" in record.message]) == 1
+    assert len([record for record in caplog.records if "cannot write the service cache" in record.message]) == 1
 
 
 def test_the_files_of_a_directory_have_a_limit(

@@ -22,7 +22,7 @@ from artemis.client.service_cache import (
 from artemis.client.watch_cursor import WAIT_S
 from artemis.model import ChangeType, Instance
 
-AWAY = ClusterUnavailable("/lookup", "all attempts are used up", ())
+AWAY = ClusterUnavailable("/lookup", "all attempts have failed", ())
 
 
 def one(service_id: str, instance_id: str, **fields: Any) -> Instance:
@@ -222,7 +222,7 @@ def test_an_outage_is_logged_once_for_all_services(caplog: pytest.LogCaptureFixt
     lines = [record.message for record in caplog.records if "follow" in record.message]
     assert len(lines) == 2
     assert "2 followed services" in lines[0]
-    assert "answers again" in lines[1]
+    assert "responds again" in lines[1]
 
 
 def test_a_service_is_followed_once_in_any_case() -> None:

@@ -401,7 +401,7 @@ def test_the_error_of_an_outage_says_what_failed_and_why() -> None:
         with pytest.raises(Unavailable) as caught:
             client.lookup("orders")
     assert re.sub(r"\d+\.\d", "4.4", str(caught.value)) == (
-        "look-up of 'orders' failed: none of 3 nodes accepts connections (refused, 10 attempts in 4.4 s); "
+        "lookup of 'orders' failed: none of 3 nodes accepts connections (refused, 10 attempts in 4.4 s); "
         "is the registry running?"
     )
     assert all(node in caught.value.__notes__[0] for node in NODES)
@@ -457,8 +457,8 @@ def test_the_log_has_one_line_when_an_outage_begins_and_one_when_it_ends(driver,
     cluster.up()
     driver.until(lambda: all(registration.state == "active" for registration in registrations))
     began, ended = caplog.messages
-    assert "does not answer" in began
-    assert "answers again" in ended
+    assert "does not respond" in began
+    assert "responds again" in ended
 
 
 # --- the end

@@ -60,7 +60,7 @@ def test_only_certificates_of_a_known_authority_are_accepted(register: Register,
         with pytest.raises(Unavailable, match="certificate verify failed") as caught:
             register(address)
         assert caught.value.definite
-        assert "gave no usable answer" in str(caught.value)
+        assert "gave no usable response" in str(caught.value)
         assert "is the registry running" not in str(caught.value)
         assert cluster.requests == []
         register(address, verify=trusting(authority))

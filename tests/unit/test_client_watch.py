@@ -250,7 +250,7 @@ def test_an_outage_of_a_watch_leaves_other_calls_their_retries() -> None:
         cluster.down("refused")
         for _ in range(10):
             next(events)
-        with pytest.raises(Unavailable, match=r"the time budget|all 10 attempts"):
+        with pytest.raises(Unavailable, match=r"the timeout of|all 10 attempts"):
             client.lookup("orders")
         cluster.up()
 

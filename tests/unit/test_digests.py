@@ -145,7 +145,7 @@ def test_without_a_majority_a_difference_counts_after_a_while_and_until_it_is_de
     node.hears("n2", told, same=False)
     assert node.digests.reason() is None
     node.time += MISMATCH_GRACE_SECONDS
-    assert "no majority decides" in str(node.digests.reason())
+    assert "no quorum agrees" in str(node.digests.reason())
     node.hears("n3", told)
     assert node.digests.reason() is None
     assert node.digests.differing == {"n2": told.index}

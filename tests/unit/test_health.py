@@ -48,5 +48,5 @@ def test_a_long_stall_is_told_for_a_while_and_a_short_one_not() -> None:
     watch.ended(100.0, LONG_STALL_SECONDS * 0.9)
     assert watch.reason(100.0) is None
     watch.ended(200.0, 1.234)
-    assert watch.reason(201.0) == "the event loop stood still for 1234 ms, 1 s ago"
+    assert watch.reason(201.0) == "the event loop stalled for 1234 ms, 1 s ago"
     assert watch.reason(200.0 + STALL_NOT_READY_SECONDS) is None

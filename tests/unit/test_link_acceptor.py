@@ -40,7 +40,7 @@ def test_running_out_of_file_descriptors_pauses_accepting(
             assert exhausted.failures == 0
 
     run_clean(asyncio.Runner, scenario)
-    assert sum("cannot accept connections" in record.getMessage() for record in caplog.records) == 3
+    assert sum("cannot accept peer connections" in record.getMessage() for record in caplog.records) == 3
 
 
 def test_while_accepting_pauses_the_waiting_connection_does_not_spin_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -112,7 +112,7 @@ def test_messages_of_every_size_arrive_in_order(run: Run, member: Member, secret
     [
         ("require", "orders", 1, "certificate", "the certificate does not name the node id"),
         ("require", "n1", 0, "tls", "certificate has expired"),
-        ("accept", "n1", 1, "plain", "accepts links with TLS only"),
+        ("accept", "n1", 1, "plain", "accepts only TLS connections"),
     ],
 )
 def test_both_ends_say_why_a_member_is_refused(

@@ -210,7 +210,7 @@ def test_versions_with_other_messages_say_so_once(
     monkeypatch.setattr("tests.support.links.Recorder", Greeter)
     nodes = Nodes("n1", "n2", settings=TransportSettings(redial_max_s=0.05))
     run(scenario)
-    assert len([line for line in caplog.messages if " is up" in line]) == 2
+    assert len([line for line in caplog.messages if line.startswith("connected to ")]) == 2
     assert len([line for line in caplog.messages if "this version does not know" in line]) == 2
 
 

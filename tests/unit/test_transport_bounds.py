@@ -71,7 +71,7 @@ def test_nodes_configured_differently_refuse_each_other_and_both_say_why(
     run(scenario)
     lines = [record.getMessage() for record in caplog.records]
     assert any(line.startswith("closed connection from unproven") for line in lines)
-    assert any(line.startswith("no link to n1") and "the peer refused: the" in line for line in lines)
+    assert any(line.startswith("no connection to n1") and "the peer refused: the" in line for line in lines)
 
 
 def test_the_address_of_another_member_is_noticed(run: Run) -> None:

@@ -31,13 +31,13 @@ class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     change: Annotated[
         ChangeVerb,
         Meta(
-            description="`add` it without a vote, `promote` it to one with a vote, `move` it to another address, "
-            "`remove` it, or let it `lead`.",
+            description="`add` the member as a learner, `promote` it to voter, `move` it to another address, "
+            "`remove` it, or transfer leadership to it (`lead`).",
         ),
     ]
-    address: Annotated[str, Meta(max_length=300, description="host:port at which the others reach it.")] | UnsetType = (
-        UNSET
-    )
+    address: (
+        Annotated[str, Meta(max_length=300, description="The member's Raft address, as host:port.")] | UnsetType
+    ) = UNSET
 
 
 def members_of(node: ReplicatedRegistry) -> dict[str, object]:
@@ -76,7 +76,7 @@ async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResp
 
 def _change_of(wanted: ChangeMember) -> ConfigChange:
     if (wanted.address is UNSET) == (wanted.change in ("add", "move")):
-        raise bad_request("address: belongs to add and move, and to no other change")
+        raise bad_request("address: is required for add and move, and not allowed otherwise")
     if wanted.address is UNSET:
         return ConfigChange(wanted.change, wanted.id)
     try:

@@ -100,7 +100,7 @@ def _inventory_query(request: DialectRequest, *names: str) -> InventoryQuery:
     try:
         after = msgspec.json.decode(given.get("after", "[]"), type=tuple[str, ...])
     except msgspec.DecodeError as exc:
-        raise bad_request("after: must be next of an earlier answer") from exc
+        raise bad_request("after: must be the next value of a previous response") from exc
     text, service_id, instance_id = (canonical(given.get(name)) for name in ("text", "service", "instance"))
     trouble = given.get("trouble", "false")
     if trouble not in ("true", "false"):

@@ -155,7 +155,7 @@ def _leader(status: NodeStatus) -> str:
 
 
 def _compared(status: NodeStatus) -> str:
-    found = f"(equal to a majority's at entry {status.verified_index})" if status.verified_index else "(not yet)"
+    found = f"(matched a quorum's at entry {status.verified_index})" if status.verified_index else "(not yet)"
     return f"{found}; {', '.join(status.differing)} differs from it" if status.differing else found
 
 

@@ -39,7 +39,7 @@ class ProtectionLog:
         if scope is None:
             held, ended = stats.held - self._held, stats.held_ended - self._ended
             logger.warning(
-                "protection ended after %d s: of %d held leases %d ended, the others were renewed or unregistered",
+                "protection ended after %d s: of %d held leases %d expired, the others were renewed or unregistered",
                 (registry.clock_ms - self._began_ms) // 1000,
                 held,
                 ended,

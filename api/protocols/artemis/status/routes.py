@@ -129,11 +129,11 @@ class StatusRoutes:
     async def reload(self, request: DialectRequest) -> ApiResponse:
         """Reread the settings and apply those that need no restart."""
         if self._deployment.reload is None:
-            raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to read again")
+            raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to reload")
         try:
             reloaded = await self._deployment.reload()
         except ConfigError as exc:
-            raise bad_request(f"the settings stay as they were: {exc}") from exc
+            raise bad_request(f"the settings are unchanged: {exc}") from exc
         request.audit_fields = reloaded._asdict
         return respond(self._deps.node, request, reloaded._asdict(), "stale")
 
