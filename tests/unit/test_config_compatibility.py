@@ -64,7 +64,7 @@ def test_old_settings_and_old_data_mean_warn_at_every_start_and_reload(tmp_path,
 
 @pytest.mark.parametrize("data_files", [(), ("lock",), (JOURNAL, "admin-token")])
 def test_a_new_cluster_keeps_the_strict_default(tmp_path, data_files):
-    with pytest.raises(ConfigError, match="needs access"):
+    with pytest.raises(ConfigError, match="requires access"):
         Member(tmp_path, *data_files).start()
 
 
@@ -72,7 +72,7 @@ def test_a_restored_cluster_is_a_new_one(tmp_path):
     member, file = Member(tmp_path), tmp_path / "artemis.backup"
     file.write_bytes(b"".join(backup.encode(backup.Label("artemis", "n1", "0.3.0", 0), Registry().freeze())))
     assert tools.main(["snapshot", "restore", str(file), "--config", str(member.file), "--access=enforce"]) == 0
-    with pytest.raises(ConfigError, match="needs access"):
+    with pytest.raises(ConfigError, match="requires access"):
         member.start()
 
 
@@ -83,7 +83,7 @@ def test_once_access_was_set_losing_it_is_an_error(tmp_path):
     live = member.start()
     member.configure("")
     for attempt in (live.reload, member.start):
-        with pytest.raises(ConfigError, match="needs access"):
+        with pytest.raises(ConfigError, match="requires access"):
             attempt()
 
 

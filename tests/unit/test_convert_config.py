@@ -147,7 +147,7 @@ def test_the_secret_is_left_to_be_given(convert: Convert) -> None:
     assert "set secret_file before the first start" in made.out
     text = made.path.read_text()
     assert "insecure" not in text
-    with pytest.raises(Exception, match="needs secret_file"):
+    with pytest.raises(Exception, match="requires secret_file"):
         assert made.config
     made.path.write_text(text.replace("# secret_file", "secret_file"))
     assert made.config.secret_file == (Path("/etc/artemis/secret"),)
