@@ -16,11 +16,13 @@ from benchmarks import (
     state,
     watchers,
 )
+from benchmarks.fleet import command as fleet
 
 NAMED = {
     "checks": checks.main,
     "client-soak": client_soak.main,
     "commit": commit.main,
+    "fleet": fleet.main,
     "handling": handling.main,
     "hostile": hostile.main,
     "java-clients": java_clients.main,
