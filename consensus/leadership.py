@@ -92,7 +92,8 @@ class Leadership:
 
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queue the proposals forwarded by a follower."""
-        self.batcher.add(peer, message.incarnation, message.proposals)
+        until = self.clock() + message.linger_ms / 1000 if message.linger_ms else None
+        self.batcher.add(peer, message.incarnation, message.proposals, until)
         self._forwarded = True
 
     def on_awaited(self, index: int) -> None:
@@ -127,6 +128,8 @@ class Leadership:
     def due_at(self) -> float:
         """When the leader must next act without any incoming message, in monotonic seconds."""
         due = min(self.read_index.due_at(), self._step_at)
+        if self.batcher.lingers_until is not None:
+            due = min(due, self.batcher.lingers_until)
         if self.core.role == "leader" and self.core.commit_index > self._announced_commit:
             due = min(due, self._quiet_until)
         return due if self._transfer is None else min(due, self._transfer.deadline)
@@ -162,6 +165,8 @@ class Leadership:
             if self._forwarded:
                 # A follower responds to its client only after applying this entry, so announce its commit promptly.
                 self._awaited, self._forwarded = index, bool(self.batcher)
+        if self.batcher.lingers_until is not None:
+            self.timer.set_by(self.batcher.lingers_until)
         if appended or self._must_announce():
             self._announced_commit = core.commit_index
             core.replication.broadcast()
@@ -180,13 +185,13 @@ class Leadership:
     def _next_entry(self) -> bytes | None:
         """Encode the entry to append now, or return None.
 
-        An entry is needed for queued proposals, a due lease clock step, work left over from the previous entry, or a
-        new log format that all members now support.
+        An entry is needed for proposals that may not linger, a due lease clock step, work left over from the previous
+        entry, or a new log format that all members now support. It takes all queued proposals along.
         """
         clock, batcher, registry, now = self._lease_clock, self.batcher, self.state.registry, self.clock()
         if clock is None or self._transfer is not None or batcher.in_flight >= self._in_flight_max:
             return None
-        if not len(batcher):
+        if not batcher.is_due(now):
             step_due = now >= self._step_at and clock.due_ms(now) > 0
             rest_due = batcher.in_flight == 0 and (registry.unfinished or self._new_format)
             if not step_due and not rest_due:

@@ -129,12 +129,14 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=11):
     next_offset: int
 
 
-class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
+class Forward(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=12):
     """A follower's proposals for the leader of ``term``, as (sequence number, encoded proposal) in order."""
 
     term: int
     incarnation: int
     proposals: tuple[tuple[int, bytes], ...]
+    linger_ms: int = 0
+    """How long the leader may wait for other proposals to share their entry. Versions up to 0.2.0 ignore it."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=13):

@@ -57,7 +57,13 @@ class RegistryNode:
         return self._engine.state.registry
 
     def propose(
-        self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
+        self,
+        command: Command,
+        *,
+        request: RequestId | None = None,
+        timeout_ms: int,
+        address: str | None = None,
+        linger_ms: int = 0,
     ) -> asyncio.Future[Outcome]:
         """Replicate ``command``. The future resolves to its outcome on this node, or fails with ``Unavailable``."""
         future: asyncio.Future[Outcome] = self._loop.create_future()
@@ -71,7 +77,7 @@ class RegistryNode:
             else:
                 future.set_result(result)
 
-        self._engine.proposals.propose(command, request, timeout_ms, resolve, address)
+        self._engine.proposals.propose(command, request, timeout_ms, resolve, address, linger_ms)
         return future
 
     def barrier(self, *, timeout_ms: int) -> asyncio.Future[None]:

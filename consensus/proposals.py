@@ -57,6 +57,8 @@ class PendingProposal:
     data: bytes
     deadline: float
     resolve: Resolve
+    linger_ms: int = 0
+    """How long the leader may wait for other proposals to share its entry."""
     held_until: float = float("inf")
     """When it fails if this node is still too far behind to send it."""
     sent: bool = False
@@ -94,6 +96,7 @@ class ProposalSession:
         deadline: float,
         resolve: Resolve,
         address: str | None = None,
+        linger_ms: int = 0,
     ) -> None:
         """Add a proposal. ``deadline`` is ``timeout_ms`` from now, in monotonic seconds. ``address`` is the client's.
 
@@ -121,7 +124,7 @@ class ProposalSession:
                 " send fewer instances per request, or less metadata",
             )
         self._next_seq += 1
-        self._pending[seq] = PendingProposal(seq, data, deadline, resolve)
+        self._pending[seq] = PendingProposal(seq, data, deadline, resolve, linger_ms)
         self._pending_bytes += len(data)
         self._soonest = min(self._soonest, deadline)
 
@@ -149,6 +152,12 @@ class ProposalSession:
             batch.append((seq, pending.data))
         self._sent_seq = self._next_seq - 1
         return batch
+
+    def linger_ms(self, batch: Sequence[tuple[int, bytes]]) -> int:
+        """How long all proposals of ``batch``, a result of ``take_unsent``, may wait at the leader."""
+        if not batch or not self._pending[batch[0][0]].linger_ms:
+            return 0
+        return min(self._pending[seq].linger_ms for seq, _ in batch)
 
     def resolve(self, seq: int, outcome: Outcome) -> None:
         """Complete proposal ``seq`` with its outcome. Earlier pending proposals can no longer be applied, and fail."""
@@ -213,6 +222,8 @@ class ProposalBatcher:
         self._queue: deque[bytes] = deque()
         self._highest: dict[tuple[str, int], int] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # index, and when it was appended
+        self.lingers_until: float | None = None
+        """While all queued proposals may wait for others: until when, in monotonic seconds."""
         self.commits = DurationHistogram()
         """Time from appending each entry until it was committed and applied."""
 
@@ -229,9 +240,25 @@ class ProposalBatcher:
         self._queue.clear()
         self._highest.clear()
         self._in_flight.clear()
+        self.lingers_until = None
 
-    def add(self, origin: str, incarnation: int, batch: Sequence[tuple[int, bytes]]) -> None:
-        """Queue proposals from one origin, dropping duplicates of those already seen in this leadership."""
+    def is_due(self, now: float) -> bool:
+        """Whether the queued proposals need an entry now."""
+        return bool(self._queue) and (self.lingers_until is None or now >= self.lingers_until)
+
+    def add(
+        self, origin: str, incarnation: int, batch: Sequence[tuple[int, bytes]], until: float | None = None
+    ) -> None:
+        """Queue proposals from one origin, dropping duplicates of those already seen in this leadership.
+
+        ``until``: they may wait this long for other proposals, or for a step of the lease clock.
+        """
+        if not batch:
+            return
+        if until is None or not self._queue:
+            self.lingers_until = until
+        elif self.lingers_until is not None:
+            self.lingers_until = min(self.lingers_until, until)
         highest = self._highest.get((origin, incarnation), 0)
         for seq, data in batch:
             if seq > highest:
@@ -252,6 +279,7 @@ class ProposalBatcher:
             data = self._queue.popleft()
             batch.append(data)
             size += len(data)
+        self.lingers_until = None
         return encode_entry(clock_ms, batch, log_format, at_ms)
 
     def on_appended(self, index: int, now: float) -> None:
@@ -295,6 +323,7 @@ class Proposals:
         timeout_ms: int,
         resolve: Resolve,
         address: str | None = None,
+        linger_ms: int = 0,
     ) -> None:
         """Replicate ``command``. ``resolve`` receives the outcome of applying it on this node, or an error.
 
@@ -302,7 +331,7 @@ class Proposals:
         called.
         """
         self.refuse_if_stopped()
-        self.session.add(command, request, timeout_ms, self.timer.deadline(timeout_ms), resolve, address)
+        self.session.add(command, request, timeout_ms, self.timer.deadline(timeout_ms), resolve, address, linger_ms)
         self.timer.wake()
 
     def _is_behind(self) -> bool:
@@ -330,19 +359,21 @@ class Proposals:
             return  # the connection may be dead; proposals held back here can still fail as not applied
         if leader == core.node_id:
             batch = self.session.take_unsent((core.term, leader, 0), now)
-            self.batcher.add(leader, self.session.incarnation, batch)
+            linger_ms = self.session.linger_ms(batch)
+            self.batcher.add(leader, self.session.incarnation, batch, now + linger_ms / 1000 if linger_ms else None)
         elif leader in self.outbox.links_up:
             self._send_forward(leader, self.session.take_unsent((core.term, leader, self.outbox.links_up[leader]), now))
 
     def _send_forward(self, leader: str, batch: list[tuple[int, bytes]]) -> None:
         """Send ``batch`` in as many ``Forward`` messages as it takes to stay within the frame size."""
+        linger_ms = self.session.linger_ms(batch)
         while batch:
             part: list[tuple[int, bytes]] = []
             size = 0
             while batch and (not part or size + len(batch[0][1]) <= self.limits.command_bytes_max):
                 part.append(batch.pop(0))
                 size += len(part[-1][1])
-            self.outbox.send(leader, Forward(self.core.term, self.session.incarnation, tuple(part)))
+            self.outbox.send(leader, Forward(self.core.term, self.session.incarnation, tuple(part), linger_ms))
 
     def on_applied(self, entry: Entry, outcomes: Sequence[Outcome | None]) -> None:
         """Complete this node's proposals in ``entry``. An outcome is None if its proposal is a duplicate."""
