@@ -301,6 +301,8 @@ def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSocket
     yield from _resources(deps.resources.all)
     waits = "Times the scheduler throttled a client that was over its share."
     yield from _counters(("artemis_client_waits", waits, deps.resources.waits))
+    shed = "New connections that were turned away because the node was overloaded."
+    yield from _counters(("artemis_connections_shed", shed, deps.resources.shed))
     text = "Requests and instances denied for a missing permission, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
     yield _labelled(refused, deps.layer.authorizer.refused.items())

@@ -72,7 +72,13 @@ class LaterNode(_Node):
         self._waiting: list[tuple[asyncio.Future[Any], Any]] = []
 
     def propose(  # type: ignore[override]
-        self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
+        self,
+        command: Command,
+        *,
+        request: RequestId | None = None,
+        timeout_ms: int,
+        address: str | None = None,
+        linger_ms: int = 0,
     ) -> asyncio.Future[Outcome]:
         return self._later(self._order(command, request, timeout_ms, address))
 

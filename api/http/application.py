@@ -67,6 +67,12 @@ class Application(Starlette):
             path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
         }
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
+        self._heartbeat_routes = [
+            (path.removesuffix(route.path_format), route)
+            for path, route in declared
+            if not isinstance(route, ProtectedRoute) and route.is_heartbeat
+        ]
+        """Each with the path of its mounts."""
         sockets.open |= {route.operation: 0 for route in self._socket_routes.values()}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -99,6 +105,15 @@ class Application(Starlette):
     def has_socket(self, path: str) -> bool:
         """Whether a WebSocket is served at ``path``, which is given as it was sent."""
         return normalized_path(path) in self._socket_routes
+
+    def is_heartbeat(self, method: str, path: str) -> bool:
+        """Whether a request, or the WebSocket that it opens, keeps instances alive."""
+        return any(
+            path.startswith(prefix)
+            and route.path_regex.match(path[len(prefix) :])
+            and method in (route.methods if isinstance(route, ApiRoute) else ("GET",))
+            for prefix, route in self._heartbeat_routes
+        )
 
     def use(self, settings: HttpSettings) -> None:
         """Apply reloaded settings. Only those that decide who may use the API take effect without a restart."""

@@ -28,7 +28,7 @@ from artemis.api.http.requests import (
     TIMEOUT_MS,
     ApiRequest,
 )
-from artemis.api.server.request_age import ELAPSED
+from artemis.api.server.request_age import ELAPSED, IDLE
 from artemis.api.service.consistency import ReadOptions
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.text import shown, whole_number
@@ -62,7 +62,7 @@ def call_context(request: ApiRequest, options: WriteOptions) -> CallContext:
     """The principal, deadline and request id of a write, for the service layer."""
     scope = request.scope
     deadline = Deadline(options.timeout_ms, scope.get(ELAPSED))
-    return CallContext(deadline, scope.get(PRINCIPAL), request.address, options.request_id)
+    return CallContext(deadline, scope.get(PRINCIPAL), request.address, options.request_id, scope.get(IDLE, 0.0))
 
 
 class OptionReader:

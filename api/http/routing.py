@@ -85,6 +85,7 @@ class ApiRoute(Route):
         on_rate_limit: Handler = too_many_requests,
         json_only: bool = True,
         fast: bool = False,
+        is_heartbeat: bool = False,
     ) -> None:
         """
         ``permission``: what the client needs; None makes the route public.
@@ -96,6 +97,7 @@ class ApiRoute(Route):
         ``on_rate_limit``: runs instead of the endpoint when ``rate_limit`` is exceeded.
         ``json_only``: reject clients that do not accept JSON.
         ``fast``: serve it on the fast path too. Its path must have no parameters.
+        ``is_heartbeat``: it keeps instances alive, so an overloaded node serves it first.
         """
         super().__init__(path, endpoint, methods=methods, name=operation)
         self.permission = permission
@@ -109,6 +111,7 @@ class ApiRoute(Route):
         self.on_rate_limit = on_rate_limit
         self.json_only = json_only
         self.fast = fast
+        self.is_heartbeat = is_heartbeat
         self.path_methods = self.methods
         """The methods of all routes with this path. Set by ``route_tree``."""
 
@@ -126,8 +129,11 @@ class ApiRoute(Route):
 class SocketRoute(WebSocketRoute):
     """A WebSocket route. ``operation`` names it in the metrics. The permission is checked while the socket is open."""
 
-    def __init__(self, path: str, endpoint: SocketHandler, *, permission: Permission, operation: str) -> None:
+    def __init__(
+        self, path: str, endpoint: SocketHandler, *, permission: Permission, operation: str, is_heartbeat: bool = False
+    ) -> None:
         super().__init__(path, endpoint, name=operation)
+        self.is_heartbeat = is_heartbeat
         self.permission = permission
         self.operation = operation
 

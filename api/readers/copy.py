@@ -115,7 +115,13 @@ class Copy:
             await self._ask(revision, timeout_ms)
 
     async def propose(
-        self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
+        self,
+        command: Command,
+        *,
+        request: RequestId | None = None,
+        timeout_ms: int,
+        address: str | None = None,
+        linger_ms: int = 0,
     ) -> Configured:
         """Store that tokens were used. Look-ups change nothing else."""
         if not isinstance(command, UseTokens):

@@ -22,6 +22,9 @@ class NodeApplication(Protocol):
     def has_socket(self, path: str) -> bool:
         """Whether a WebSocket is served at ``path``, which is given as it was sent."""
 
+    def is_heartbeat(self, method: str, path: str) -> bool:
+        """Whether a request, or the WebSocket that it opens, keeps instances alive."""
+
     def drain(self) -> None:
         """Complete requests that wait for an event, because the server is about to close."""
 

@@ -28,13 +28,16 @@ REFUSED_MAX: Final = 100
 ALWAYS_SERVED: Final = frozenset(("/livez", "/health", "/readyz", "/metrics", "/artemis/api/status/node.json"))
 """Paths of probes. Clients and members of version 0.1.0 call the last one."""
 
+RETRY_AFTER: Final = "1"
+"""Seconds after which a client that was refused for a lack of capacity should try this node again."""
+
 Peer = tuple[str, int] | None
 """Address and port of the other end of a connection."""
 
 
 def refusal_response(reason: str) -> PlainTextResponse:
     """The response to every request on a refused connection."""
-    headers = {"connection": "close", "x-artemis-outcome": "not-applied"}
+    headers = {"connection": "close", "retry-after": RETRY_AFTER, "x-artemis-outcome": "not-applied"}
     return PlainTextResponse(reason, HTTPStatus.SERVICE_UNAVAILABLE, headers)
 
 
@@ -61,6 +64,11 @@ class ConnectionLimiter:
         self._unread: dict[Transport, Allocation] = {}
         """Bytes that the client has not read."""
         self._refused: dict[Transport, None] = {}
+
+    @property
+    def free_connections(self) -> int:
+        """How many more connections would be served."""
+        return self._connections.capacity - self._connections.used
 
     def add(self, transport: Transport, peer: Peer) -> str | None:
         """Admit a new connection. Returns the reason if it is refused."""

@@ -14,12 +14,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from artemis.api.server.scheduler import ClientAccount
-
-ACCEPT_SECONDS: Final = 0.005
-"""Longest pause between two handshakes. The loop accepts one connection per iteration, and must reach the newest."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -33,8 +30,7 @@ class Handshakes:
         self._waiting: dict[ClientAccount, dict[Callable[[], None], None]] = {}
         self._ready: dict[ClientAccount, bool] = {}
         """Clients with a pending handshake that the scheduler has not queued, and whether it is their first one."""
-        self._scheduled = self._has_grown = False
-        self._accepts_until = 0.0
+        self._scheduled = False
         self._started = 0
 
     def add(self, account: ClientAccount, begin: Callable[[], None]) -> Callable[[], None]:
@@ -42,7 +38,6 @@ class Handshakes:
         if account not in self._waiting:
             self._mark_ready(account, first=True)
         self._waiting.setdefault(account, {})[begin] = None
-        self._has_grown = True
         return partial(self._cancel, account, begin)
 
     def _cancel(self, account: ClientAccount, begin: Callable[[], None]) -> None:
@@ -59,11 +54,9 @@ class Handshakes:
     def _next(self) -> None:
         self._scheduled = bool(self._ready)
         if self._scheduled:
-            has_grown, self._has_grown = self._has_grown, False
-            if not has_grown or self._loop.time() >= self._accepts_until:
-                account, first = self._pop(self._ready)
-                # A first handshake may be a probe's, which must not queue behind a heavy client at its address.
-                account.run_later(partial(self._begin, account), first=first)
+            account, first = self._pop(self._ready)
+            # A first handshake may be a probe's, which must not queue behind a heavy client at its address.
+            account.run_later(partial(self._begin, account), first=first)
             self._loop.call_soon(self._next)
 
     def _begin(self, account: ClientAccount) -> None:
@@ -76,7 +69,6 @@ class Handshakes:
         if begin is not None:
             self._started += 1
             begin()
-            self._accepts_until = self._loop.time() + ACCEPT_SECONDS
 
     def _pop(self, waiting: dict[K, V]) -> tuple[K, V]:
         key = next(iter(waiting) if self._started % 4 == 3 else reversed(waiting))

@@ -35,7 +35,7 @@ from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
 from artemis.api.server.header_cache import HEAD_END
 from artemis.api.server.http_cycle import WHOLE_RESPONSE, BoundedFlowControl, RequestCycle
-from artemis.api.server.request_age import CERTIFICATE, ELAPSED
+from artemis.api.server.request_age import CERTIFICATE, ELAPSED, IDLE
 from artemis.api.server.runner import RequestRunner
 from artemis.consensus.transport.tls import names_of
 
@@ -77,12 +77,16 @@ class HttpProtocol(HttpToolsProtocol):
     """The latest request; None before the first one."""
     scope: Any
     """ASGI scope of the latest request. Untyped because we add keys to uvicorn's ``HTTPScope``."""
+    made_after = float("inf")
+    """If the client can have sent a request before the connection was opened: the earliest time of that."""
     _chunks = 0
     """Body chunks parsed in this iteration."""
     _head_bytes = 0
     """Bytes parsed since the start of the request or its last body chunk: a head, or little more."""
     _idle_deadline: float | None = None
     """When to close the connection, on the event loop's clock; None unless ``idle``."""
+    _idle_s = 0.0
+    """How long the connection was idle before the latest request."""
     _between_requests = True
     """The parser has reached the end of every request."""
     _age_token = 0.0
@@ -98,7 +102,7 @@ class HttpProtocol(HttpToolsProtocol):
         self._header_cache = self.config.header_cache
         self._account = self.config.scheduler.account(self.client)
         self._runner = RequestRunner(self.loop, self.tasks, self._account)
-        self._accepted_at = self._age_tracker.now()
+        self._opened_at = self._age_tracker.now()
         self._connection_scope: dict[str, Any] = {}
         """The keys that are the same in every scope of this connection."""
         self._buffer: deque[UnparsedData] = deque()
@@ -109,7 +113,9 @@ class HttpProtocol(HttpToolsProtocol):
         """Why this connection is not served; None if it is."""
 
     def data_received(self, data: bytes) -> None:
-        self._idle_deadline = None
+        if self._idle_deadline is not None:
+            self._idle_s = self.loop.time() - self._idle_deadline + self.timeout_keep_alive
+            self._idle_deadline = None
         if self._buffer or (len(data) > SMALL_BYTES and self._account.is_throttled):
             self._add_to_buffer(data, 0)
         else:
@@ -152,8 +158,8 @@ class HttpProtocol(HttpToolsProtocol):
         if head is None:
             return False
         self._head_bytes = 0
-        self._age_token = self._age_tracker.start(self._accepted_at)
-        self.scope = {**head.scope, **self._connection_scope, ELAPSED: self._elapsed()}
+        self._age_token = self._age_tracker.start(self._opened_at, self.made_after)
+        self.scope = {**head.scope, **self._connection_scope, ELAPSED: self._elapsed(), IDLE: self._idle_s}
         cycle = self.cycle = self._new_cycle(expect_100_continue=False, keep_alive=True)
         cycle.whole_body, cycle.more_body = data[head.start :], False
         self._start_asgi_task(cycle, self.app)
@@ -168,7 +174,9 @@ class HttpProtocol(HttpToolsProtocol):
             self._header_cache.put(data, cycle.scope, len(cycle.body))
 
     def _add_to_buffer(self, data: bytes, start: int, *, first: bool = False) -> None:
-        elapsed = self._buffered_elapsed or self._age_tracker.elapsed(self._age_tracker.start(self._accepted_at))
+        elapsed = self._buffered_elapsed or self._age_tracker.elapsed(
+            self._age_tracker.start(self._opened_at, self.made_after)
+        )
         (self._buffer.appendleft if first else self._buffer.append)(UnparsedData(data, start, elapsed))
         self._buffered_bytes += len(data) - start
         if not self._limiter.set_buffered(self.transport, self.client, self._buffered_bytes):
@@ -273,7 +281,8 @@ class HttpProtocol(HttpToolsProtocol):
             if names := names_of(self.transport):
                 self._connection_scope[CERTIFICATE] = sorted(names)
         self.scope.update(self._connection_scope)
-        self._age_token = self._age_tracker.start(self._accepted_at)
+        self.scope[IDLE] = self._idle_s
+        self._age_token = self._age_tracker.start(self._opened_at, self.made_after)
 
     def on_headers_complete(self) -> None:
         """Replaces uvicorn's method, which offers no way to choose the class of the cycle."""
@@ -341,6 +350,7 @@ class HttpProtocol(HttpToolsProtocol):
     def on_response_complete(self) -> None:
         """Replaces uvicorn's method, which sets a new timer for each response."""
         self.server_state.total_requests += 1
+        self._idle_s = 0.0
         if self.transport.is_closing():
             return
         if self.flow.read_paused:

@@ -29,12 +29,13 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
+from artemis.api.server.acceptor import Acceptor
 from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.header_cache import ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
-from artemis.api.server.request_age import RequestAgeTracker, backlog_of
+from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.scheduler import FairScheduler
 from artemis.api.server.slow_clients import SlowClientMonitor
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX, PING_SECONDS, PONG_SECONDS, SocketProtocol
@@ -109,27 +110,32 @@ class _Server(uvicorn.Server):
 
     def __init__(self, config: ServerConfig, parts: Parts[N], asked_to_stop: asyncio.Event) -> None:
         super().__init__(config)
-        self._scheduler = config.scheduler
+        self._config = config
+        self._acceptors: list[Acceptor] = []
         self._listeners = parts.listeners
         self._plain_protocol = parts.plain_protocol
         self._asked_to_stop = asked_to_stop
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
-        loop = asyncio.get_running_loop()
         handshakes = Handshakes()
         for listener in self._listeners:
             connect = partial(self._connect, listener.certificates, handshakes)
-            self.servers.append(await loop.create_server(connect, sock=listener.socket, backlog=BACKLOG))
+            self._acceptors.append(
+                Acceptor(listener.socket, self._config, connect, tls=listener.certificates is not None)
+            )
 
-    def _connect(self, certificates: Certificates | None, handshakes: Handshakes) -> asyncio.Protocol:
+    def _connect(
+        self, certificates: Certificates | None, handshakes: Handshakes, made_after: float
+    ) -> asyncio.Protocol:
         protocol = self._plain_protocol if certificates is None else HttpProtocol
         http = protocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
         if certificates is None:
+            http.made_after = made_after  # with TLS, a client cannot send its request before the handshake
             return http
 
         def later(begin: Callable[[], None]) -> Callable[[], None]:
-            return handshakes.add(self._scheduler.account(http.client), begin)
+            return handshakes.add(self._config.scheduler.account(http.client), begin)
 
         return TlsConnection(certificates.current.server, http, certificates.client_failed, later=later)
 
@@ -144,6 +150,7 @@ class _Server(uvicorn.Server):
         app: object = self.config.app
         if isinstance(app, NodeApplication):
             app.drain()
+        self._stop_accepting()
         await super().shutdown(sockets)
         await asyncio.sleep(0)  # lets the cancelled requests respond
         self.abort()
@@ -155,10 +162,13 @@ class _Server(uvicorn.Server):
     def abort(self) -> None:
         """Close the listeners and abort all connections, also those with open requests."""
         self.force_exit = True
-        for server in self.servers if self.started else ():
-            server.close()
+        self._stop_accepting()
         for connection in list(self.server_state.connections):
             connection.transport.abort()
+
+    def _stop_accepting(self) -> None:
+        for acceptor in self._acceptors:
+            acceptor.close()
 
 
 class _Stop:
@@ -212,7 +222,7 @@ async def serve(parts: Parts[N]) -> int:
     previous_hangup = signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(stop.on_hangup))
     signal.siginterrupt(signal.SIGHUP, False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # delivers one that arrived during the imports
-    age_tracker = RequestAgeTracker(backlog_of(listener.socket for listener in parts.listeners))
+    age_tracker = RequestAgeTracker()
 
     def on_lag(late_s: float, worked_s: float) -> None:
         age_tracker.tick(loop.call_soon)

@@ -9,10 +9,9 @@ now arrived later. Proof, for a mark at m that a later tick confirms at t:
 
 - ``tick`` runs in a timer, ``_mark`` in the ready queue of the same iteration. The event loop polls all sockets between
   a mark and the next timer. What was in the buffer of an open connection at m is therefore read before t.
-- The loop accepts one connection per iteration, so the backlog can outlast a stall by thousands of iterations. For the
-  data that a connection already has when it is accepted, only marks with an empty backlog count: then every connection
-  made before m is open, and the first case holds for it. Open connections do not depend on the backlog. Otherwise a
-  client that keeps reconnecting would make all writes look old.
+- The poll also reports the listener, and the ``Acceptor`` then empties its backlog unless it is out of room. So if no
+  listener is ``backlogged`` at t, every connection made before m has been accepted: ``accepted_to``. A connection may
+  then wait for admission. Data that it already has when it is opened is as old as ``accepted_to`` was at its accept.
 - After a stall the last confirmed mark is older than the stall. The next one is confirmed only after another mark and
   another poll, so whatever was sent during the stall, or arrives just after it, counts as being as old as the stall.
 
@@ -26,10 +25,8 @@ pipelined request that arrived while an earlier one kept reading paused. Gaps of
 
 from __future__ import annotations
 
-import select
-import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -43,6 +40,9 @@ GAP_SECONDS: Final = 0.1
 ELAPSED: Final = "artemis.elapsed"
 """Key of ASGI scopes and WebSocket messages. Its value returns the seconds since the request was sent."""
 
+IDLE: Final = "artemis.idle"
+"""Key of ASGI scopes. Its value is the seconds since the previous response on the connection; 0 without one."""
+
 CERTIFICATE: Final = "artemis.certificate"
 """Key of ASGI scopes. Its value has the names in the client's certificate; absent without one."""
 
@@ -50,14 +50,15 @@ CERTIFICATE: Final = "artemis.certificate"
 class RequestAgeTracker:
     """Computes an upper bound for the age of received data. Without calls of ``tick``, all data counts as new."""
 
-    def __init__(self, has_backlog: Callable[[], bool] = lambda: False, clock: Callable[[], float] = CLOCK) -> None:
-        """``has_backlog``: whether a connection waits to be accepted. ``clock``: monotonic seconds."""
-        self._has_backlog = has_backlog
+    def __init__(self, clock: Callable[[], float] = CLOCK) -> None:
+        """``clock``: monotonic seconds."""
         self._clock = clock
-        self._read_to = self._accepted_to = float("inf")
-        """The last confirmed mark, and the last one with an empty backlog."""
+        self._read_to = float("inf")
+        self.accepted_to = float("inf")
+        """A connection that is accepted now was made after this time. Infinite before the first ticks."""
+        self.backlogged = set[object]()
+        """The acceptors that have left connections in the kernel's backlog."""
         self._marked_at: float | None = None
-        self._had_backlog = False
         self.gaps = 0.0
         """Total seconds of all past gaps."""
 
@@ -67,14 +68,13 @@ class RequestAgeTracker:
             gap = self._marked_at - self._read_to
             if gap > GAP_SECONDS:
                 self.gaps += gap
-            if not self._had_backlog:
-                self._accepted_to = self._marked_at
+            if not self.backlogged:
+                self.accepted_to = self._marked_at
             self._read_to, self._marked_at = self._marked_at, None
         call_soon(self._mark)
 
     def _mark(self) -> None:
         self._marked_at = self._clock()
-        self._had_backlog = self._has_backlog()
 
     @property
     def read_to(self) -> float:
@@ -85,14 +85,15 @@ class RequestAgeTracker:
         """The current time on this tracker's clock."""
         return self._clock()
 
-    def start(self, accepted_at: float) -> float:
+    def start(self, opened_at: float, made_after: float = float("inf")) -> float:
         """Return the token that ``elapsed`` needs for a request. Call this at the request's first byte.
 
-        ``accepted_at``: ``now`` when the connection was accepted. The request may have waited with it in the backlog.
+        ``opened_at``: ``now`` when the loop began to read the connection. The request may have waited with it since
+        ``made_after``, the value of ``accepted_to`` at its accept.
         """
-        if accepted_at < self._read_to or self._clock() - self._accepted_to <= GAP_SECONDS:
+        if opened_at < self._read_to or self._clock() - made_after <= GAP_SECONDS:
             return self.gaps
-        return self.gaps - (self._read_to - self._accepted_to)
+        return self.gaps - (self._read_to - made_after)
 
     def elapsed(self, token: float) -> Callable[[], float]:
         """Return a function that gives the seconds since a request was sent. Call this at its last byte."""
@@ -114,17 +115,9 @@ class DelayedAgeTracker(RequestAgeTracker):
         self._until = tracker.now()
         self._delay = self._until - since
 
-    def start(self, accepted_at: float) -> float:
+    def start(self, opened_at: float, made_after: float = float("inf")) -> float:
         has_waited = self._delay > GAP_SECONDS and self._age_tracker.read_to <= self._until
-        return self._age_tracker.start(accepted_at) - (self._delay if has_waited else 0.0)
+        return self._age_tracker.start(opened_at, made_after) - (self._delay if has_waited else 0.0)
 
     def elapsed(self, token: float) -> Callable[[], float]:
         return self._age_tracker.elapsed(token)
-
-
-def backlog_of(listeners: Iterable[socket.socket]) -> Callable[[], bool]:
-    """Return a function that tells whether a connection waits to be accepted by one of the open ``listeners``."""
-    poll = select.poll()
-    for listener in listeners:
-        poll.register(listener, select.POLLIN)
-    return lambda: any(event & select.POLLIN for _, event in poll.poll(0))

@@ -85,7 +85,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
         self._charged_bytes = 0
         self._frame_bytes = 0
         """Size of the last frame that was sent. uvloop keeps all of it until the client has read its end."""
-        self._accepted_at = self._age_tracker.now()
+        self._opened_at = self._age_tracker.now()
         self._age_token = 0.0
         """The result of ``RequestAgeTracker.start`` when data last arrived while no message was waiting."""
         self.stretch = 0.75 + 0.5 * (next(_phases) * _GOLDEN % 1.0)
@@ -102,7 +102,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._unparsed and self.queue.empty():
-            self._age_token = self._age_tracker.start(self._accepted_at)
+            self._age_token = self._age_tracker.start(self._opened_at)
         if (
             not self._unparsed
             and len(data) <= BYTES_PER_ITERATION

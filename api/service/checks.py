@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from artemis.api.service.batching import Batcher, patience_s
 from artemis.api.service.check_ranking import active_probers
 from artemis.api.service.check_results import ProbeResult
 from artemis.api.service.check_specs import CHECK_METADATA
@@ -15,7 +16,6 @@ from artemis.api.service.context import CallContext
 from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict
 from artemis.api.service.proposals import propose
 from artemis.api.service.registration import not_registered
-from artemis.api.service.renewals import Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import shown
@@ -150,12 +150,24 @@ class CheckService:
             if (record := self._node.registry.find(key)) is None or not _has_ttl_check(record, name):
                 raise self._no_ttl_check(key, name)
         result = TtlResult(key, name, verdict, note)
-        batch, position, done = self._reports.join([result], call.deadline.remaining_ms())
+        timeout_ms = call.deadline.remaining_ms()
+        patience = patience_s(call.idle_s, timeout_ms, self._unchanged_for_ms(record, result))
+        batch, position, done = self._reports.join([result], timeout_ms, patience)
         await done
         outcome = batch.result()
         if position in outcome.skipped:
             raise self._no_ttl_check(key, name)
         return outcome.revision
+
+    def _unchanged_for_ms(self, record: Record, result: TtlResult) -> int:
+        """How long the checks would keep the reported verdict without this report; 0 if it changes one."""
+        registry = self._node.registry
+        due_ms = [
+            registry.health.timers.due_ms.get(status.id, 0) if status.verdict == result.verdict else 0
+            for status in (record.health.checks if record.health else ())
+            if status.type == "ttl" and result.name in (None, status.name)
+        ]
+        return max(0, min(due_ms) - registry.clock_ms)
 
     def _no_ttl_check(self, key: InstanceKey, name: str | None) -> NotFound:
         if self._node.registry.find(key) is None:

@@ -41,6 +41,8 @@ class CallContext(Struct):
     """IP address of the client, for the history."""
     request_id: str | None = None
     """Makes a retry return the result of the first attempt instead of writing again."""
+    idle_s: float = 0.0
+    """How long the client's connection was idle before this call. A client that sends rarely can wait a little."""
     describe: Callable[[], Mapping[str, object]] = dict
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""

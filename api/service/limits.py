@@ -81,6 +81,8 @@ class ResourceLimits:
         self.memory = self.add("held_bytes_max", bytes_max)
         self.waits = 0
         """How often a step of a heavy client was throttled (``server/scheduler.py``)."""
+        self.shed = 0
+        """New connections that were turned away under overload (``server/acceptor.py``)."""
         self._exempt = tuple(map(ip_network, exempt))
         self._client_at = lru_cache(maxsize=CLIENTS_KEPT)(self._find)
 

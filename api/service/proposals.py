@@ -43,9 +43,10 @@ async def propose(
     timeout_ms: int,
     address: str | None = None,
     key: RequestId | None = None,
+    linger_ms: int = 0,
 ) -> T:
     """Commit ``command`` and return its outcome. Raises ``ArtemisError`` unless that has the type ``expected``."""
-    outcome = await node.propose(command, request=key, timeout_ms=timeout_ms, address=address)
+    outcome = await node.propose(command, request=key, timeout_ms=timeout_ms, address=address, linger_ms=linger_ms)
     if isinstance(outcome, expected):
         return outcome
     raise _error_for(outcome, command, node.registry)

@@ -58,6 +58,7 @@ class Health(Part):
         """While a registration is stored, the ids of the checks that it takes over from the record that it replaces."""
         self.table = self._verdicts.table
         self.census = self._verdicts.census
+        self.timers = self._verdicts.timers
 
     # Queries
 

@@ -123,7 +123,13 @@ class LoopbackNode:
         return self._registry
 
     async def propose(
-        self, command: Command, *, request: RequestId | None = None, timeout_ms: int, address: str | None = None
+        self,
+        command: Command,
+        *,
+        request: RequestId | None = None,
+        timeout_ms: int,
+        address: str | None = None,
+        linger_ms: int = 0,
     ) -> Outcome:
         await asyncio.sleep(0)
         if self.cluster.leader_id is None:

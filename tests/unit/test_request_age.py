@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -10,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.api.server.request_age import GAP_SECONDS, RequestAgeTracker, backlog_of
+from artemis.api.server.request_age import GAP_SECONDS, RequestAgeTracker
 from artemis.api.server.stalls import INTERVAL_S
 from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable
@@ -21,15 +20,17 @@ class Connection:
     """``unread``: the arrival of each request in the kernel's buffer."""
 
     unread: list[float] = field(default_factory=list)
-    accepted_at: float = 0.0
+    opened_at: float = 0.0
+    made_after: float = 0.0
 
 
 @dataclass
 class Loop:
-    """An event loop as libuv has it: ready callbacks, one poll that accepts one connection, timers."""
+    """An event loop as libuv has it: ready callbacks, one poll, timers. It accepts three connections and opens one."""
 
     now: float = 0.0
     backlog: list[Connection] = field(default_factory=list)
+    waiting: list[Connection] = field(default_factory=list)
     open: list[Connection] = field(default_factory=list)
     ready: list[Callable[[], None]] = field(default_factory=list)
     due: float = 0.0
@@ -37,11 +38,11 @@ class Loop:
     """Of each request that was read: its real age, and the one that ``RequestAgeTracker`` names."""
 
     def __post_init__(self) -> None:
-        self.age_tracker = RequestAgeTracker(lambda: bool(self.backlog), lambda: self.now)
+        self.age_tracker = RequestAgeTracker(lambda: self.now)
 
     def arrive(self, connection: int) -> None:
         """A request comes, on an open connection or on a new one."""
-        everybody = self.backlog + self.open
+        everybody = self.backlog + self.waiting + self.open
         if connection < len(everybody):
             everybody[connection].unread.append(self.now)
         else:
@@ -56,13 +57,18 @@ class Loop:
         for number in arriving:
             self.arrive(number)
         readable = [connection for connection in self.open if connection.unread]
-        if self.backlog:
-            self.open.append(self.backlog.pop(0))
-            self.open[-1].accepted_at = self.now
+        accepted, self.backlog = self.backlog[:3], self.backlog[3:]
+        self.age_tracker.backlogged = {"listener"} if self.backlog else set()
+        for connection in accepted:
+            connection.made_after = self.age_tracker.accepted_to
+        self.waiting += accepted
+        if self.waiting:
+            self.open.append(self.waiting.pop())
+            self.open[-1].opened_at = self.now
         for connection in readable:
             self.now += pauses[1]
             for sent_at in connection.unread:
-                begun = self.age_tracker.start(connection.accepted_at)
+                begun = self.age_tracker.start(connection.opened_at, connection.made_after)
                 self.ages.append((self.now - sent_at, self.age_tracker.elapsed(begun)()))
             connection.unread = []
         self.now += pauses[2]
@@ -116,8 +122,11 @@ def test_connections_that_wait_do_not_make_the_requests_on_open_ones_old() -> No
         loop.turn((0.0, 0.0, 0.001), [])
     for _ in range(3_000):
         loop.turn((0.001, 0.0, 0.001), [10_000, 10_000])
-        assert loop.age_tracker.elapsed(loop.age_tracker.start(accepted_at=0.0))() == 0.0
-    assert max(named for _, named in loop.ages) > 1.0, "who waited to be accepted"
+        assert loop.age_tracker.elapsed(loop.age_tracker.start(opened_at=0.0))() == 0.0
+    assert {named for _, named in loop.ages} == {0.0}, "the newest connections are opened first"
+    for _ in range(3_000):
+        loop.turn((0.001, 0.0, 0.001), [])
+    assert max(named for _, named in loop.ages) > 1.0, "those that waited for admission"
 
 
 def test_a_request_that_began_before_a_stall_is_as_old_as_the_stall() -> None:
@@ -138,14 +147,3 @@ def test_a_budget_is_what_the_age_leaves() -> None:
     with pytest.raises(Unavailable, match="1800 ms old") as refused:
         Deadline(1_800, lambda: 1.8).remaining_ms()
     assert refused.value.definite
-
-
-def test_a_listener_says_whether_a_connection_waits() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        has_backlog = backlog_of([listener])
-        assert not has_backlog()
-        with socket.create_connection(listener.getsockname()):
-            assert has_backlog()
-            listener.accept()[0].close()
-            assert not has_backlog()
-    assert not has_backlog()

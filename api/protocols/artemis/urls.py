@@ -141,7 +141,9 @@ def _push(components: Components) -> Iterator[BaseRoute]:
     heartbeat = HeartbeatSocket(deps, sessions)
     changes, all_changes = ServiceChangesSocket(deps, sessions, messages), AllChangesSocket(deps, sessions, messages)
     java = [
-        SocketRoute("/registry/heartbeat", heartbeat, permission="register", operation="java-heartbeat"),
+        SocketRoute(
+            "/registry/heartbeat", heartbeat, permission="register", operation="java-heartbeat", is_heartbeat=True
+        ),
         SocketRoute("/discovery/instance-change", changes, permission="read", operation="java-changes"),
         SocketRoute("/discovery/all-instance-change", all_changes, permission="read", operation="java-all-changes"),
     ]

@@ -111,6 +111,7 @@ def _route(deps: Dependencies, operation: Operation, suffix: str, **options: Any
         audited=operation.kind != "heartbeat",  # a heartbeat changes nothing that anybody can see
         rate_limit=deps.limits.of(operation.rate_limit),
         fast=operation.fast,
+        is_heartbeat=operation.kind == "heartbeat",
         **options,
     )
 

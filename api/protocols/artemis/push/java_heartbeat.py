@@ -80,13 +80,15 @@ class HeartbeatSocket:
         return LIMITED
 
     async def _work(self, session: PushSession, waiting: asyncio.Queue[Message]) -> NoReturn:
+        clock = asyncio.get_running_loop().time
         while True:
-            await self._respond(session, await waiting.get())
+            idle_since = clock()
+            await self._respond(session, await waiting.get(), clock() - idle_since)
 
-    async def _respond(self, session: PushSession, message: Message) -> None:
+    async def _respond(self, session: PushSession, message: Message, idle_s: float) -> None:
         principal = session.socket.scope.get(PRINCIPAL)  # not cached: its token may have changed
         try:
-            for number, response in enumerate(await self._responses(message, principal)):
+            for number, response in enumerate(await self._responses(message, principal, idle_s)):
                 if number:
                     # The client registers missing instances in its receiving thread and reads no pong meanwhile.
                     await session.caught_up()
@@ -94,7 +96,7 @@ class HeartbeatSocket:
         finally:
             self._resources.memory.release(session.socket.client_key, len(message["text"]))
 
-    async def _responses(self, message: Message, principal: Principal | None) -> list[bytes]:
+    async def _responses(self, message: Message, principal: Principal | None, idle_s: float) -> list[bytes]:
         text: str = message["text"]
         if text.strip() == "null":
             return self._failed("bad-request", "request is null")
@@ -105,7 +107,8 @@ class HeartbeatSocket:
         if not body.instances and not body.keys:
             return self._failed("bad-request", NO_INSTANCES)
         try:
-            call = CallContext(Deadline(self._settings.heartbeat_timeout_ms, message.get(ELAPSED)), principal)
+            deadline = Deadline(self._settings.heartbeat_timeout_ms, message.get(ELAPSED))
+            call = CallContext(deadline, principal, idle_s=idle_s)
             result = await self._registration.renew(call, body.items, JAVA_POLICY)
         except ArtemisError as exc:
             refusal = refusal_for(self._deps, exc, "registry")

@@ -1,0 +1,161 @@
+"""Accepts connections in batches, and admits them at the rate that the node can serve.
+
+A storm, such as a mass redeploy or the loss of a member, is a storm of new connections. The acceptor empties the
+kernel's backlog in every event-loop iteration, which is cheap, and admits a few connections per iteration. Iterations
+stay short, so the clients that are already connected, and the other members, are served promptly.
+
+Under overload the newest connection is admitted first. In order of arrival, each would be served just as its client
+gives up, and no work would succeed. A connection that has waited for ``SHED_SECONDS`` is shed: it gets HTTP 503 with
+``Retry-After``, without being parsed, or is closed if it uses TLS. Probes and heartbeats without TLS go first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from artemis.api.server.config import NodeApplication, ServerConfig
+from artemis.api.server.connection_limiter import ALWAYS_SERVED, RETRY_AFTER
+
+logger = logging.getLogger(__name__)
+
+ACCEPTED_PER_ITERATION: Final = 512
+"""About 10 ms of work."""
+ADMITTED_PER_ITERATION: Final = 4
+SHED_PER_ITERATION: Final = 128
+WAITING_MAX: Final = 4_096
+"""Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
+TRIAGE_SECONDS: Final = 0.1
+"""After this wait, a connection's first line is inspected to see whether it is urgent."""
+SHED_SECONDS: Final = 1.5
+"""Most of the default request timeout. A shorter wait would only make the client retry sooner."""
+ERROR_PAUSE_SECONDS: Final = 0.1
+
+_OVERLOADED: Final = b"this node is overloaded with new connections; retry later"
+_OVERLOADED_RESPONSE: Final = (
+    b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length: %d\r\n"
+    b"retry-after: %b\r\nconnection: close\r\nx-artemis-outcome: not-applied\r\n\r\n%b"
+) % (len(_OVERLOADED), RETRY_AFTER.encode(), _OVERLOADED)
+
+
+class WaitingConnection(NamedTuple):
+    """An accepted connection. Times are those of ``RequestAgeTracker.now``."""
+
+    socket: socket.socket
+    accepted_at: float
+    made_after: float
+
+
+class Acceptor:
+    """Serves one listening socket until ``close``."""
+
+    def __init__(
+        self, listener: socket.socket, config: ServerConfig, connect: Callable[[float], asyncio.Protocol], *, tls: bool
+    ) -> None:
+        """``connect`` creates the protocol of a connection that its client made after the given time."""
+        self._listener = listener
+        self._config = config
+        self._connect = connect
+        self._tls = tls
+        self._loop = asyncio.get_running_loop()
+        self._new = deque[WaitingConnection]()
+        self._urgent = deque[WaitingConnection]()
+        self._overdue = deque[WaitingConnection]()
+        """Connections that were inspected and are not urgent. In all three queues the oldest is first."""
+        self._opening = set[asyncio.Task[object]]()
+        self._next_iteration: asyncio.Handle | None = None
+        self._pause: asyncio.TimerHandle | None = None
+        listener.setblocking(False)
+        self._listen()
+
+    def close(self) -> None:
+        """Stop listening, and shed the connections that wait. Idempotent."""
+        if self._listener.fileno() < 0:
+            return
+        self._loop.remove_reader(self._listener.fileno())
+        self._listener.close()
+        for handle in (self._next_iteration, self._pause):
+            if handle is not None:
+                handle.cancel()
+        for queue in (self._new, self._urgent, self._overdue):
+            while queue:
+                self._shed(queue.popleft().socket)
+
+    def _listen(self) -> None:
+        self._loop.add_reader(self._listener.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        tracker = self._config.age_tracker
+        tracker.backlogged.add(self)
+        waiting = len(self._new) + len(self._urgent) + len(self._overdue)
+        room = max(min(WAITING_MAX, self._config.limiter.free_connections), 2 * ADMITTED_PER_ITERATION) - waiting
+        now, made_after = tracker.now(), tracker.accepted_to
+        for _ in range(min(room, ACCEPTED_PER_ITERATION)):
+            try:
+                self._new.append(WaitingConnection(self._listener.accept()[0], now, made_after))
+            except BlockingIOError:
+                tracker.backlogged.discard(self)
+                break
+            except ConnectionError:
+                continue
+            except OSError as exc:  # out of file descriptors or memory: the listener would stay readable
+                logger.warning("cannot accept a connection: %s", exc.strerror)
+                self._loop.remove_reader(self._listener.fileno())
+                self._pause = self._loop.call_later(ERROR_PAUSE_SECONDS, self._listen)
+                break
+        if self._next_iteration is None:
+            self._admit()
+
+    def _admit(self) -> None:
+        now = self._config.age_tracker.now()
+        while self._new and now - self._new[0].accepted_at >= TRIAGE_SECONDS:
+            connection = self._new.popleft()
+            (self._urgent if self._is_urgent(connection.socket) else self._overdue).append(connection)
+        for _ in range(ADMITTED_PER_ITERATION):
+            if self._urgent:
+                self._open(self._urgent.popleft())
+            elif queue := self._new or self._overdue:
+                self._open(queue.pop())
+        for queue in (self._urgent, self._overdue):
+            for _ in range(SHED_PER_ITERATION):
+                if not queue or now - queue[0].accepted_at < SHED_SECONDS:
+                    break
+                self._shed(queue.popleft().socket)
+        is_waiting = self._new or self._urgent or self._overdue
+        self._next_iteration = self._loop.call_soon(self._admit) if is_waiting else None
+
+    def _is_urgent(self, connection: socket.socket) -> bool:
+        if self._tls:
+            return False
+        try:
+            line = connection.recv(1024, socket.MSG_PEEK | socket.MSG_DONTWAIT).decode("latin-1")
+        except OSError:
+            return False
+        method, _, rest = line.partition(" ")
+        path = rest.partition(" ")[0].partition("?")[0]
+        app: object = self._config.app
+        return path in ALWAYS_SERVED or (isinstance(app, NodeApplication) and app.is_heartbeat(method, path))
+
+    def _open(self, connection: WaitingConnection) -> None:
+        task = self._loop.create_task(self._serve(connection))
+        self._opening.add(task)
+        task.add_done_callback(self._opening.discard)
+
+    async def _serve(self, connection: WaitingConnection) -> None:
+        try:
+            await self._loop.connect_accepted_socket(lambda: self._connect(connection.made_after), connection.socket)
+        except OSError:  # the client has already reset it
+            connection.socket.close()
+
+    def _shed(self, connection: socket.socket) -> None:
+        self._config.scheduler.resources.shed += 1
+        with connection, suppress(OSError):
+            if not self._tls:
+                # Closing with unread bytes would reset the connection, and discard the response.
+                connection.recv(64 * 1024, socket.MSG_DONTWAIT)
+                connection.send(_OVERLOADED_RESPONSE, socket.MSG_DONTWAIT)

@@ -1,0 +1,115 @@
+"""Admission of new connections, on real sockets with a clock that the test moves."""
+
+import asyncio
+import socket
+from contextlib import ExitStack
+
+import pytest
+import uvloop
+
+from artemis.api.app import create_app
+from artemis.api.config.settings import HttpSettings
+from artemis.api.server.acceptor import ADMITTED_PER_ITERATION, SHED_SECONDS, TRIAGE_SECONDS, Acceptor
+from artemis.api.server.lifecycle import uvicorn_config
+from artemis.api.server.request_age import RequestAgeTracker
+from tests.support.loopback import LoopbackCluster
+
+REGISTER = "POST /api/registry/register"
+HEARTBEATS = (
+    "POST /api/registry/heartbeat",
+    "POST /artemis/api/registry/heartbeat.json",
+    "GET /artemis/websocket/registry/heartbeat",
+    "PUT /eureka/apps/ORDERS/o-1?status=UP",
+    "PUT /v1/agent/check/pass/service:o-1",
+    "POST /api/checks/report",
+)
+
+
+class Server:
+    """Responds to each admitted connection with ``admitted``. Each admission takes ``step_s``."""
+
+    def __init__(self, step_s, connections_max=1_000, tls=False):
+        self.now, self.step_s, self.admitted = 0.0, step_s, []
+        app = create_app(LoopbackCluster()["n1"], HttpSettings(), now_ms=lambda: 0)
+        self.tracker = RequestAgeTracker(lambda: self.now)
+        self.config = uvicorn_config(
+            app, connections_max=connections_max, keep_alive_s=1, shutdown_timeout_s=1, age_tracker=self.tracker
+        )
+        self.tls = tls
+        self.backlogged = False
+
+    def connect(self, _made_after):
+        server = self
+
+        class Protocol(asyncio.Protocol):
+            def connection_made(self, transport):
+                self.transport = transport
+                server.now += server.step_s
+                server.backlogged |= bool(server.tracker.backlogged)
+
+            def data_received(self, data):
+                server.admitted.append(int(data.split()[-1]))
+                self.transport.write(b"admitted")
+                self.transport.close()
+
+        return Protocol()
+
+    def responses(self, requests):
+        """Send all requests before the first one is accepted."""
+
+        async def read(client):
+            client.setblocking(False)
+            try:
+                return await asyncio.get_running_loop().sock_recv(client, 1_000)
+            except ConnectionResetError:
+                return b""
+
+        async def story():
+            with ExitStack() as stack:
+                listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1_000))
+                clients = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in requests]
+                for number, (client, request) in enumerate(zip(clients, requests, strict=True)):
+                    client.sendall(f"{request} HTTP/1.1\r\nnumber: {number}\r\n\r\n".encode())
+                stack.callback(Acceptor(listener, self.config, self.connect, tls=self.tls).close)
+                return await asyncio.wait_for(asyncio.gather(*map(read, clients)), 30)
+
+        return uvloop.run(story())
+
+
+def test_a_burst_that_the_node_can_take_is_served_whole():
+    server = Server(SHED_SECONDS / 200)
+    assert server.responses([REGISTER] * 100) == [b"admitted"] * 100
+    assert not server.backlogged, "one iteration has accepted them all, so none counts as old"
+
+
+def test_under_overload_the_newest_are_served_and_the_rest_are_told_to_retry():
+    server = Server(SHED_SECONDS / 20)
+    responses = server.responses([REGISTER] * 100)
+    served = len(server.admitted)
+    assert 20 <= served <= 20 + 3 * ADMITTED_PER_ITERATION
+    assert responses[-served:] == [b"admitted"] * served
+    for response in responses[:-served]:
+        assert response.startswith(b"HTTP/1.1 503 ")
+        assert b"\r\nretry-after: 1\r\n" in response
+        assert b"\r\nx-artemis-outcome: not-applied\r\n" in response
+    assert server.config.scheduler.resources.shed == 100 - served
+
+
+def test_probes_and_heartbeats_of_every_protocol_are_served_under_overload():
+    urgent = [*HEARTBEATS, "GET /livez", "GET /readyz?verbose"]
+    ordinary = ["GET /eureka/apps/ORDERS/o-1", "GET /api/watch?since=now"]
+    responses = Server(TRIAGE_SECONDS / 2).responses([*urgent, *ordinary, *[REGISTER] * 100])
+    admitted = [response == b"admitted" for response in responses[: len(urgent) + len(ordinary)]]
+    assert admitted == [True] * len(urgent) + [False] * len(ordinary)
+
+
+def test_a_shed_tls_connection_gets_no_plaintext():
+    assert set(Server(SHED_SECONDS / 20, tls=True).responses([REGISTER] * 100)) == {b"admitted", b""}
+
+
+@pytest.mark.parametrize("connections_max", [1, 30])
+def test_waiting_connections_stay_in_the_kernel_when_file_descriptors_are_short(connections_max):
+    server = Server(0.0, connections_max)
+    assert server.responses([REGISTER] * 100) == [b"admitted"] * 100
+    assert server.backlogged
+    assert not server.tracker.backlogged
