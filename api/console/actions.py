@@ -15,7 +15,7 @@ ACTIONS: Mapping[str, str] = {
     "bring-back": "Brought back",
     "unregister": "Unregistered",
     "release": "Released",
-    "lead": "Handed over",
+    "lead": "Leadership transferred",
 }
 """The message shown after each action, by the action's name."""
 
@@ -25,7 +25,7 @@ async def preview_action(api: ApiClient, action: str, query: Query) -> PageConte
 
     If the field ``all`` is true, no instance would be left in traffic, and the operator must type ``named`` to confirm.
     """
-    fields: Row = {"order": action, "all": False, "named": query.get("ip") or query.get("service", "")}
+    fields: Row = {"action": action, "all": False, "named": query.get("ip") or query.get("service", "")}
     if action == "unregister":
         service, instance = query.get("service", ""), query.get("instance", "")
         listed = (await api.read("instances", service=service))["instances"]
@@ -50,7 +50,7 @@ async def perform_action(api: ApiClient, action: str, form: Query) -> str:
     """Perform a confirmed action and return the URL of the page that shows its result."""
     preview = (await preview_action(api, action, form)).fields
     if preview["all"] and form.get("sure", "").strip() != preview["named"]:
-        text = f"Nothing was changed. Nothing would be left: type {preview['named']!r} to do it."
+        text = f"Nothing was changed. No instance would be available: type {preview['named']!r} to confirm."
         raise ConsoleError(HTTPStatus.BAD_REQUEST, text)
     if action == "lead":
         await api.write("members/change", {"id": form.get("member", ""), "change": "lead"})
@@ -58,7 +58,7 @@ async def perform_action(api: ApiClient, action: str, form: Query) -> str:
     by, reason = form.get("by", "").strip(), form.get("reason", "").strip()
     if action == "unregister":
         if preview["instance"] is None:
-            raise ConsoleError(HTTPStatus.NOT_FOUND, "It is not registered.")
+            raise ConsoleError(HTTPStatus.NOT_FOUND, "The instance is not registered.")
         names = ("region_id", "zone_id", "service_id", "instance_id")
         key = {name: preview["instance"].get(name, "") for name in names}
         revision = (await api.write("registry/unregister", {"instance_keys": [key]})).revision

@@ -32,17 +32,6 @@ TARGETS = {
     "group": "group_id",
 }
 """The API's field for each query parameter that identifies the target of an action."""
-EVENT_LABELS = {
-    "pull-out": "pulled out",
-    "bring-back": "brought back",
-    "pulled-out": "out of traffic",
-    "brought-back": "in traffic again",
-    "check-failed": "check failed",
-    "check-passed": "check passed",
-    "check-changed": "check changed",
-    "check-removed": "removed by check",
-}
-"""Display names of the events whose API names do not read well."""
 
 
 class PageContent(NamedTuple):
@@ -72,15 +61,6 @@ def build_url(path: str, **query: object) -> str:
 def target_of(row: Row) -> Row:
     """Return the target of a pull-out as query parameters of the console."""
     return {name: row[field] for name, field in TARGETS.items() if field in row}
-
-
-def instance_state(instance: Row) -> str:
-    """Summarize an instance's state in one phrase, as ``artemis instances`` does."""
-    if instance.get("pulled_out", not instance["in_traffic"]):
-        return "pulled out"
-    if instance.get("verdict") in ("starting", "failing", "held"):
-        return str(instance["verdict"])
-    return "silent" if instance["held"] else (instance.get("status") or "up").lower()
 
 
 def collapse_events(events: Iterable[Row]) -> list[Row]:
@@ -146,7 +126,7 @@ async def service(api: ApiClient, query: Query) -> PageContent:
     """One service with its instances and recent events."""
     name, text = query.get("id", ""), query.get("text")
     if not name:
-        raise ConsoleError(HTTPStatus.NOT_FOUND, "There is no service without a name.")
+        raise ConsoleError(HTTPStatus.NOT_FOUND, "The address names no service.")
     before = orjson.dumps([canonical(name)[:-1]]).decode()  # or similar names could fill the page
     hour_ago_ms = api.now_ms - HOUR_MS
     trouble = query.get("trouble")

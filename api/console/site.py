@@ -1,14 +1,17 @@
-"""The console's ASGI application: login, security headers, rendering and error pages."""
+"""The console's ASGI application: login, security headers, rendering and error pages.
+
+Links, forms, redirects and the cookie's path are all relative, so the console works below any path prefix of a reverse
+proxy without being told about it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, quote
 from zlib import crc32
 
 import orjson
@@ -18,8 +21,9 @@ from starlette.types import Receive, Scope, Send
 
 from artemis.api.console.actions import ACTIONS, perform_action, preview_action
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
+from artemis.api.console.formatting import FILTERS, timestamp
 from artemis.api.console.live import ChangeNotifier
-from artemis.api.console.pages import EVENT_LABELS, HEIGHT, PAGES, WIDTH, PageContent, build_url, instance_state
+from artemis.api.console.pages import HEIGHT, PAGES, WIDTH, PageContent, build_url
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.server.request_age import CERTIFICATE
@@ -29,6 +33,7 @@ if TYPE_CHECKING:
     from jinja2 import Template
 
 ROOT: Final = "/ui/"
+HOME: Final = "./"
 COOKIE: Final = "artemis-token"
 COOKIE_SECONDS: Final = 12 * 3600
 SECRET_CHARACTERS_MAX: Final = 200
@@ -105,8 +110,7 @@ class Console:
         environment = Environment(
             loader=FileSystemLoader(PACKAGE_DIR / "templates"), autoescape=True, lstrip_blocks=True, auto_reload=False
         )
-        environment.filters |= {"time": self._time, "duration": duration, "state": instance_state, "link": is_link}
-        environment.filters |= {"count": "{:,}".format, "event": lambda name: EVENT_LABELS.get(name, name)}
+        environment.filters |= {**FILTERS, "time": lambda at_ms: timestamp(at_ms, self._now_ms())}
         environment.globals |= {"url": build_url, "static": self._static}
         return {name: environment.get_template(name) for name in environment.list_templates()}
 
@@ -121,17 +125,17 @@ class Console:
         if request.method not in ("GET", "HEAD"):
             raise ConsoleError(HTTPStatus.METHOD_NOT_ALLOWED, f"{request.method}: must be GET or POST")
         if name == "log-in":  # the browser's address after a failed login
-            return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
+            return RedirectResponse(HOME, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
         if name in JSON_PATHS:
             found = await api.read(name.removeprefix("api/"), **dict(query))
             return Response(orjson.dumps(found, option=orjson.OPT_INDENT_2), 200, HEADERS, "application/json")
         report = await api.read("status/report")
         if name in ACTIONS:
             return await self._respond(
-                request, self._render(request, report, "order", await preview_action(api, name, query))
+                request, self._render(request, report, "confirm", await preview_action(api, name, query))
             )
         if name not in PAGES:
-            raise ConsoleError(HTTPStatus.NOT_FOUND, f"There is no page {request.url.path!r}.")
+            raise ConsoleError(HTTPStatus.NOT_FOUND, f"Page not found: {request.url.path!r}.")
         return await self._respond(request, await self._page(request, api, name, report))
 
     async def _page(self, request: Request, api: ApiClient, name: str, report: Row) -> bytes:
@@ -161,7 +165,8 @@ class Console:
             state=state,
             query=query,
             page=template,
-            here=getattr(request.state, "next", None) or _return_url(request),
+            root="../" * request.scope["path"].removeprefix(ROOT).count("/"),
+            here=_return_page(request),
             has_token=COOKIE in request.cookies,
             done=ACTIONS.get(query.get("done", "")),
             now_ms=self._now_ms(),
@@ -182,38 +187,41 @@ class Console:
             report = await self._api(request).read("status/report")
         except ConsoleError:
             report = {}
-        template = "log_in" if error.status == HTTPStatus.UNAUTHORIZED else "refused"
+        template = "log_in" if error.status == HTTPStatus.UNAUTHORIZED else "error"
         body = self._render(request, report, template, PageContent({"message": error.message}))
         return await self._respond(request, body, error.status)
 
     async def _post(self, request: Request, api: ApiClient, name: str) -> Response:
         if is_cross_site(request.headers):
-            raise ConsoleError(HTTPStatus.FORBIDDEN, "Another web page has sent this form. Nothing was changed.")
+            raise ConsoleError(HTTPStatus.FORBIDDEN, "This form was submitted by another site. Nothing was changed.")
         form = await _read_form(request)
         if name == "log-in":
             return await self._log_in(request, form.get("token", "").strip(), form.get("next", ""))
         if name == "log-out":
-            response = RedirectResponse(ROOT, HTTPStatus.SEE_OTHER, HEADERS)
-            response.delete_cookie(COOKIE, ROOT)
+            response = RedirectResponse(HOME, HTTPStatus.SEE_OTHER, HEADERS)
+            response.set_cookie(COOKIE, "", max_age=0, path=None)
+            response.delete_cookie(COOKIE, ROOT)  # as set by version 0.2.0
             return response
         if name not in ACTIONS:
-            raise ConsoleError(HTTPStatus.NOT_FOUND, f"{request.url.path} takes no forms.")
-        return RedirectResponse(ROOT + await perform_action(api, name, form), HTTPStatus.SEE_OTHER, HEADERS)
+            raise ConsoleError(HTTPStatus.NOT_FOUND, f"{request.url.path} does not accept forms.")
+        return RedirectResponse(await perform_action(api, name, form), HTTPStatus.SEE_OTHER, HEADERS)
 
     async def _log_in(self, request: Request, secret: str, page: str) -> Response:
         """Validate the token and store it in a cookie that scripts cannot read and other sites cannot send."""
         request.state.next = page
         if not (secret.isascii() and secret.isprintable() and 0 < len(secret) <= SECRET_CHARACTERS_MAX):
-            raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is no token")
+            raise ConsoleError(HTTPStatus.UNAUTHORIZED, "this is not a valid token")
         try:
             # This route checks the token in every access mode.
             await ApiClient(request.app, request.scope, secret, self._now_ms()).read("tokens")
         except ConsoleError as error:
             if error.status != HTTPStatus.FORBIDDEN:  # 403 means a valid token without the admin permission
                 raise
-        response = RedirectResponse(ROOT + page.removeprefix(ROOT).lstrip("/\\"), HTTPStatus.SEE_OTHER, HEADERS)
-        secure = request.url.scheme == "https"
-        response.set_cookie(COOKIE, secret, COOKIE_SECONDS, path=ROOT, secure=secure, httponly=True, samesite="strict")
+        response = RedirectResponse(_local_page(page), HTTPStatus.SEE_OTHER, HEADERS)
+        # The Origin header reveals a proxy that terminates TLS.
+        secure = request.url.scheme == "https" or request.headers.get("origin", "").startswith("https://")
+        # Without a path, browsers scope the cookie to the console's directory, including a proxy's prefix.
+        response.set_cookie(COOKIE, secret, COOKIE_SECONDS, path=None, secure=secure, httponly=True, samesite="strict")
         return response
 
     async def _stream(self, request: Request, send: Send) -> None:
@@ -236,31 +244,13 @@ class Console:
 
     def _file(self, name: str) -> Response:
         if name not in self._files:
-            raise ConsoleError(HTTPStatus.NOT_FOUND, f"There is no file {name!r}.")
+            raise ConsoleError(HTTPStatus.NOT_FOUND, f"File not found: {name!r}.")
         headers = {**HEADERS, "cache-control": "max-age=31536000, immutable"}
         return Response(self._files[name], 200, headers, MEDIA_TYPES[Path(name).suffix])
 
     def _static(self, name: str) -> str:
         """Return the URL of a static file. It includes a checksum, because browsers cache these files indefinitely."""
-        return f"{ROOT}static/{name}?{crc32(self._files[name]):x}"
-
-    def _time(self, at_ms: int) -> str:
-        """Format a timestamp, omitting the date if it is today."""
-        at, now = (datetime.fromtimestamp(each / 1000, UTC) for each in (at_ms, self._now_ms()))
-        return f"{at:%H:%M:%S}" if at.date() == now.date() else f"{at:%Y-%m-%d %H:%M:%S}"
-
-
-def duration(ms: int) -> str:
-    """Format a duration, such as ``14 s``."""
-    for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
-        if ms >= 2 * length:
-            return f"{ms // length} {unit}"
-    return f"{ms // 1_000} s" if ms >= 1_000 else f"{ms} ms"
-
-
-def is_link(url: str | None) -> bool:
-    """Whether a registered URL is safe to render as a link, which a ``javascript:`` URL is not."""
-    return (url or "").lower().startswith(("http://", "https://"))
+        return f"static/{name}?{crc32(self._files[name]):x}"
 
 
 def is_cross_site(headers: Mapping[str, str]) -> bool:
@@ -272,10 +262,17 @@ def is_cross_site(headers: Mapping[str, str]) -> bool:
     return origin is not None and origin.partition("://")[2] != headers.get("host")
 
 
-def _return_url(request: Request) -> str:
-    """Return the path of the current page or, for a POST, of the page with the form."""
+def _return_page(request: Request) -> str:
+    """Return the page to show after logging in: the current one or, for a POST, the one with the form."""
     url = str(request.url) if request.method != "POST" else request.headers.get("referer", "")
-    return "/" + url.partition("://")[2].partition("/")[2]
+    return _local_page(getattr(request.state, "next", None) or url)
+
+
+def _local_page(url: str) -> str:
+    """Reduce a URL to a relative link to a console page, so that a redirect to it cannot leave the console."""
+    path, separator, query = url.partition("?")
+    name = path.rpartition("/")[2]
+    return name + separator + quote(query, safe="%&=+") if name and (name in PAGES or name in ACTIONS) else HOME
 
 
 async def _read_form(request: Request) -> dict[str, str]:
@@ -284,8 +281,8 @@ async def _read_form(request: Request) -> dict[str, str]:
     async for part in request.stream():
         body += part
         if len(body) > FORM_BYTES_MAX:
-            raise ConsoleError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {FORM_BYTES_MAX} bytes.")
+            raise ConsoleError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form may have at most {FORM_BYTES_MAX} bytes.")
     try:
         return dict(parse_qsl(body.decode("latin-1"), keep_blank_values=True, max_num_fields=FORM_FIELDS_MAX))
     except ValueError as exc:
-        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"A form has at most {FORM_FIELDS_MAX} fields.") from exc
+        raise ConsoleError(HTTPStatus.BAD_REQUEST, f"A form may have at most {FORM_FIELDS_MAX} fields.") from exc

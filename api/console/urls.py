@@ -1,4 +1,4 @@
-"""The routes of the console. They are public: its pages call the API, which checks the reader's permissions."""
+"""The routes of the console. They are public: its pages call the API, which checks the viewer's permissions."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ def routes(site: Console) -> Iterator[BaseRoute]:
 
 
 async def _redirect(request: Request) -> Response:
-    if request.method != "GET":  # no browser: an API client with a wrong URL needs to hear where the API is
+    if request.method != "GET":  # an API client with a wrong URL; the error says where the API is
         raise not_found(request.scope["path"])
-    return RedirectResponse(ROOT, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
+    return RedirectResponse(ROOT.removeprefix("/"), HTTPStatus.TEMPORARY_REDIRECT, HEADERS)

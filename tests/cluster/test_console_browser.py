@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -12,7 +14,9 @@ from playwright.sync_api import Browser, Page, expect
 
 from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import Cluster
+from tests.support import programs
 from tools.browser import NoBrowser, chromium, new_page
+from tools.local_cluster import HOST, free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 further = pytest.mark.tools
@@ -86,16 +90,16 @@ def sign(page: Page, reason: str) -> None:
 
 def test_a_sick_instance_is_found_and_its_machine_goes_out_and_returns(page: Page, here: str, service: str) -> None:
     page.goto(f"{here}/")
-    expect(page.locator("h1")).to_have_text("All is well.")
+    expect(page.locator("h1")).to_have_text("All members and services are healthy.")
     register(here, service, a="10.1.0.1", b="10.1.0.2", down="10.1.0.2")
-    expect(page.locator("h1")).to_contain_text("1 service has trouble.")  # the open page follows
+    expect(page.locator("h1")).to_contain_text("1 service has problems.")  # the open page follows
     page.get_by_role("link", name=service).first.click()
     page.get_by_role("row", name="down").get_by_role("link", name="10.1.0.2", exact=True).click()
     page.locator("#found p").get_by_role("link", name="Pull out").click()
     expect(page.locator("main")).to_contain_text(f"2 of 3 instances of {service}")
     assert look_up(here, service) == ["a", "b"]
     sign(page, "its disk fails")
-    expect(page.locator("main")).to_contain_text("Pulled out. This is the state after it.")
+    expect(page.locator("main")).to_contain_text("Pulled out.")
     assert look_up(here, service) == ["a"]
     page.get_by_role("row", name="down").get_by_role("link", name="Bring back").click()
     expect(page.locator("main")).to_contain_text("It stays out because of its machine 10.1.0.2.")
@@ -110,13 +114,13 @@ def test_who_may_not_hand_over_the_lead_logs_in_again(refused: Page, here: str, 
     admin = (cluster.data_dir(own) / "admin-token").read_text().strip()
     token = post(here, "tokens/create", {"id": service, "right": "operate"}, admin)["token"]
     refused.goto(f"{here}/ui/members")
-    refused.get_by_role("link", name="Let it lead").first.click()
+    refused.get_by_role("link", name="Make leader").first.click()
     chosen = refused.url.partition("member=")[2]
-    refused.get_by_role("button", name="Hand over").click()
+    refused.get_by_role("button", name="Transfer leadership").click()
     expect(refused.locator("input[name=user]")).to_be_hidden()  # it is for the browser's store of passwords
     refused.get_by_label("Token").fill(token)
     refused.keyboard.press("Enter")
-    refused.get_by_role("button", name="Hand over").click()
+    refused.get_by_role("button", name="Transfer leadership").click()
     expect(refused.locator("main")).to_contain_text("it requires the admin permission")
     refused.get_by_role("button", name="Log out").click()
     expect(refused.get_by_role("button", name="Log out")).to_have_count(0)
@@ -125,8 +129,8 @@ def test_who_may_not_hand_over_the_lead_logs_in_again(refused: Page, here: str, 
     refused.keyboard.press("Enter")
     expect(refused.get_by_role("row", name=service)).to_contain_text("operate")
     refused.goto(f"{here}/ui/lead?member={chosen}")
-    refused.get_by_role("button", name="Hand over").click()
-    expect(refused.get_by_role("row", name=f"{chosen} leads")).to_be_visible()
+    refused.get_by_role("button", name="Transfer leadership").click()
+    expect(refused.get_by_role("row", name=f"{chosen} leader")).to_be_visible()
 
 
 @further
@@ -146,10 +150,10 @@ def test_somebody_asks_why_an_instance_is_not_there(page: Page, here: str, servi
     register(here, service, a="10.2.0.1", b="10.2.0.2")
     post(here, "pull-out", {"machine": {"ip": "10.2.0.2", "region_id": "eu"}, **ANN})
     page.goto(f"{here}/ui/")
-    page.get_by_role("link", name="Why not there?").click()
+    page.get_by_role("link", name="Diagnose").click()
     page.get_by_label("Service").fill(service)
     page.get_by_label("Instance").fill("b")
-    page.get_by_role("button", name="Ask").click()
+    page.get_by_role("button", name="Explain").click()
     expect(page.locator(".reasons")).to_contain_text("Its machine 10.2.0.2 was pulled out by ann")
     page.get_by_label("Instance").fill("")
     page.get_by_label("Service").fill("")
@@ -200,12 +204,14 @@ def test_the_last_instance_is_unregistered_only_by_name(refused: Page, here: str
     register(here, service, a="10.5.0.1")
     refused.goto(f"{here}/ui/service?id={service}")
     refused.get_by_role("link", name="Unregister").click()
-    refused.get_by_label("Nothing would be left").fill("a")
+    refused.get_by_label("To confirm").fill("a")
     refused.get_by_role("button", name="Unregister").click()
-    expect(refused.locator("main")).to_contain_text(f"Nothing was changed. Nothing would be left: type '{service}'")
+    expect(refused.locator("main")).to_contain_text(
+        f"Nothing was changed. No instance would be available: type '{service}'"
+    )
     assert look_up(here, service) == ["a"]
     refused.go_back()
-    refused.get_by_label("Nothing would be left").fill(service)
+    refused.get_by_label("To confirm").fill(service)
     refused.get_by_role("button", name="Unregister").click()
     expect(refused.locator("main")).to_contain_text("No instance is registered.")
 
@@ -218,12 +224,12 @@ def test_new_weights_are_released(page: Page, here: str, service: str) -> None:
     body = {"operation": "create", "operatorId": "ann", "token": "t", "routeRule": rule, "groups": groups}
     post(here, "management/group/create-route-rule.json", body)
     page.goto(f"{here}/ui/traffic?service={service}")
-    expect(page.get_by_role("row", name="next")).to_contain_text("50 %")
+    expect(page.get_by_role("row", name="next")).to_contain_text("50%")
     page.get_by_role("link", name="Release weights").click()
     expect(page.locator("main")).to_contain_text("next: weight not set, then 10")
     expect(page.locator("footer")).to_contain_text(f"artemis release {service} canary --reason=TEXT")
     sign(page, "no errors")
-    expect(page.get_by_role("row", name="next")).to_contain_text("10 %")
+    expect(page.get_by_role("row", name="next")).to_contain_text("10%")
 
 
 @further
@@ -241,21 +247,70 @@ def test_the_page_follows_when_the_leader_dies(page: Page, here: str, cluster: C
     page.goto(f"{here}/ui/")
     expect(page.locator(".member.leads")).to_contain_text(leader)
     cluster.kill(leader)
-    expect(page.locator("h1")).to_contain_text(f"{leader} does not answer.")
+    expect(page.locator("h1")).to_contain_text(f"{leader} is unreachable.")
     expect(page.locator(".member.leads")).not_to_contain_text(leader)
-    expect(page.locator("main")).to_contain_text(f"The others do the work. Start {leader} again")
+    expect(page.locator("main")).to_contain_text(f"The cluster still has a quorum. Restart {leader}")
 
 
 @further
-def test_without_a_majority_everything_is_readable_and_nothing_changes(
+def test_without_a_quorum_everything_is_readable_and_nothing_changes(
     page: Page, here: str, cluster: Cluster, service: str
 ) -> None:
     register(here, service, a="10.9.0.1")
     page.goto(f"{here}/ui/service?id={service}")
     cluster.kill(*(node for node in cluster.ids if cluster.addresses[node].url != here))
-    expect(page.locator(".banner[role=status]")).to_contain_text("No majority.")
+    expect(page.locator(".banner[role=status]")).to_contain_text("No quorum.")
     expect(page.get_by_role("row", name="10.9.0.1")).to_be_visible()
     page.get_by_role("link", name="Pull out", exact=True).click()
     expect(page.get_by_role("button", name="Pull out")).to_be_disabled()
     page.get_by_role("link", name="History").click()
     expect(page.locator("tbody")).to_contain_text(service)
+
+
+@pytest.fixture
+def proxied(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
+    """The URL of node n1 below a path prefix of nginx, which is configured as the manual says."""
+    if shutil.which("nginx") is None:
+        pytest.skip("needs nginx")
+    (port,) = free_ports(1)
+    manual = (Path(__file__).parents[2] / "docs" / "console.md").read_text("utf-8")
+    (location,) = re.findall(r"^```nginx\n(.*?)^```$", manual, re.MULTILINE | re.DOTALL)
+    location = location.replace("http://10.0.0.1:8080", cluster.addresses["n1"].url.rstrip("/"))
+    command = programs.nginx_command(tmp_path, f"server {{ listen {HOST}:{port}; {location} }}")
+    with programs.running(tmp_path, *command):
+        url = f"http://{HOST}:{port}/registry"
+        programs.eventually(lambda: httpx.get(f"{url}/livez", trust_env=False), "nginx listens")
+        yield url
+
+
+def test_the_console_works_below_the_path_prefix_of_nginx(
+    proxied: str, refused: Page, cluster: Cluster, service: str
+) -> None:
+    page, requested = refused, list[str]()
+    page.on("request", lambda request: requested.append(request.url))
+    page.goto(f"{proxied}/")
+    expect(page).to_have_url(f"{proxied}/ui/")
+    register(proxied, service, a="10.10.0.1", b="10.10.0.2")
+    page.get_by_role("link", name=service).first.click()  # appears only if live updates pass the proxy
+    page.get_by_role("row", name="10.10.0.1").get_by_role("link", name="Pull out").click()
+    sign(page, "its disk fails")
+    expect(page.locator(".done")).to_have_text("Pulled out.")
+    assert look_up(proxied, service) == ["b"]
+
+    page.get_by_role("link", name="Instances", exact=True).click()
+    page.get_by_role("searchbox").press_sequentially("10.10.0.2:")
+    expect(page).to_have_url(re.compile(r"/registry/ui/find\?.*text=10\.10\.0\.2%3A"))
+
+    page.get_by_role("link", name="Tokens").click()
+    page.get_by_label("Token").fill((cluster.data_dir("n1") / "admin-token").read_text().strip())
+    page.keyboard.press("Enter")
+    expect(page.locator("h1")).to_have_text("Tokens")
+    assert [cookie["path"] for cookie in page.context.cookies()] == ["/registry/ui"]
+    page.get_by_role("button", name="Log out").click()
+    expect(page).to_have_url(f"{proxied}/ui/")
+    assert page.context.cookies() == []
+
+    page.goto(f"{proxied}/ui/no/such/page")
+    page.get_by_role("link", name="Services").click()
+    expect(page.locator("h1")).to_have_text("Services")
+    assert [url for url in requested if not url.startswith(f"{proxied}/")] == []

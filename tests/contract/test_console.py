@@ -10,7 +10,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urljoin, urlsplit
 
 import httpx
 import jinja2
@@ -20,6 +20,8 @@ from starlette.types import Receive, Scope, Send
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.console import live, site
+from artemis.api.console.actions import ACTIONS
+from artemis.api.console.formatting import split_at_ports
 from artemis.api.console.pages import PAGES
 from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.server.request_age import CERTIFICATE
@@ -100,14 +102,14 @@ class Console:
 
 def test_the_first_page_says_who_leads_and_what_is_registered() -> None:
     console = Console()
-    assert console.api.get("/").headers["location"] == console.api.get("/ui").headers["location"] == "/ui/"
+    assert console.api.get("/").headers["location"] == console.api.get("/ui").headers["location"] == "ui/"
     console.register()
     console.register("billing", "b", status="down")
     page = console.get()
-    for text in ("1 service has trouble.", "2 members, n1 leads.", "2 services with 2 instances", "clients find none"):
+    for text in ("1 service has problems.", "the leader is n1", "2 services with 2 instances", "none available"):
         assert text in page.text
     console.node.disconnected.add("n2")
-    assert "n2 does not answer." in console.get().text
+    assert "n2 is unreachable." in console.get().text
     assert "artemis member replace n2 NEW-ID HOST:PORT" in console.get("members").text
 
 
@@ -118,7 +120,7 @@ def test_the_first_page_begins_with_the_worst_and_joins_what_happened_at_once() 
     console.register("search", status="down")
     page = console.get()
     assert page.text.index("search 0 of 1") < page.text.index("orders 2 of 3")
-    assert "registered orders 3 instances Whole history" in page.text
+    assert "registered orders 3 instances Full history" in page.text
 
 
 def test_the_sick_instances_of_a_service_are_found_among_many() -> None:
@@ -127,11 +129,11 @@ def test_the_sick_instances_of_a_service_are_found_among_many() -> None:
         where = {"zone_id": f"zone{number % 2}", "status": "down" if number == 7 else "up"}
         console.register(name=f"i{number}", **where)
     (link,) = (link for link in console.get("service", id="orders").links() if "trouble=true" in link)
-    page = console.get(link.removeprefix("/ui/"))
-    assert page.states() == ["trouble"]
-    assert [link for link in page.links() if "zone=" in link] == ["/ui/pull-out?service=orders&zone=zone1&region=lab"]
+    page = console.get(link)
+    assert page.states() == ["down"]
+    assert [link for link in page.links() if "zone=" in link] == ["pull-out?service=orders&zone=zone1&region=lab"]
     console.post("pull-out", {"service": "orders", "instance": "i7", "region": "lab", "by": "ann", "reason": "r"})
-    assert "No instance with trouble." in console.get(link.removeprefix("/ui/")).text
+    assert "No instance with problems." in console.get(link).text
 
 
 def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,9 +145,9 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
         console.register(f"service-{number}")
         console.register(f"service-{number}", "b")
     monkeypatch.setattr(traffic_routes, "ROWS_MAX", 2)
-    assert "These are the newest 2 of 3." in console.get("traffic").text
-    assert "These are the newest 200 events. There are older ones" in console.get("history").text
-    assert "These are" not in console.get("history", service="orders").text
+    assert "Showing the newest 2 of 3." in console.get("traffic").text
+    assert "Showing the newest 200 events. For older ones" in console.get("history").text
+    assert "Showing" not in console.get("history", service="orders").text
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -160,8 +162,8 @@ def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(
     for tag, attributes in page.found:
         assert not [each for each in attributes if each.startswith("on") or each == "style"]
         assert tag != "style"
-        assert tag != "script" or (attributes["src"] or "").startswith("/ui/static/")
-    others = [link for link in page.links() if not link.startswith(("/ui/", "#"))]
+        assert tag != "script" or (attributes["src"] or "").startswith("static/")
+    others = [link for link in page.links() if link.startswith("/") or urlsplit(link).scheme]
     assert not [link for link in others if not link.startswith(("http://192.168.1.100", "http://n"))]
 
 
@@ -171,10 +173,10 @@ def test_each_page_names_the_command_and_the_json_that_say_the_same(name: str) -
     console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
     console.register()
     page = console.get(ADDRESSES.get(name, name))
-    (link,) = (link for link in page.links() if link.startswith("/ui/api/"))
-    answer = console.api.get(link, **console._headers()).json()
+    (link,) = (link for link in page.links() if link.startswith("api/"))
+    answer = console.api.get(f"/ui/{link}", **console._headers()).json()
     assert (answer.get("response_status") or answer["responseStatus"])["status"] == "success"
-    assert "The same in a terminal: artemis " in page.text
+    assert "Command: artemis " in page.text
 
 
 def test_lists_come_in_pages_and_are_searched() -> None:
@@ -185,9 +187,9 @@ def test_lists_come_in_pages_and_are_searched() -> None:
     assert "service-099" in first.text
     assert "service-100" not in first.text
     (following,) = (link for link in first.links() if "after=" in link)
-    assert "service-100" in console.get(following.removeprefix("/ui/")).text
+    assert "service-100" in console.get(following).text
     assert "service-007" in console.get("services", text="E-007").text
-    assert "No service has trouble" in console.get("services", trouble="true").text
+    assert "No services with problems" in console.get("services", trouble="true").text
 
 
 def test_only_a_service_that_never_was_may_be_misspelled() -> None:
@@ -198,7 +200,7 @@ def test_only_a_service_that_never_was_may_be_misspelled() -> None:
     console.api.post("/api/registry/unregister", {"instance_keys": [key]})
     gone, unknown = (console.get("service", id=name).text for name in ("orders-2", "orders-3"))
     assert "No instance is registered." in gone
-    assert "There is no service" not in gone
+    assert "No service named" not in gone
     assert "No service named 'orders-3'. Did you mean 'orders-1'?" in unknown
 
 
@@ -223,18 +225,18 @@ def test_an_order_says_what_it_hits_and_shows_the_state_after_it() -> None:
         assert text in asked.text
     form = {"ip": "10.0.0.7", "reason": "its disk fails", "by": "ann"}
     refused = console.post("pull-out", form)
-    assert (refused.status_code, "type &#39;10.0.0.7&#39; to do it" in refused.text) == (400, True)
+    assert (refused.status_code, "type &#39;10.0.0.7&#39; to confirm" in refused.text) == (400, True)
     done = console.post("pull-out", {**form, "sure": "10.0.0.7"})
     assert done.status_code == 303
-    after = console.get(done.headers["location"].removeprefix("/ui/"))
-    assert "Pulled out. This is the state after it." in after.text
+    after = console.get(done.headers["location"])
+    assert "Pulled out." in after.text
     assert after.states() == ["out", "out"]
     assert "its disk fails" in console.get("history").text
     assert "machine 10.0.0.7" in console.get("traffic").text
     console.post("bring-back", {**form, "reason": "new disk"})
-    assert console.get("service", id="orders").states() == ["well", "well"]
+    assert console.get("service", id="orders").states() == ["healthy", "healthy"]
     left = console.post("unregister", {"service": "orders", "instance": "b", "region": "lab"}).headers["location"]
-    assert "Unregistered." in console.get(left.removeprefix("/ui/")).text
+    assert "Unregistered." in console.get(left).text
 
 
 def test_weights_are_released() -> None:
@@ -249,21 +251,21 @@ def test_weights_are_released() -> None:
     assert made.json()["responseStatus"]["status"] == "success", made.text
     page = console.get("traffic")
     assert page.text.count("when released") == 2
-    (link,) = (link for link in page.links() if link.startswith("/ui/release"))
-    assert "blue : weight not set, then 30" in console.get(link.removeprefix("/ui/")).text
+    (link,) = (link for link in page.links() if link.startswith("release"))
+    assert "blue : weight not set, then 30" in console.get(link).text
     form = {"service": "orders", "rule": "canary", "reason": "it works", "by": "ann"}
-    after = console.get(console.post("release", form).headers["location"].removeprefix("/ui/"))
+    after = console.get(console.post("release", form).headers["location"])
     assert "when released" not in after.text
-    assert "75 %" in after.text
+    assert "75%" in after.text
 
 
-def test_without_a_majority_everything_can_be_read_and_nothing_changed() -> None:
+def test_without_a_quorum_everything_can_be_read_and_nothing_changed() -> None:
     console = Console()
     console.register()
     console.node.cut_off, console.node.apply_lag_ms = True, 61_000
     for name in ("", "services", "service", "find", "history", "traffic", "listeners"):
         page = console.get(ADDRESSES.get(name, name))
-        assert "No majority. This is what n1 knows, at most 61 s old." in page.text
+        assert "No quorum. Showing the local state of n1, at most 61 s old." in page.text
     asked = console.get("pull-out", service="orders", instance="a", region="lab")
     assert [attributes for tag, attributes in asked.found if tag == "button" and "disabled" in attributes]
 
@@ -274,10 +276,10 @@ def test_a_token_is_kept_in_a_cookie_that_only_the_console_gets() -> None:
         assert "Log in" in console.get(page, status=401).text
     assert console.post("log-in", {"token": "wrong"}).status_code == 401
     made = console.post("log-in", {"token": console.token("read"), "next": "/ui/services?text=a"})
-    assert (made.status_code, made.headers["location"]) == (303, "/ui/services?text=a")
+    assert (made.status_code, made.headers["location"]) == (303, "services?text=a")
     cookie = made.headers["set-cookie"]
-    assert {"HttpOnly", "Path=/ui/", "SameSite=strict", "Max-Age=43200"} <= set(cookie.split("; "))
-    assert console.post("log-in", {"token": "read", "next": "//evil.test"}).headers["location"] == "/ui/evil.test"
+    assert {"HttpOnly", "SameSite=strict", "Max-Age=43200"} <= set(cookie.split("; "))
+    assert console.post("log-in", {"token": "read", "next": "//evil.test"}).headers["location"] == "./"
     console.cookies["artemis-token"] = "read"
     assert "Services" in console.get("services").text
     assert "it requires the operate permission" in console.get("pull-out", status=403, ip="10.0.0.1").text
@@ -291,8 +293,10 @@ def test_after_log_in_the_form_is_there_again() -> None:
     refused = Elements(console.post("unregister", {"service": "orders"}, referer=f"http://node.test{form}").text)
     wrong = Elements(console.post("log-in", {"token": "wrong", "next": form}, referer="http://node.test/ui/x").text)
     for page in (refused, wrong):
-        assert {"type": "hidden", "name": "next", "value": form} in [attributes for _, attributes in page.found]
-    assert console.api.get("/ui/log-in").headers["location"] == "/ui/"
+        assert {"type": "hidden", "name": "next", "value": form.removeprefix("/ui/")} in [
+            attributes for _, attributes in page.found
+        ]
+    assert console.api.get("/ui/log-in").headers["location"] == "./"
 
 
 @pytest.mark.parametrize(
@@ -441,3 +445,48 @@ def test_a_client_that_leaves_within_a_form_is_no_error() -> None:
     send = AsyncMock()
     asyncio.run(Console().api.app(scope, AsyncMock(return_value={"type": "http.disconnect"}), send))
     send.assert_not_called()
+
+
+@pytest.mark.parametrize("page", [*PAGES, "pull-out?ip=10.0.0.1", "no/such/page", "api/why"])
+def test_no_link_leaves_the_path_prefix_of_a_proxy(page: str) -> None:
+    console = Console()
+    console.cookies["artemis-token"] = "unknown"  # adds the form to log out
+    console.register()
+    page = ADDRESSES.get(page, page)
+    links = Elements(console.api.get(f"/ui/{page}", **console._headers()).text).links()
+    resolved = [urljoin(f"http://proxy.test/registry/ui/{page}", link) for link in links]
+    own = [url for url in resolved if url.startswith("http://proxy.test/")]
+    assert "http://proxy.test/registry/ui/log-out" in own
+    for url in own:
+        name = urlsplit(url).path.removeprefix("/registry/ui/")
+        assert name in (*PAGES, *ACTIONS, "log-in", "log-out", page) or name.startswith(("static/", "api/")), url
+
+
+@pytest.mark.parametrize("given", ["https://evil.test/", "javascript:alert(1)", "\\\\evil.test", "../api/tokens", ""])
+def test_logging_in_never_redirects_out_of_the_console(given: str) -> None:
+    console = Console(access=AccessSettings(mode="enforce"))
+    location = console.post("log-in", {"token": console.token("read"), "next": given}).headers["location"]
+    assert location in ("./", "tokens")
+
+
+def test_the_cookie_is_secure_behind_a_proxy_that_terminates_tls() -> None:
+    console = Console(access=AccessSettings(mode="enforce"))
+    form = {"token": console.token("read")}
+    assert "Secure" in console.post("log-in", form, origin="https://proxy.test").headers["set-cookie"]
+    assert "Secure" not in console.post("log-in", form, origin="http://proxy.test").headers["set-cookie"]
+
+
+@pytest.mark.parametrize(
+    ("text", "unbroken"),
+    [
+        ("http://10.30.0.7:8080/", ["http://10.30.0.7:8080/"]),
+        ("http://orders-0.orders.production.svc.cluster.local:8443/v1", ["production.svc.cluster.local:8443/"]),
+        ("It is listed at db:5432, not at db2:5432.", ["db:5432", "db2:5432"]),
+        ("http://[::1]:8080", ["http://[::1", "]:8080"]),
+        ("http://orders/", []),
+    ],
+)
+def test_a_port_stays_in_one_piece(text: str, unbroken: list[str]) -> None:
+    pieces = list(split_at_ports(text))
+    assert "".join(piece for piece, _ in pieces) == text
+    assert [piece for piece, has_port in pieces if has_port] == unbroken

@@ -7,6 +7,7 @@ import contextlib
 import html
 import re
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urljoin
 
 import httpx
 from websockets.exceptions import InvalidStatus
@@ -180,7 +181,8 @@ def read_console(node):
 
 
 def page_links(response):
-    return [html.unescape(link) for link in re.findall(r'href="(/ui/[^"#]*)', response.text)]
+    links = [urljoin("/ui/", html.unescape(link)) for link in re.findall(r'href="([^"#]+)', response.text)]
+    return [link for link in links if link.startswith("/ui/")]
 
 
 def open_sockets(node):

@@ -140,12 +140,18 @@ def haproxy(at: Place) -> list[str]:
 
 def nginx(at: Place) -> list[str]:
     upstream = at.snippets("DNS")[1]
-    folders = "".join(f"{name}_temp_path {name}; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     server = f"server {{ listen {HOST}:{at.port}; location / {{ proxy_pass http://orders; }} }}"
-    http = f"http {{ access_log off; {folders}\n{upstream}\n{server} }}"
+    return nginx_command(at.directory, f"{upstream}\n{server}")
+
+
+def nginx_command(directory: Path, http: str) -> list[str]:
+    """The command that runs nginx in ``directory``, with these directives in its ``http`` block."""
+    folders = "".join(f"{name}_temp_path {name}; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     # One process: workers would survive its end.
     process = "user root root; daemon off; master_process off; pid nginx.pid; events {}\n"
-    return ["nginx", "-e", "stderr", "-p", str(at.directory), "-c", at.file("nginx.conf", f"{process}{http}\n")]
+    config = directory / "nginx.conf"
+    config.write_text(f"{process}http {{ access_log off; {folders}\n{http} }}\n", encoding="utf-8")
+    return ["nginx", "-e", "stderr", "-p", str(directory), "-c", str(config)]
 
 
 COMMANDS: dict[str, Callable[[Place], list[str]]] = {

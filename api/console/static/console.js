@@ -21,7 +21,7 @@
 
   const listen = () => {
     if (stream || document.hidden || !page()?.dataset.state) return;
-    stream = new EventSource(`/ui/live?state=${page().dataset.state}`);
+    stream = new EventSource(`live?state=${page().dataset.state}`);
     stream.addEventListener("changed", refresh);
     stream.onopen = () => document.body.classList.remove("lost");
     stream.onerror = () => {

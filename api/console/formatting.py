@@ -1,0 +1,102 @@
+"""Template filters that turn API values into text for people."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from itertools import islice
+
+from artemis.api.console.api_client import Row
+
+EVENT_LABELS = {
+    "pull-out": "pulled out",
+    "bring-back": "brought back",
+    "pulled-out": "out of traffic",
+    "brought-back": "back in traffic",
+    "check-failed": "check failed",
+    "check-passed": "check passed",
+    "check-changed": "check changed",
+    "check-removed": "removed by check",
+}
+"""Display names of the events whose API names do not read well."""
+MARKS = {
+    "up": "healthy",
+    "passing": "healthy",
+    "pulled out": "out",
+    "failing": "failing",
+    "warning": "failing",
+    "starting": "failing",
+    "held": "failing",
+    "silent": "failing",
+}
+"""The CSS class, and so the colour and shape, of each state. Any other state is marked as ``down``."""
+UNBROKEN_CHARACTERS_MAX = 28
+"""How much of an address stays on one line with its port. More would not fit on a phone."""
+PORTS_MAX = 20
+_PORT = re.compile(r":\d{1,5}(?!\d)/?")
+
+
+def instance_state(instance: Row) -> str:
+    """Summarize an instance's state in one phrase, as ``artemis instances`` does."""
+    if instance.get("pulled_out", not instance["in_traffic"]):
+        return "pulled out"
+    if instance.get("verdict") in ("starting", "failing", "held"):
+        return str(instance["verdict"])
+    return "silent" if instance["held"] else (instance.get("status") or "up").lower()
+
+
+def mark(state: str) -> str:
+    """Return the CSS class for an instance's state or a check's verdict."""
+    return MARKS.get(state, "down")
+
+
+def event_label(event: str) -> str:
+    return EVENT_LABELS.get(event, event)
+
+
+def split_at_ports(text: str) -> Iterator[tuple[str, bool]]:
+    """Split text into pieces, and say of each whether it ends in a port and so must not be wrapped."""
+    done = 0
+    for port in islice(_PORT.finditer(text), PORTS_MAX):
+        start = max(done, port.start() - UNBROKEN_CHARACTERS_MAX, text.rfind(" ", done, port.start()) + 1)
+        yield text[done:start], False
+        yield text[start : port.end()], True
+        done = port.end()
+    yield text[done:], False
+
+
+def timestamp(at_ms: int, now_ms: int) -> str:
+    """Format a time in UTC, omitting the date if it is today."""
+    at, now = (datetime.fromtimestamp(each / 1000, UTC) for each in (at_ms, now_ms))
+    return f"{at:%H:%M:%S}" if at.date() == now.date() else f"{at:%Y-%m-%d %H:%M:%S}"
+
+
+def duration(ms: int) -> str:
+    """Format a duration, such as ``14 s``."""
+    for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
+        if ms >= 2 * length:
+            return f"{ms // length} {unit}"
+    return f"{ms // 1_000} s" if ms >= 1_000 else f"{ms} ms"
+
+
+def counted(number: int, noun: str) -> str:
+    """Format a number with a noun that has a regular plural, such as ``1,200 instances``."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def is_link(url: str | None) -> bool:
+    """Whether a registered URL is safe to render as a link, which a ``javascript:`` URL is not."""
+    return (url or "").lower().startswith(("http://", "https://"))
+
+
+FILTERS = {
+    "count": "{:,}".format,
+    "counted": counted,
+    "duration": duration,
+    "event": event_label,
+    "link": is_link,
+    "mark": mark,
+    "split_at_ports": split_at_ports,
+    "state": instance_state,
+}
