@@ -114,10 +114,12 @@ def decode(data: bytes) -> Backup:
 
 
 def digest(registry: Registry) -> str:
-    """A digest of what a restore must bring back: instances, checks, tokens, and all that operators have set."""
+    """A digest of what a restore must bring back: instances, checks, imports, tokens, and what operators set."""
     kept: tuple[int, ...] = (registry.digest, registry.management.checksum, registry.tokens.digest)
     if registry.health.table.by_id:  # without checks, the digest is that of earlier versions
         kept += (registry.health.table.definitions_digest,)
+    if registry.imports.by_name:
+        kept += (registry.imports.records_digest, registry.failover.policies_digest)
     return blake2b(_encoder.encode(kept), digest_size=8).hexdigest()
 
 

@@ -1,13 +1,16 @@
-"""Change events, and the ring of the most recent ones from which watches and deltas are served.
+"""Change events, and the rings of the most recent ones from which watches and deltas are served.
 
-Every event has its own revision and revisions have no gaps, so the position of a revision in the ring is a subtraction.
+Every event has its own revision. Each ``Source`` has its own ring, so that the changes of other regions, however many,
+do not push out those of this one.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice, pairwise
+from operator import attrgetter
 from typing import ClassVar, Literal, NamedTuple
 
 import msgspec
@@ -20,6 +23,8 @@ from artemis.model import (
     InstanceHealth,
     InstanceKey,
     NativeRegistration,
+    Record,
+    Source,
     decode_instance,
     encode_instance,
 )
@@ -29,6 +34,16 @@ CHANGE_OVERHEAD_BYTES = 64
 """Size that each change counts in addition to its encoded instance, and each of its checks besides its texts."""
 
 InstanceChangeType = Literal["new", "change", "delete"]
+
+Sources = tuple[Source, ...]
+OWN: Sources = ("own",)
+"""The changes that a cluster exports."""
+LOCAL: Sources = ("own", "failover")
+"""The changes of the services with ordinary ids."""
+IMPORTED: Sources = ("import",)
+ALL_SOURCES: Sources = ("own", "failover", "import")
+
+_revision_of = attrgetter("revision")
 
 
 class InstanceChange(msgspec.Struct, frozen=True, gc=False):
@@ -53,6 +68,12 @@ class InstanceChange(msgspec.Struct, frozen=True, gc=False):
     """The native registration that belongs to ``encoded``."""
     health: InstanceHealth | None = None
     """The verdicts after the change, or before a removal. None if no check is involved."""
+    source: Source = "own"
+
+    @property
+    def imported_from(self) -> str | None:
+        """The region of an imported or failover record. None for an instance that is registered in this cluster."""
+        return None if self.source == "own" else self.key.instance_id.rpartition("@")[2]
 
     @property
     def removed(self) -> bool:
@@ -92,6 +113,8 @@ class RoutesChange(msgspec.Struct, frozen=True, gc=False):
     clock_ms: int
     address: str | None = None
     at_ms: int = 0
+    source: Source = "own"
+    """``import`` for the routes of an imported service."""
 
 
 Change = InstanceChange | RoutesChange
@@ -136,7 +159,7 @@ class ChangeRing:
     __slots__ = ("_bytes_max", "_changes", "_count_max", "_sizes", "hidden_count", "oldest", "size_bytes")
 
     def __init__(self, count_max: int, bytes_max: int, oldest: int = 0, changes: Iterable[Change] = ()) -> None:
-        """``changes`` must follow revision ``oldest`` without a gap."""
+        """``changes``: all changes of this ring after revision ``oldest``."""
         self._count_max = count_max
         self._bytes_max = bytes_max
         self._changes: deque[Change] = deque()
@@ -152,7 +175,7 @@ class ChangeRing:
         return len(self._changes)
 
     def append(self, change: Change) -> None:
-        """Add the change with the next revision."""
+        """Add a change with a later revision than all others."""
         if isinstance(change, InstanceChange) and change.native is None and change.health is None:
             size = len(change.encoded) + CHANGE_OVERHEAD_BYTES  # the usual case, without a call
         else:
@@ -171,16 +194,24 @@ class ChangeRing:
         """The changes after ``revision``, in order. Empty if ``revision`` is the newest or has not been reached."""
         if revision < self.oldest:
             return Compacted(self.oldest)
-        skip = revision - self.oldest
-        wanted = len(self._changes) - skip
-        if wanted <= 0:
+        most = self.newest - revision
+        if most <= 0:
             return ()
-        if wanted < skip:
-            # Most readers ask for the last few changes, so start from that end.
-            newest_first = list(islice(reversed(self._changes), wanted))
-            newest_first.reverse()
-            return newest_first
-        return list(islice(self._changes, skip, None))
+        # Most readers ask for the last few changes, so start from that end.
+        found = list(islice(reversed(self._changes), min(most, len(self._changes))))
+        found.reverse()
+        if found[0].revision <= revision:  # some of the revisions belong to other rings
+            del found[: bisect_right(found, revision, key=_revision_of)]
+        return found
+
+    @property
+    def newest(self) -> int:
+        """A revision after which this ring has no change."""
+        return self._changes[-1].revision if self._changes else self.oldest
+
+    def is_ordered(self) -> bool:
+        """Whether the revisions rise, starting above ``oldest``."""
+        return all(earlier < later for earlier, later in pairwise([self.oldest, *map(_revision_of, self._changes)]))
 
     def copy(self) -> list[Change]:
         """All retained changes, the oldest first."""
@@ -213,7 +244,26 @@ class ChangeHistory(Part):
 
     def clear(self, state: State) -> None:
         """Drop all changes, so that every revision before the current one is compacted."""
-        self.ring = ChangeRing(state.limits.changes_max, state.limits.change_bytes_max, state.revision)
+        self.rings = {source: _new_ring(state, state.revision) for source in ALL_SOURCES}
+        self.ring = self.rings["own"]
+
+    def oldest(self, sources: Sources) -> int:
+        """The smallest revision whose later changes of ``sources`` are all retained."""
+        return max([self.rings[source].oldest for source in sources])
+
+    def since(self, revision: int, sources: Sources, *, hidden: bool = True) -> Sequence[Change] | Compacted:
+        """The changes of ``sources`` after ``revision``, in order. Those of hidden instances only with ``hidden``."""
+        merged: Sequence[Change] = ()
+        for source in sources:
+            ring = self.rings[source]
+            found = ring.since(revision)
+            if isinstance(found, Compacted):
+                return Compacted(self.oldest(sources))
+            if ring.hidden_count and not hidden:
+                found = [change for change in found if not change.hidden]
+            if found:
+                merged = sorted(chain(merged, found), key=_revision_of) if merged else found
+        return merged
 
     def instance_changed(
         self,
@@ -235,25 +285,57 @@ class ChangeHistory(Part):
         )
         return revision
 
+    def copy_changed(
+        self, kind: InstanceChangeType, record: Record, cause: Cause | None, hidden: bool, state: State
+    ) -> int:
+        """Publish the ``InstanceChange`` of an imported or failover record, and return its revision."""
+        state.revision += 1
+        details = cause, state.address, hidden, state.at_ms, record.native, None, record.source
+        change = InstanceChange(state.revision, kind, record.key, record.encoded, state.clock_ms, *details)
+        self.rings[record.source].append(change)
+        return state.revision
+
     def routes_changed(self, service_id: str, state: State) -> int:
         """Publish a ``RoutesChange`` and return its revision."""
         state.revision += 1
-        self.ring.append(RoutesChange(state.revision, service_id, state.clock_ms, state.address, state.at_ms))
+        source: Source = "import" if state.reserved.region_of(service_id) else "own"
+        change = RoutesChange(state.revision, service_id, state.clock_ms, state.address, state.at_ms, source)
+        self.rings[source].append(change)
         return state.revision
 
     def freeze(self, state: State) -> Section:
         header = {"changes_oldest": self.ring.oldest, "change_count": len(self.ring)}
-        return Section(_rows(deque(self.ring.copy()), state.log_format), header)
+        rows: list[Iterable[object]] = [_rows(deque(self.ring.copy()), state.log_format)]
+        for source in _later_sources(state):
+            ring = self.rings[source]
+            rows += [(ring.oldest, len(ring))], _rows(deque(ring.copy()), state.log_format)
+        return Section(chain.from_iterable(rows), header)
 
     def restore(self, reader: SectionReader, state: State) -> None:
         oldest, count = reader.header("changes_oldest", int), reader.header("change_count", int)
-        if oldest + count != state.revision:
+        self.ring = self.rings["own"] = _read_ring(reader, "own", oldest, count, state)
+        for source in _later_sources(state):
+            self.rings[source] = _read_ring(reader, source, *reader.row(tuple[int, int]), state)
+        complete_since = self.oldest(ALL_SOURCES)
+        retained = sum(change.revision > complete_since for ring in self.rings.values() for change in ring.copy())
+        if complete_since + retained != state.revision or not all(ring.is_ordered() for ring in self.rings.values()):
             raise DataDamaged("snapshot: its changes do not end at its revision")
-        changes = (_change_of(reader.row(_Row)) for _ in range(count))
-        self.ring = ChangeRing(state.limits.changes_max, state.limits.change_bytes_max, oldest, changes)
 
     def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
         self.clear(state)
+
+
+def _new_ring(state: State, oldest: int, changes: Iterable[Change] = ()) -> ChangeRing:
+    return ChangeRing(state.limits.changes_max, state.limits.change_bytes_max, oldest, changes)
+
+
+def _later_sources(state: State) -> Sources:
+    """The rings that follow the own one in a snapshot. Each starts with a row that has its ``oldest`` and length."""
+    return ("failover", "import") if state.log_format >= 6 else ()
+
+
+def _read_ring(reader: SectionReader, source: Source, oldest: int, count: int, state: State) -> ChangeRing:
+    return _new_ring(state, oldest, (_change_of(reader.row(_Row), source) for _ in range(count)))
 
 
 def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
@@ -268,10 +350,10 @@ def _rows(changes: deque[Change], log_format: int) -> Iterator[object]:
             yield *row, change.because, change.address, change.hidden, change.at_ms
 
 
-def _change_of(row: _Row) -> Change:
+def _change_of(row: _Row, source: Source) -> Change:
     encoded = bytes(row.instance)
     key = decode_instance(encoded).key
     if row.type == "reload":
-        return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms)
-    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health
+        return RoutesChange(row.revision, key.service_id, row.clock_ms, row.address, row.at_ms, source)
+    details = row.because, row.address, row.hidden, row.at_ms, row.native, row.health, source
     return InstanceChange(row.revision, row.type, key, encoded, row.clock_ms, *details)

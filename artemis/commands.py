@@ -26,7 +26,7 @@ LOG_FORMAT = 6
 - 5: pull-outs of very many instances take several entries (``management.sweep``), as do many that expire together.
 - 6: the quota and the limit of the management plane apply to the result of a command. The first entry after a
   restore moves revisions and lease ids. Health checks, permanent instances and native registrations.
-  Not released yet.
+  Imports, export tokens and failover. Not released yet.
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``State.log_format``), so members of different versions can run side by side.

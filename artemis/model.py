@@ -34,10 +34,17 @@ Cause = Literal[
     "check-passed",
     "check-changed",
     "check-removed",
+    "failover",
+    "failback",
+    "unlinked",
 ]
 """Why an instance disappeared, appeared or changed, where the type of the change does not tell. ``replaced``: it was
 registered again at another address, so probably by another process. ``check-changed``: its checks changed without
-hiding or showing it. ``check-removed``: it was unregistered because a check failed for ``remove_after_ms``."""
+hiding or showing it. ``check-removed``: it was unregistered because a check failed for ``remove_after_ms``.
+``failover``, ``failback``: its service began or ceased to use its region. ``unlinked``: its import was deleted."""
+
+Source = Literal["own", "import", "failover"]
+"""Where a record comes from: a registration in this cluster, another region, or failover to such an import."""
 
 Verdict = Literal["starting", "passing", "warning", "held", "failing"]
 """The state of a health check. ``held``: it would be failing, but protection keeps its instance listed."""
@@ -188,6 +195,14 @@ class Record(msgspec.Struct, gc=False):
     health: InstanceHealth | None = None
     """None without checks. A transition replaces the record, so a frozen view has the verdicts of its revision."""
 
+    source: ClassVar[Source] = "own"
+    """Given by the class, because a field would cost every record memory."""
+
+    @property
+    def imported_from(self) -> str | None:
+        """The region of an imported or failover record. None for an instance that is registered in this cluster."""
+        return None if self.source == "own" else self.instance_id.rpartition("@")[2]
+
     @property
     def permanent(self) -> bool:
         """Whether the instance has no lease. ``ttl_ms`` is 0 then, and ``lease_id`` is only its epoch."""
@@ -221,6 +236,18 @@ class Record(msgspec.Struct, gc=False):
     def instance(self) -> Instance:
         """The instance, decoded on each access in about 1 µs."""
         return decode_instance(self.encoded)
+
+
+class ImportedRecord(Record, gc=False):
+    """An instance of another region. Its service id and instance id end in ``@region``, and it is permanent."""
+
+    source = "import"
+
+
+class FailoverRecord(Record, gc=False):
+    """An imported instance that a local service lists in a failover. Its instance id keeps the region."""
+
+    source = "failover"
 
 
 def is_available(instance: Instance, *, pulled_out: bool = False, silent: bool = False) -> bool:

@@ -73,7 +73,26 @@ class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     skipped: tuple[int, ...] = ()
 
 
-RefusalReason = Literal["expired", "request-id-reused", "superseded", "quota", "instance-size", "check-quota"]
+class Imported(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=9):
+    """Outcome of ``PutImport`` and ``ImportBatch``. ``step``: what the next batch must name."""
+
+    revision: int
+    step: int
+
+
+RefusalReason = Literal[
+    "expired",
+    "request-id-reused",
+    "superseded",
+    "quota",
+    "instance-size",
+    "check-quota",
+    "reserved",
+    "conflict",
+    "in-use",
+    "unknown-region",
+    "invalid",
+]
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=5):
@@ -83,10 +102,11 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
     belongs to another request. ``superseded``: the node that accepted the proposal has restarted since.
     ``quota``: the registry would exceed its quota, or the management plane its maximum size. ``instance-size``: an
     instance exceeds the quota of one instance. ``check-quota``: the cluster would have too many checks or probes.
+    ``reserved``: an id belongs to an imported region. ``artemis.regions.commands`` explains the other reasons.
     """
 
     revision: int
     reason: RefusalReason
 
 
-Outcome = Registered | Renewed | Unregistered | Announced | Configured | Managed | Reported | Refused
+Outcome = Registered | Renewed | Unregistered | Announced | Configured | Managed | Reported | Imported | Refused

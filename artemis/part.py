@@ -13,6 +13,7 @@ import msgspec
 
 from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Outcome
+from artemis.region_ids import ReservedIds
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Part")
@@ -26,6 +27,10 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unk
 
     since_format: ClassVar[int] = 1
     """Log format that introduced the command. It is not proposed until all members read that format."""
+
+    def required_format(self) -> int:
+        """The log format that this command needs: ``since_format``, unless one of its values is newer."""
+        return self.since_format
 
 
 class StateLimits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -116,6 +121,15 @@ class Part:
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         """Called before an instance is removed."""
 
+    # Building on imports
+
+    def on_import_changed(self, key: InstanceKey, state: State) -> None:
+        """Called after an imported instance was stored, hidden, shown or removed. The three hooks above are not."""
+
+    def needs_import(self, region: str) -> bool:
+        """Whether the import of a region must not be deleted."""
+        return False
+
     # Digests, snapshots and backups
 
     def digest(self, state: State) -> Mapping[str, object]:
@@ -157,12 +171,15 @@ class State:
         """IP address of the client whose command is being executed."""
         self.work = 0
         """Roughly how many instances the last entry searched or expired. The size of the entry does not show that."""
+        self.reserved = ReservedIds()
+        """The ids of imported regions. A part may store this object."""
         self._parts: dict[type[Part], Part] = {}
         for kind in parts:
             self._parts[kind] = kind(self)
         self.hiding_parts = self._overriding("hides")
         self.registering_parts = self._overriding("on_register")
         self.observing_parts = self._overriding("on_replace_checked", "on_remove")
+        self.mirroring_parts = self._overriding("on_import_changed", "needs_import")
 
     def part(self, kind: type[P]) -> P:
         """The part of this class."""

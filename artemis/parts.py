@@ -12,6 +12,8 @@ from artemis.management.part import Management
 from artemis.management.sweep import Sweep
 from artemis.members import Members
 from artemis.part import Part
+from artemis.regions.failover import Failover
+from artemis.regions.imports import Imports
 from artemis.sessions import Sessions
 
 PARTS: tuple[type[Part], ...] = (
@@ -25,5 +27,7 @@ PARTS: tuple[type[Part], ...] = (
     Sessions,
     Members,
     Health,
+    Imports,
+    Failover,
 )
 """Parts advance, and have their snapshot sections, in this order. It belongs to the formats: add parts at the end."""

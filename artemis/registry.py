@@ -123,7 +123,8 @@ class Registry(RegistryState):
         self.revision = max(wall_us, self.revision + 1 + wall_us % RESTORE_GAP)
         self._leases.next_id = max(wall_us, self._leases.next_id + wall_us % RESTORE_GAP)
         self._history.clear(self)
-        self._index.rebase(self.revision)
+        for index in (self._index, *self._copies.indexes.values()):
+            index.rebase(self.revision)
         self.restored = False
 
     def state_digest(self) -> int:

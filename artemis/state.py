@@ -1,4 +1,8 @@
-"""Queries on the applied state of one node. ``artemis.registry`` changes the state."""
+"""Queries on the applied state of one node. ``artemis.registry`` changes the state.
+
+Lists and counts of all services or changes leave imports out unless they are asked for. A service is found by its id
+whether it is local or imported.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from artemis.catalog.commands import Quota
 from artemis.catalog.part import Catalog
 from artemis.catalog.services import ServiceView
 from artemis.catalog.tombstones import Tombstones
-from artemis.changes import Change, ChangeHistory, Compacted
+from artemis.changes import LOCAL, Change, ChangeHistory, Compacted, Sources
 from artemis.health.part import Health
 from artemis.leases.protection import ProtectedScope, ProtectionSettings, ProtectionView
 from artemis.leases.table import LeaseStats, LeaseTerm, term_of
@@ -24,6 +28,8 @@ from artemis.model import InstanceKey, Member, Record, canonical
 from artemis.outcomes import Outcome
 from artemis.part import State, StateLimits
 from artemis.parts import PARTS
+from artemis.regions.failover import Failover
+from artemis.regions.imports import Imports
 from artemis.sessions import RequestId, Session, Sessions
 
 
@@ -36,10 +42,13 @@ class RegistryState(State):
         self.health = self.part(Health)
         self.sweep = self.part(Sweep)
         self.tombstones = self.part(Tombstones)
+        self.imports = self.part(Imports)
+        self.failover = self.part(Failover)
         self._catalog = self.part(Catalog)
         self._history = self.part(ChangeHistory)
         self._sessions = self.part(Sessions)
         self._index = self._catalog.index
+        self._copies = self._catalog.copies
         self._leases = self._catalog.leases
         self._working_parts = self._overriding("has_work")
         self._clocked_parts = self._overriding("needs_clock")
@@ -48,7 +57,13 @@ class RegistryState(State):
 
     @property
     def instance_count(self) -> int:
-        return self._index.instance_count
+        """Number of instances that are registered in this cluster."""
+        return self._catalog.own_count
+
+    @property
+    def record_count(self) -> int:
+        """Number of own, imported and failover records."""
+        return self._index.instance_count + len(self._copies.by_epoch)
 
     @property
     def service_count(self) -> int:
@@ -57,7 +72,7 @@ class RegistryState(State):
     @property
     def size_bytes(self) -> int:
         """Size of all encoded instances, as it counts towards the quota."""
-        return self._index.size_bytes
+        return self._catalog.own_bytes
 
     @property
     def quota(self) -> Quota:
@@ -65,11 +80,17 @@ class RegistryState(State):
 
     @property
     def digest(self) -> int:
-        """A 64-bit digest of all records, without lease deadlines. Equal on all nodes at the same applied index."""
+        """A 64-bit digest of the records of local services, without deadlines. Equal on all nodes at one index."""
         return self._index.digest
 
     def find(self, key: InstanceKey) -> Record | None:
-        return self._index.find(key)
+        """The instance with this key if it is registered in this cluster, so that clients can write it."""
+        record = self._index.find(key)  # Catalog.find_own, inlined because every heartbeat comes through here
+        return record if record is None or record.source == "own" else None
+
+    def find_any(self, key: InstanceKey) -> Record | None:
+        """The own, imported or failover record with this key."""
+        return self._copies.index_of(key.service_id).find(key)
 
     def service(self, service_id: str) -> ServiceView | None:
         """The service with this id in any case, or None if it has neither listed instances nor routes."""
@@ -78,31 +99,43 @@ class RegistryState(State):
 
     def whole_service(self, service_id: str) -> ServiceView | None:
         """The service with this id in any case, even if all its instances are hidden."""
-        view, leases, checks = self._index.service(service_id), self._leases.table.held, self.health.census.held_records
-        if view is None or not (leases.until_ms_by_id or checks.until_ms_by_id):
+        copies, leases, checks = self._copies, self._leases.table.held, self.health.census.held_records
+        view = copies.service(service_id) if copies.indexes else self._index.service(service_id)
+        if view is None or not (leases.until_ms_by_id or checks.until_ms_by_id or copies.stale_regions):
             return view
-        by_lease, by_check = leases.ids(canonical(service_id)), checks.ids(canonical(service_id))
-        return view.with_held(by_lease | by_check if by_lease and by_check else by_lease or by_check)
+        service_id = canonical(service_id)
+        held = [
+            ids for ids in (leases.ids(service_id), checks.ids(service_id), copies.held_ids(service_id, view)) if ids
+        ]
+        # A single set is passed on as it is, because caches compare the same object fastest.
+        return view.with_held(held[0] if len(held) == 1 else frozenset[int]().union(*held))
 
     def service_ids(self) -> list[str]:
         """The canonical ids of all services. Unlike ``services``, this does not make the next writes copy them."""
         return self._index.ids()
 
-    def services(self) -> Iterable[ServiceView]:
-        """Frozen views of all services with listed instances, in order of first registration."""
-        views = self._index.freeze()
+    def services(self, region: str | None = None) -> Iterable[ServiceView]:
+        """Frozen views of all services with listed instances, in order of first registration.
+
+        With ``region``, the services that are imported from it instead of the local ones.
+        """
+        index = self._index if region is None else self._copies.indexes.get(region)
+        if index is None:
+            return ()
+        views, stale = index.freeze(), self._copies.stale_regions
         held = self._leases.table.held.until_ms_by_id | self.health.census.held_records.until_ms_by_id
-        if self._index.hidden_count or self.management.routing.size_bytes:
+        if index.hidden_count or self.management.routing.size_bytes:
             views = [view for view in views if view.listed]
-        return map(partial(_with_held, held), views) if held else views
+        any_stale = region in stale if region is not None else stale and self._copies.failover_count
+        return map(partial(_with_held, held, stale), views) if held or any_stale else views
 
     def frozen_services(self) -> list[ServiceView]:
         """Frozen views of all services, including those without listed instances. ``held`` is not filled in."""
         return self._index.freeze()
 
     def frozen_service(self, service_id: str) -> ServiceView | None:
-        """The view in ``frozen_services`` of the service with this id in any case."""
-        view = self._index.service(service_id)
+        """A frozen view of the local or imported service with this id in any case. ``held`` is not filled in."""
+        view = self._copies.service(service_id)
         return None if view is None else view.frozen()
 
     def largest_services(self, count: int) -> list[tuple[str, int]]:
@@ -204,23 +237,31 @@ class RegistryState(State):
 
     @property
     def changes_oldest(self) -> int:
-        """The smallest revision whose later changes are all retained."""
-        return self._history.ring.oldest
+        """The smallest revision whose later changes of local services are all retained."""
+        return self._history.oldest(LOCAL)
 
-    def changes_since(self, revision: int, *, hidden: bool = False) -> Sequence[Change] | Compacted:
+    def oldest_revision(self, sources: Sources) -> int:
+        """The smallest revision whose later changes of ``sources`` are all retained."""
+        return self._history.oldest(sources)
+
+    def newest_revision(self, sources: Sources = LOCAL) -> int:
+        """The revision of the last change of ``sources``: a cache key that other changes do not move."""
+        return max([self._history.rings[source].newest for source in sources])
+
+    def changes_since(
+        self, revision: int, *, hidden: bool = False, sources: Sources = LOCAL
+    ) -> Sequence[Change] | Compacted:
         """The changes after ``revision``, in order. Those of hidden instances are included only with ``hidden``.
 
         Empty if this node has not reached ``revision``. To tell that from "no changes", wait for the revision first.
         """
-        ring = self._history.ring
-        found = ring.since(revision)
-        if hidden or not ring.hidden_count or isinstance(found, Compacted):
-            return found
-        return [change for change in found if not change.hidden]
+        return self._history.since(revision, sources, hidden=hidden)
 
-    def history(self) -> list[Change]:
-        """All retained changes, including those of hidden instances, the oldest first."""
-        return self._history.ring.copy()
+    def history(self, sources: Sources = LOCAL) -> list[Change]:
+        """All changes after ``oldest_revision(sources)``, including those of hidden instances, the oldest first."""
+        changes = self._history.since(self._history.oldest(sources), sources)
+        assert not isinstance(changes, Compacted)
+        return list(changes)
 
     # Tokens, members and sessions
 
@@ -242,5 +283,6 @@ class RegistryState(State):
         return self._sessions.outcome_of(request, self.revision)
 
 
-def _with_held(held: Container[int], view: ServiceView) -> ServiceView:
-    return view.with_held(frozenset([record.lease_id for record in view.all_records if record.lease_id in held]))
+def _with_held(held: Container[int], stale: frozenset[str], view: ServiceView) -> ServiceView:
+    ids = [record.lease_id for record in view if record.lease_id in held or (stale and record.imported_from in stale)]
+    return view.with_held(frozenset(ids))

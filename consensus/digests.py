@@ -239,9 +239,11 @@ class MemoryScrub:
     meanwhile."""
 
     def __init__(self, registry: Registry) -> None:
-        self._expected = registry.digest
-        self._count = registry.instance_count
+        self._expected = (registry.digest + registry.imports.records_digest) % 2**64
         self._services = registry.frozen_services()
+        for region in registry.imports.by_name:
+            self._services += registry.imports.frozen_services(region)
+        self._count = registry.record_count
         self._records: list[Record] = []
         self._sum = 0
         self._read = 0

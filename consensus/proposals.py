@@ -104,7 +104,7 @@ class ProposalSession:
         ``InvalidInput`` if the command is too large.
         """
         registry = self._state.registry
-        if registry.log_format < command.since_format:
+        if registry.log_format < command.required_format():
             raise Unavailable(
                 "not all members are known to support this: one is unreachable or runs an older version", definite=True
             )

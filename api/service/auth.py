@@ -209,7 +209,7 @@ class Authorizer:
             self._used.add(token.id)
             if self._recording is None:
                 self._recording = asyncio.ensure_future(self._record_uses())
-        return Principal(address, RANKS[token.right], token)
+        return Principal(address, NO_PERMISSION if token.right == "export" else RANKS[token.right], token)
 
     def _verify(self, secret: bytes) -> Token:
         token = self._by_digest.get(digest_of(secret))

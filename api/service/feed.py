@@ -26,19 +26,24 @@ from artemis.api.config.settings import HELD_BYTES_MAX
 from artemis.api.service.limits import Client, ResourceLimit
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
-from artemis.changes import Change, Compacted
+from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
+from artemis.model import Source
 from artemis.registry import Registry
 
 _by_revision = attrgetter("revision")
 
+Topic = str | tuple[Source]
+"""What wakes a subscription: a change of the service with this id, or any change of this source."""
+
 
 class ChangeIndex:
-    """The changes in the registry's change log, by canonical service id."""
+    """The changes of some sources in the registry's change log, by canonical service id."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: Registry, sources: Sources = LOCAL) -> None:
+        self._sources = sources
         self._of: dict[str, deque[Change]] = {}
         self._order: deque[tuple[int, str]] = deque()
-        changes = registry.changes_since(registry.changes_oldest)
+        changes = registry.changes_since(registry.oldest_revision(sources), sources=sources)
         assert not isinstance(changes, Compacted)
         self.add(registry, changes)
 
@@ -51,7 +56,7 @@ class ChangeIndex:
                 retained = self._of[service] = deque()
             retained.append(change)
             self._order.append((change.revision, service))
-        oldest = registry.changes_oldest
+        oldest = registry.oldest_revision(self._sources)
         while self._order and self._order[0][0] <= oldest:
             service = self._order.popleft()[1]
             retained = self._of[service]
@@ -110,12 +115,12 @@ class ChangeFeed:
         self._node = node
         self._memory = memory or ResourceLimit("held_bytes_max", HELD_BYTES_MAX)
         self._revision = node.registry.revision
-        self._index: ChangeIndex | None = None
-        """Built when the first subscriber of specific services needs it."""
-        self._idle_of: dict[str | None, dict[Subscription, None]] = {}
-        """Idle subscriptions by service. Those of all services are under None."""
+        self._indexes: dict[Sources, ChangeIndex] = {}
+        """For ``LOCAL`` and ``IMPORTED``. Each is built when the first subscriber of specific services needs it."""
+        self._idle_of: dict[Topic, dict[Subscription, None]] = {}
+        """Idle subscriptions by topic."""
         self._idle = 0
-        self._idle_with_hidden: dict[str | None, dict[Subscription, None]] = {}
+        self._idle_with_hidden: dict[Topic, dict[Subscription, None]] = {}
         """The subscriptions in ``_idle_of`` that also get hidden changes."""
         self._to_wake: deque[Subscription] = deque()
         self._scheduled: asyncio.Handle | None = None
@@ -145,15 +150,17 @@ class ChangeFeed:
         *,
         reloads: bool = True,
         hidden: bool = False,
+        sources: Sources = LOCAL,
     ) -> Subscription:
         """Subscribe to the changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: now).
 
         ``since`` may be ahead of this node. ``reloads``: include changes of routes. ``hidden``: include changes that
-        lookups do not see. Raises ``LimitReached`` if there is no memory for the service ids.
+        lookups do not see. ``sources``: what "all" means; named services may be local or imported. Raises
+        ``LimitReached`` if there is no memory for the service ids.
         """
         position = self.revision if since is None else since
         selected = None if services is None else frozenset(services)
-        subscription = Subscription(self, position, selected, client, reloads=reloads, hidden=hidden)
+        subscription = Subscription(self, position, selected, client, reloads=reloads, hidden=hidden, sources=sources)
         self.subscribers[subscription] = None
         return subscription
 
@@ -182,27 +189,29 @@ class ChangeFeed:
         before, self._revision = self._revision, registry.revision
         if before == registry.revision:
             return
-        changes = registry.changes_since(before)
+        self._process(registry, before, LOCAL)
+        if registry.newest_revision(IMPORTED) > before:
+            self._process(registry, before, IMPORTED)
+
+    def _process(self, registry: Registry, before: int, sources: Sources) -> None:
+        changes = registry.changes_since(before, sources=sources)
         if isinstance(changes, Compacted):
-            if self._index is not None:
-                self._index = ChangeIndex(registry)
+            self._indexes.pop(sources, None)
             for idle in self._idle_of.values():
                 self._mark_pending(idle, before)
             return
-        if self._index is not None:
-            self._index.add(registry, changes)
+        if (index := self._indexes.get(sources)) is not None:
+            index.add(registry, changes)
         if not self._idle:
             return
         if self._idle_with_hidden:
-            with_hidden = registry.changes_since(before, hidden=True)
+            with_hidden = registry.changes_since(before, hidden=True, sources=sources)
             assert not isinstance(with_hidden, Compacted)
-            for service in (None, *(change.service_id for change in with_hidden)):
-                if waiting := self._idle_with_hidden.pop(service, None):
+            for topic in _topics_of(with_hidden):
+                if waiting := self._idle_with_hidden.pop(topic, None):
                     self._mark_pending(waiting, before)
-        if changes and (waiting := self._idle_of.get(None)):
-            self._mark_pending(waiting, before)
-        for change in changes:
-            if waiting := self._idle_of.get(change.service_id):
+        for topic in _topics_of(changes):
+            if waiting := self._idle_of.get(topic):
                 self._mark_pending(waiting, before)
 
     def _mark_pending(self, waiting: dict[Subscription, None], complete_to: int) -> None:
@@ -219,14 +228,14 @@ class ChangeFeed:
 
     def _add_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Add ``subscription``, which has seen everything, to the idle readers of ``services``."""
-        for service in (None,) if services is None else services:
+        for service in subscription.source_topics if services is None else services:
             self._idle_of.setdefault(service, {})[subscription] = None
             if subscription.hidden:
                 self._idle_with_hidden.setdefault(service, {})[subscription] = None
 
     def _remove_idle(self, subscription: Subscription, services: Iterable[str] | None) -> None:
         """Remove ``subscription`` from the idle readers of ``services``."""
-        for service in (None,) if services is None else services:
+        for service in subscription.source_topics if services is None else services:
             for idle in (self._idle_of, self._idle_with_hidden):
                 waiting = idle.get(service)
                 if waiting is not None:
@@ -235,21 +244,37 @@ class ChangeFeed:
                         del idle[service]
 
     def _read(
-        self, position: int, services: frozenset[str] | None, *, hidden: bool = False
+        self, position: int, services: frozenset[str] | None, sources: Sources, *, hidden: bool = False
     ) -> Sequence[Change] | Compacted:
         self._advance()
         if position >= self._revision:
             return ()
         registry = self._node.registry
-        if services is None or position < registry.changes_oldest:
-            return registry.changes_since(position, hidden=hidden)
+        if services is None or position < registry.oldest_revision(sources):
+            return registry.changes_since(position, hidden=hidden, sources=sources)
         if hidden or registry.revision - position <= len(services):
-            changes = registry.changes_since(position, hidden=hidden)
+            changes = registry.changes_since(position, hidden=hidden, sources=sources)
             assert not isinstance(changes, Compacted)
             return [change for change in changes if change.service_id in services]
-        if self._index is None:
-            self._index = ChangeIndex(registry)
-        return self._index.since(position, services)
+        local = self._index_of(LOCAL).since(position, services)
+        if sources == LOCAL:
+            return local
+        return sorted([*local, *self._index_of(IMPORTED).since(position, services)], key=_by_revision)
+
+    def _index_of(self, sources: Sources) -> ChangeIndex:
+        if sources not in self._indexes:
+            self._indexes[sources] = ChangeIndex(self._node.registry, sources)
+        return self._indexes[sources]
+
+
+def _topics_of(changes: Sequence[Change]) -> list[Topic]:
+    sources = dict.fromkeys([change.source for change in changes])
+    return [*zip(sources), *[change.service_id for change in changes]]
+
+
+def _sources_of(services: Iterable[str]) -> Sources:
+    """The sources that can change these services. An id with ``@`` may become that of an import at any time."""
+    return ALL_SOURCES if any("@" in service for service in services) else LOCAL
 
 
 def _size_of(services: frozenset[str] | None) -> int:
@@ -260,7 +285,18 @@ def _size_of(services: frozenset[str] | None) -> int:
 class Subscription:
     """A cursor in the feed, for one subscriber. Use it as a context manager to close it."""
 
-    __slots__ = ("_feed", "_idle", "_position", "_reloads", "_timer", "_waiter", "client", "hidden", "services")
+    __slots__ = (
+        "_feed",
+        "_idle",
+        "_position",
+        "_reloads",
+        "_sources",
+        "_timer",
+        "_waiter",
+        "client",
+        "hidden",
+        "services",
+    )
 
     def __init__(
         self,
@@ -271,6 +307,7 @@ class Subscription:
         *,
         reloads: bool,
         hidden: bool,
+        sources: Sources,
     ) -> None:
         feed._memory.acquire(client, _size_of(services))
         self.client = client
@@ -280,6 +317,7 @@ class Subscription:
         self.hidden = hidden
         self.services = services
         """Canonical service ids; None for all services. Change them with ``add`` and ``remove``."""
+        self._sources = sources if services is None else _sources_of(services)
         self._idle = False
         """Whether it is in the feed's idle index. It has then seen everything up to the feed's revision."""
         self._waiter: asyncio.Future[None] | None = None
@@ -291,6 +329,11 @@ class Subscription:
         if self._idle:
             return max(self._position, self._feed._revision)
         return self._position
+
+    @property
+    def source_topics(self) -> list[Topic]:
+        """The topics of a subscription to all services."""
+        return [(source,) for source in self._sources]
 
     async def next(self, wait_s: float | None = None) -> ChangeBatch | Behind:
         """Wait for changes, or return a bookmark after ``wait_s`` seconds without any (None: wait forever).
@@ -326,6 +369,8 @@ class Subscription:
         new = frozenset(services) - self.services
         self._feed._memory.acquire(self.client, _size_of(new))
         self.services |= new
+        if self._sources == LOCAL:
+            self._sources = _sources_of(new)
         if self._idle:
             self._feed._advance()
             if self._idle:
@@ -364,7 +409,7 @@ class Subscription:
             feed._advance()
             if self._idle:
                 return None
-        changes = feed._read(self._position, self.services, hidden=self.hidden)
+        changes = feed._read(self._position, self.services, self._sources, hidden=self.hidden)
         if isinstance(changes, Compacted):
             return Behind(changes.oldest)
         if not self._reloads:

@@ -19,6 +19,9 @@ Permission = Literal["read", "register", "operate", "admin"]
 PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
 """Each permission includes those before it."""
 
+TokenPermission = Literal["read", "register", "operate", "admin", "export"]
+"""``export`` lets another region read the token's services. It includes no other permission, and none includes it."""
+
 TOKENS_MAX = 10_000
 
 
@@ -29,9 +32,9 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     """Public name of the token."""
     digest: bytes
     """SHA-256 of the secret. Empty for a token that is presented as a client certificate with this name."""
-    right: Permission
+    right: TokenPermission
     services: tuple[str, ...] = ()
-    """Prefixes of the canonical service ids that a ``register`` token may write. Empty: all services."""
+    """Prefixes of the canonical service ids that a ``register`` or ``export`` token covers. Empty: all services."""
     ends_at_ms: int | None = None
     used_at_ms: int = 0
     """Last use, recorded up to a day late. 0: never."""
@@ -42,6 +45,9 @@ class PutToken(Command, frozen=True, tag=9):
 
     since_format = 4
     token: Token
+
+    def required_format(self) -> int:
+        return 6 if self.token.right == "export" else self.since_format
 
 
 class DeleteToken(Command, frozen=True, tag=10):

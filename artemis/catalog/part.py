@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeVar
 from zlib import crc32
 
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from artemis.catalog import section
 from artemis.catalog.commands import Condition, Quota, Register, Renew, SetQuota, Unregister
+from artemis.catalog.copies import Copies, add_count
 from artemis.catalog.services import ServiceIndex
 from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.errors import DataDamaged
@@ -31,6 +33,7 @@ from artemis.model import (
 )
 from artemis.outcomes import Configured, Conflict, Outcome, RefusalReason, Refused, Registered, Renewed, Unregistered
 from artemis.part import Part, Section, SectionReader, State
+from artemis.region_ids import suffix_of
 
 T = TypeVar("T")
 
@@ -55,6 +58,42 @@ class Catalog(Part):
         self.leases: Leases[Record] = state.part(Leases)
         self._machines = LeaseLists()
         """Lease ids by ``machine_bucket``. Searching 100,000 records for an address would take 100 ms."""
+        self.copies = Copies(self.index, state)
+        self._reserved = state.reserved
+        self._suffixes = Counter[str]()
+        """Number of own instance ids by the text after their last ``@``."""
+
+    @property
+    def own_count(self) -> int:
+        """Number of instances that are registered in this cluster."""
+        return self.index.instance_count - self.copies.failover_count
+
+    @property
+    def own_bytes(self) -> int:
+        """Size of the instances that are registered in this cluster, as it counts towards the quota."""
+        return self.index.size_bytes - self.copies.failover_bytes
+
+    def find_own(self, key: InstanceKey) -> Record | None:
+        """The record with this key, if it is registered in this cluster."""
+        record = self.index.find(key)
+        return record if record is None or record.source == "own" else None
+
+    def with_epoch(self, lease_id: int) -> Record | None:
+        """The own or imported record with this lease id."""
+        return self.leases.table.by_id.get(lease_id) or self.copies.by_epoch.get(lease_id)
+
+    def uses_suffix(self, region: str) -> bool:
+        """Whether an own instance id, or the id of a local service with instances, ends in ``@region``."""
+        services = [service_id for service_id in self.index.ids() if service_id.endswith(f"@{region}")]
+        return region in self._suffixes or any(map(self.index.service, services))
+
+    def any_reserved(self, keys: Iterable[InstanceKey]) -> bool:
+        """Whether one of ``keys`` belongs to an imported region. Without imports, ``keys`` is not consumed."""
+        return bool(self._reserved.regions) and any(map(self._reserved.covers, keys))
+
+    def _count_suffix(self, instance_id: str, sign: int) -> None:
+        if (suffix := suffix_of(instance_id)) is not None:
+            add_count(self._suffixes, suffix, sign)
 
     def in_bucket(self, bucket: int) -> Iterator[Record]:
         """The records in a ``machine_bucket``, in an order that differs between nodes."""
@@ -84,6 +123,8 @@ class Catalog(Part):
         # Reuse the strings of the stored key, so that the ring of changes does not keep copies of them.
         if replaced is None:
             place, instance_id = self.index.place_of(key), key.instance_id
+            if "@" in instance_id:
+                self._count_suffix(instance_id, 1)
         else:
             place, instance_id = replaced.place, replaced.instance_id
             if replaced.health is not None:
@@ -128,6 +169,9 @@ class Catalog(Part):
 
     def refresh(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
         """Hide or show a record as the parts now want it. ``causes`` are published for hiding and for showing."""
+        if record.source == "import":
+            self.copies.refresh_import(record, instance, causes, state)
+            return
         key, health = record.key, record.health
         hidden = state.hides(instance, key) or record.drained
         if hidden == self._is_pulled_out(record):
@@ -180,6 +224,8 @@ class Catalog(Part):
         """Remove a stored record and its lease."""
         for part in state.observing_parts:
             part.on_remove(record, cause, state)
+        if "@" in record.instance_id:
+            self._count_suffix(record.instance_id, -1)
         self.leases.table.drop(record.lease_id)
         self._machines.compact(self.leases.table.by_id)
         key, hidden = record.key, self.index.hidden_count > 0 and self.index.hides(record)
@@ -206,6 +252,8 @@ class Catalog(Part):
             self.remove(record, "expired", state)
 
     def _register(self, command: Register, state: State) -> Registered | Refused:
+        if self.any_reserved(key_of(item.instance) for item in command.items):
+            return Refused(state.revision, "reserved")
         encodings = [encode_instance(item.instance) for item in command.items]
         if state.log_format >= 3 and (reason := self.over_quota(command, list(map(len, encodings)), state)):
             return Refused(state.revision, reason)
@@ -235,7 +283,7 @@ class Catalog(Part):
         conflicts: list[Conflict] = []
         conditions = {condition.position: condition for condition in command.conditions}
         for position, key in enumerate(command.keys):
-            record = self.index.find(key)
+            record = self.find_own(key)
             if conditions and not _holds(conditions.get(position), record):
                 conflicts.append(_conflict(position, record))
             elif record is None:
@@ -246,7 +294,9 @@ class Catalog(Part):
         self.leases.stats.renewals += len(command.lease_ids) + len(command.keys) - failed
         return Renewed(state.revision, tuple(missing_leases), tuple(missing_keys), tuple(conflicts))
 
-    def _unregister(self, command: Unregister, state: State) -> Unregistered:
+    def _unregister(self, command: Unregister, state: State) -> Unregistered | Refused:
+        if self.any_reserved(command.keys):
+            return Refused(state.revision, "reserved")
         existed: list[bool] = []
         conflicts: list[Conflict] = []
         conditions = {condition.position: condition for condition in command.conditions}
@@ -267,8 +317,8 @@ class Catalog(Part):
         # Far from the quota, the items need not be compared with what they replace.
         if (
             max(item_sizes, default=0) <= quota.instance_bytes
-            and index.size_bytes + sum(item_sizes) <= quota.bytes
-            and index.instance_count + len(item_sizes) <= quota.instances
+            and self.own_bytes + sum(item_sizes) <= quota.bytes
+            and self.own_count + len(item_sizes) <= quota.instances
         ):
             return None
         sizes = [(key_of(item.instance), size) for item, size in zip(command.items, item_sizes, strict=True)]
@@ -280,8 +330,8 @@ class Catalog(Part):
             sizes = self.surviving(command, sizes, state.revision)
         added = sum(key not in stored for key, _ in sizes)
         growth = sum(size - stored.get(key, 0) for key, size in sizes)
-        too_many = added > 0 and index.instance_count + added > quota.instances
-        too_large = growth > 0 and index.size_bytes + growth > quota.bytes
+        too_many = added > 0 and self.own_count + added > quota.instances
+        too_large = growth > 0 and self.own_bytes + growth > quota.bytes
         return "quota" if too_many or too_large else None
 
     def surviving(
@@ -318,6 +368,11 @@ class Catalog(Part):
             self.quota = reader.header("quota", Quota)
         count, digest = reader.header("service_count", int), reader.header("digest", int)
         for record, instance, held_until_ms in section.read(reader, count, index):
+            if record.source != "own":
+                self.copies.count_failover(record, 1)
+                continue
+            if "@" in record.instance_id:
+                self._count_suffix(record.instance_id, 1)
             table.add(record, held_until_ms)
             self._machines.add(machine_bucket(instance.ip), record.lease_id)
         # Find inconsistencies here rather than through a KeyError in a later entry.
@@ -325,7 +380,7 @@ class Catalog(Part):
             raise DataDamaged("snapshot: would give a lease id a second time")
         if index.digest != digest:
             raise DataDamaged(f"snapshot: digest of its records is {index.digest:016x}, its head says {digest:016x}")
-        if len(table.by_id) != index.instance_count:
+        if len(table.by_id) != self.own_count:
             raise DataDamaged("snapshot: two records share a lease")
         if len(index) != count:
             raise DataDamaged("snapshot: holds a service twice")

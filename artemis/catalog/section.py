@@ -9,16 +9,21 @@ import msgspec
 from artemis.catalog.services import ServiceIndex, ServiceView
 from artemis.errors import DataDamaged
 from artemis.model import (
+    FailoverRecord,
+    ImportedRecord,
     Instance,
     InstanceHealth,
     InstanceKey,
     NativeRegistration,
     Record,
+    Source,
     canonical,
     decode_instance,
     key_of,
 )
 from artemis.part import SectionReader
+
+_RECORD_CLASSES = {kind.source: kind for kind in (Record, ImportedRecord, FailoverRecord)}
 
 
 class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -33,7 +38,9 @@ class _RecordRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Since format 5, because during a sweep it does not follow from the pull-outs. Left out if false."""
     native: NativeRegistration | None = None
     health: InstanceHealth | None = None
-    """Since format 6, like ``native``. Both are left out if both are None."""
+    """Since format 6, like ``native``. Both are left out if both are None and there is no ``source``."""
+    source: Source = "own"
+    """Since format 6. Left out if ``own``."""
 
 
 def rows(
@@ -59,7 +66,9 @@ def rows(
                 deadlines_ms.pop(),
                 held_until_ms.get(record.lease_id),
             )
-            if record.native is not None or record.health is not None:
+            if record.source != "own":
+                yield *fields, record.lease_id in hidden, record.native, None, record.source
+            elif record.native is not None or record.health is not None:
                 yield *fields, record.lease_id in hidden, record.native, record.health
             else:
                 yield (*fields, True) if record.lease_id in hidden else fields
@@ -81,7 +90,7 @@ def read(reader: SectionReader, count: int, index: ServiceIndex) -> Iterator[tup
             if key.service_id != service_key:
                 raise DataDamaged(f"snapshot: service {service_id!r} holds an instance of {key.service_id!r}")
             place = InstanceKey(key.region_id, service_key, "")
-            record = Record(
+            record = _RECORD_CLASSES[row.source](
                 encoded,
                 place_of(place, place),
                 key.instance_id,

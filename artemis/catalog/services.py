@@ -6,7 +6,7 @@ node and no write has to sort. An instance that is registered again keeps its po
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Iterator, Set
 from heapq import nlargest
 from itertools import chain
 from operator import attrgetter
@@ -49,7 +49,7 @@ class ServiceView:
         self._routes = routes
         self._owner = owner
         self.held = held
-        """Lease ids whose lease or check protection holds. Their instances are silent and may be gone."""
+        """Lease ids whose lease or check protection holds, or whose region is stale. They may be gone."""
 
     @property
     def service_id(self) -> str:
@@ -137,6 +137,10 @@ class ServiceView:
     def _name(self, key: InstanceKey) -> str | InstanceKey:
         return key.instance_id if self._place is not None and key.region_id == self._place.region_id else key
 
+    def __iter__(self) -> Iterator[Record]:
+        """All records, including hidden ones, without a copy."""
+        return iter(self._by_name.values())
+
     def __len__(self) -> int:
         """Number of all instances, listed or not."""
         return len(self._by_name)
@@ -179,6 +183,10 @@ class ServiceIndex:
     def __len__(self) -> int:
         """Number of services with instances or routes."""
         return len(self._services)
+
+    def __iter__(self) -> Iterator[ServiceView]:
+        """Live views of all services."""
+        return iter(self._services.values())
 
     @property
     def digest(self) -> int:
@@ -240,6 +248,11 @@ class ServiceIndex:
         service = self._owned(service_id)
         service._revision = revision
         service._routes = routes
+
+    def move_routes(self, service_id: str, target: ServiceIndex) -> None:
+        """Move a service (canonical id) that has no records to another index."""
+        service = self._services.pop(service_id)
+        target._services[service_id] = service.frozen()
 
     def put(self, key: InstanceKey, record: Record, service_id: str, replaced: Record | None, *, hidden: bool) -> None:
         """Store ``record`` under ``key``, instead of ``replaced``. ``service_id``: as the instance spells it."""

@@ -149,6 +149,8 @@ class Health(Part):
 
     def _register(self, command: RegisterChecked, state: State) -> Registered | Refused:
         catalog, items = self._catalog, command.items
+        if catalog.any_reserved(key_of(item.instance) for item in items):
+            return Refused(state.revision, "reserved")
         plain = Register(items, command.conditions)
         encodings = [encode_instance(item.instance) for item in items]
         sizes = [
@@ -189,14 +191,14 @@ class Health(Part):
 
     def _set_checks(self, command: SetChecks, state: State) -> Registered | Refused:
         catalog = self._catalog
-        record = catalog.index.find(command.key)
+        record = catalog.find_own(command.key)
         if record is None or record.revision != command.revision:
             conflict = Conflict(0, 0, 0) if record is None else Conflict(0, record.revision, record.lease_id)
             return Registered(state.revision, (0,), (False,), (conflict,))
         size = replace(record, native=command.native).size
         if size > max(record.size, catalog.quota.instance_bytes):
             return Refused(state.revision, "instance-size")
-        if size > record.size and catalog.index.size_bytes + size - record.size > catalog.quota.bytes:
+        if size > record.size and catalog.own_bytes + size - record.size > catalog.quota.bytes:
             return Refused(state.revision, "quota")
         if self._over_bounds([(command.key, command.checks)]):
             return Refused(state.revision, "check-quota")

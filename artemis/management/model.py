@@ -186,6 +186,14 @@ class GroupOperation(msgspec.Struct, frozen=True, array_like=True, gc=False, for
     target: Target
 
 
+class FailoverChange(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=8):
+    """Subject of a log row about a failover policy. Without regions, the policy was deleted."""
+
+    service_id: str
+    regions: tuple[str, ...]
+    min_up: int | None
+
+
 LogKind = Literal[
     "instance-operation",
     "server-operation",
@@ -196,9 +204,10 @@ LogKind = Literal[
     "route-rule-group",
     "group-instance",
     "service-instance",
+    "failover",
 ]
 
-Subject = Target | GroupOperation | Group | RouteRule | LinkChange | MemberChange | LogicalInstance
+Subject = Target | GroupOperation | Group | RouteRule | LinkChange | MemberChange | LogicalInstance | FailoverChange
 
 
 class LogBounds(
@@ -258,6 +267,8 @@ class LogRow(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
                 return "group-instance"
             case LogicalInstance():
                 return "service-instance"
+            case FailoverChange():
+                return "failover"
 
 
 def targets_of(instance: Instance, key: InstanceKey) -> Iterator[Target]:

@@ -9,7 +9,7 @@ import msgspec
 
 from artemis.catalog.part import Catalog
 from artemis.changes import ChangeHistory
-from artemis.management.edits import Begin, DeleteGroup, End, Manage, PutGroup, SetRetention, growth_max
+from artemis.management.edits import Begin, DeleteGroup, End, Manage, PutGroup, PutLogical, SetRetention, growth_max
 from artemis.management.model import (
     Author,
     Group,
@@ -71,6 +71,7 @@ class Management(Part):
         self.log = OperationLog()
         self.routing = Routing(self.log, {})
         self.operations = OperationTable()
+        self._reserved = state.reserved
 
     @property
     def size_bytes(self) -> int:
@@ -86,8 +87,14 @@ class Management(Part):
         """The operations that pull out an instance with this key."""
         for target in targets_of(instance, key) if self.operations else ():
             row = self.operations.get(target)
-            if row is not None and self._in_effect(row.target):
+            if row is not None and self._in_effect(row.target) and self._applies_to(target, key):
                 yield row
+
+    def _applies_to(self, target: Target, key: InstanceKey) -> bool:
+        """Servers are local, because address ranges of regions may overlap. A failover record follows its import."""
+        if not self._reserved.covers(key):
+            return True
+        return target.kind != "server" and self._reserved.region_of(key.service_id) is not None
 
     def hides(self, instance: Instance, key: InstanceKey) -> bool:
         return any(self.hiding(instance, key)) if self.operations else False
@@ -111,6 +118,8 @@ class Management(Part):
         if isinstance(command, SetRetention):
             self.log.set_bounds(command.bounds)
             return Configured(state.revision)
+        if any(isinstance(edit, PutLogical) and self._reserved.covers(edit.instance.key) for edit in command.edits):
+            return Refused(state.revision, "reserved")
         growth = sum(growth_max(edit, command.by) for edit in command.edits)
         # Formats 4 and 5 check only the size before the command.
         if growth and self.size_bytes + (growth if state.log_format >= 6 else 0) > SIZE_BYTES_MAX:
@@ -150,9 +159,9 @@ class Management(Part):
 
     def _publish(self, effects: Effects, state: State) -> None:
         """Update the catalog, with a change for each difference that lookups see."""
-        index = state.part(Catalog).index
+        copies = state.part(Catalog).copies
         for service_id in effects.services:
-            routes = self.routes_of(service_id)
+            index, routes = copies.index_of(service_id), self.routes_of(service_id)
             if routes != index.routes_of(service_id):
                 index.set_routes(service_id, routes, state.part(ChangeHistory).routes_changed(service_id, state))
         state.part(Sweep).start(effects.targets, state)
@@ -237,10 +246,10 @@ class Management(Part):
 
     def after_restore(self, state: State) -> None:
         """Give the catalog's services their routes, which a snapshot does not store twice."""
-        index = state.part(Catalog).index
+        index, copies = state.part(Catalog).index, state.part(Catalog).copies
         for service_id in self.routing.services():
-            if (service := index.service(service_id)) is not None:
-                index.set_routes(service_id, self.routes_of(service_id), service.revision)
+            if (service := copies.service(service_id)) is not None:
+                copies.index_of(service_id).set_routes(service_id, self.routes_of(service_id), service.revision)
         # Format 4 does not store which records are hidden.
         for service in index.freeze() if state.log_format < 5 and self.operations else ():
             for record in service.all_records:

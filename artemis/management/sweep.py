@@ -60,7 +60,7 @@ class Sweep(Part):
                 catalog.refresh(record, instance, _CAUSES, state)
             return
         for target in targets:
-            if target.kind == "server" or catalog.index.service(target.service_id) is not None:
+            if target.kind == "server" or catalog.copies.service(target.service_id) is not None:
                 unit = machine_bucket(target.name) if target.kind == "server" else target.service_id
                 self.queued += unit not in self._units
                 self._units[unit] = None
@@ -76,7 +76,7 @@ class Sweep(Part):
                 unit = next(iter(self._units))
                 del self._units[unit]
                 self._lease_ids = _lease_ids_of(unit, catalog)[::-1]
-            record = catalog.leases.table.by_id.get(self._lease_ids.pop()) if self._lease_ids else None
+            record = catalog.with_epoch(self._lease_ids.pop()) if self._lease_ids else None
             room -= weight(record)
             if record is not None:
                 state.work += weight(record)
@@ -97,9 +97,12 @@ def candidates(target: Target, catalog: Catalog) -> Sequence[Record]:
     if target.kind == "server":
         return list(catalog.in_bucket(machine_bucket(target.name)))
     if target.kind == "instance":
-        record = catalog.index.find(InstanceKey(target.region_id, target.service_id, target.name))
-        return () if record is None else (record,)
-    service = catalog.index.service(target.service_id)
+        key = InstanceKey(target.region_id, target.service_id, target.name)
+        record = catalog.copies.index_of(key.service_id).find(key)
+        return () if record is None or record.source == "failover" else (record,)
+    service = catalog.copies.service(target.service_id)
+    if service is not None and target.service_id in catalog.copies.failover_counts:
+        return [record for record in service if record.source != "failover"]
     return () if service is None else service.all_records
 
 
@@ -126,7 +129,7 @@ def _matching(targets: Iterable[Target], catalog: Catalog) -> Iterator[tuple[Rec
                 seen.add(record.lease_id)
                 yield record, record.instance
     for service_id, zone_ids in zones.items():
-        service = catalog.index.service(service_id)
+        service = catalog.copies.service(service_id)
         for record in () if service is None else service.all_records:
             instance = record.instance
             if canonical(instance.zone_id) in zone_ids and record.lease_id not in seen:
@@ -142,5 +145,5 @@ def _lease_ids_of(unit: SweepUnit, catalog: Catalog) -> list[int]:
     """The lease ids of a unit, in the same order on all nodes."""
     if isinstance(unit, int):
         return sorted(record.lease_id for record in catalog.in_bucket(unit))
-    service = catalog.index.service(unit)
+    service = catalog.copies.service(unit)
     return [] if service is None else [record.lease_id for record in service.all_records]

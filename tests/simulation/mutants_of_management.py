@@ -61,7 +61,7 @@ def list_what_is_out(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("P6", "state.RegistryState.changes_since", MODEL)
 def tell_changes_of_what_is_out(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RegistryState, "changes_since", lambda self, revision: self._history.ring.since(revision))
+    patch.setattr(RegistryState, "changes_since", lambda self, revision, **_: self._history.ring.since(revision))
 
 
 @mutant("P6", "catalog.part.Catalog._register", MODEL)

@@ -13,7 +13,7 @@ from artemis.api.service import feed as feed_module
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.feed import WAKE_BATCH_SIZE, Behind, ChangeBatch, ChangeFeed, Subscription
 from artemis.api.service.limits import LimitReached, ResourceLimit
-from artemis.changes import Change
+from artemis.changes import LOCAL, Change
 from artemis.model import canonical
 from artemis.part import StateLimits
 from tests.support import sockets
@@ -396,8 +396,8 @@ def test_the_index_of_services_is_trimmed_with_the_ring() -> None:
             await reader.next()
             for number in range(50):
                 await scene.register(f"s{number}")
-                scene.feed._read(scene.feed.revision - 3, frozenset(("x", "y")))
-            index = scene.feed._index
+                scene.feed._read(scene.feed.revision - 3, frozenset(("x", "y")), LOCAL)
+            index = scene.feed._indexes[LOCAL]
             assert index is not None
             assert (len(index._of), len(index._order)) == (10, 10)
 

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.traffic import RoutedGroup
-from artemis.auth.tokens import Permission
+from artemis.auth.tokens import TokenPermission
 from artemis.health.definitions import Outcome
 from artemis.model import Verdict
 
@@ -169,7 +169,7 @@ class Report(Struct, kw_only=True):
 
 class AccessToken(Struct, kw_only=True):
     id: str
-    right: Permission
+    right: TokenPermission
     services: Annotated[
         list[str], Meta(description="Prefixes of the services that the token may register. Empty for all services.")
     ]

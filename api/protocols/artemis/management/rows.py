@@ -9,6 +9,7 @@ import orjson
 
 from artemis.api.protocols.artemis.dialects.java import instance_fields
 from artemis.management.model import (
+    FailoverChange,
     Group,
     GroupKey,
     GroupOperation,
@@ -167,3 +168,5 @@ def _subject(row: LogRow) -> Row:
             return {"groupId": member.group_id, "instanceId": member.instance_id}
         case LogicalInstance(instance=instance):
             return {**_instance(instance), "metadata": orjson.dumps(instance.metadata).decode()}
+        case FailoverChange() as policy:
+            return {"serviceId": policy.service_id}

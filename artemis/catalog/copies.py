@@ -1,0 +1,224 @@
+"""Records that are copies of instances in other regions: imports, and the failover records that mirror them.
+
+Each imported region has its own ``ServiceIndex``, so whatever lists or counts the catalog's index leaves imports out.
+Failover records are in the catalog's index, among the instances of their service. Neither kind has a lease, checks,
+a tombstone or an entry in the index of machines. ``artemis.regions`` decides which copies exist.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from artemis.catalog.services import ServiceIndex, ServiceView
+from artemis.changes import ChangeHistory, InstanceChangeType
+from artemis.leases.part import Leases
+from artemis.model import (
+    DEADLINE_MS_MAX,
+    Cause,
+    FailoverRecord,
+    ImportedRecord,
+    Instance,
+    InstanceKey,
+    NativeRegistration,
+    Record,
+    canonical,
+    encode_instance,
+    is_available,
+    key_of,
+)
+from artemis.part import State
+
+
+class Copies:
+    """The imported and failover records of the catalog."""
+
+    def __init__(self, local: ServiceIndex, state: State) -> None:
+        self._local = local
+        self._leases: Leases[Record] = state.part(Leases)
+        self._reserved = state.reserved
+        self.indexes: dict[str, ServiceIndex] = {}
+        """The services of each imported region. Read only."""
+        self.by_epoch: dict[int, Record] = {}
+        """Imported records by ``lease_id``. Read only."""
+        self.up = Counter[str]()
+        """Number of listed and available instances of each imported service. Read only."""
+        self.failover_counts = Counter[str]()
+        """Number of failover records by service. Read only."""
+        self.failover_count = 0
+        self.failover_bytes = 0
+        self._stale: frozenset[str] = frozenset()
+        self._held: dict[str, frozenset[int]] = {}
+        """Cached results of ``held_ids``, for services that have copies."""
+
+    def index_of(self, service_id: str) -> ServiceIndex:
+        """The index to which a service (canonical id) belongs, whether or not the service exists."""
+        region = self._reserved.region_of(service_id) if self.indexes else None
+        return self._local if region is None else self.indexes[region]
+
+    # Regions
+
+    def add_region(self, region: str) -> ServiceIndex:
+        """Reserve the ids of a region. Local services with such ids must have only routes, which they keep."""
+        index = self.indexes[region] = ServiceIndex()
+        self._reserved.regions.add(region)
+        for service_id in self._local.ids():
+            if service_id.endswith(f"@{region}"):
+                self._local.move_routes(service_id, index)
+        return index
+
+    def drop_region(self, region: str) -> None:
+        """Release the ids of a region that has no records left."""
+        index = self.indexes.pop(region)
+        self._reserved.regions.remove(region)
+        for service_id in index.ids():
+            index.move_routes(service_id, self._local)
+
+    @property
+    def stale_regions(self) -> frozenset[str]:
+        """The regions whose records lookups mark as held."""
+        return self._stale
+
+    @stale_regions.setter
+    def stale_regions(self, regions: frozenset[str]) -> None:
+        if regions != self._stale:
+            self._stale = regions
+            self._held.clear()
+
+    def held_ids(self, service_id: str, view: ServiceView) -> frozenset[int]:
+        """Lease ids of the records from stale regions in the current view of a service (canonical id)."""
+        if service_id not in self.failover_counts and self._reserved.region_of(service_id) not in self._stale:
+            return frozenset()
+        ids = self._held.get(service_id)
+        if ids is None:
+            ids = frozenset([record.lease_id for record in view if record.imported_from in self._stale])
+            if ids or service_id in self.failover_counts:
+                self._held[service_id] = ids
+        return ids
+
+    # Changing records
+
+    def put_import(self, instance: Instance, encoded: bytes, native: NativeRegistration | None, state: State) -> None:
+        """Store an instance whose ids name its region, unless an equal one is stored."""
+        key = key_of(instance)
+        index = self.index_of(key.service_id)
+        replaced = index.find(key)
+        if replaced is not None:
+            if replaced.encoded == encoded and replaced.native == native:
+                return
+            self._count_import(replaced, index, -1)
+        hidden = state.hides(instance, key)
+        record = self._store(ImportedRecord, key, encoded, native, replaced, None, state, hidden=hidden)
+        index.put(key, record, instance.service_id, replaced, hidden=hidden)
+        self._count_import(record, index, 1)
+        _notify(key, state)
+
+    def remove_import(self, record: Record, cause: Cause | None, state: State) -> None:
+        key, index = record.key, self.index_of(record.service_id)
+        self._count_import(record, index, -1)
+        index.remove(key, record, _publish("delete", record, cause, state, hidden=index.hides(record)))
+        _notify(key, state)
+
+    def refresh_import(self, record: Record, instance: Instance, causes: tuple[Cause, Cause], state: State) -> None:
+        """Hide or show an imported record, as ``Catalog.refresh`` does."""
+        key, index = record.key, self.index_of(record.service_id)
+        hidden = state.hides(instance, key)
+        if hidden == index.hides(record):
+            return
+        self._count_import(record, index, -1)
+        revision = _publish("delete" if hidden else "new", record, causes[0] if hidden else causes[1], state)
+        index.hide(record, revision, hidden=hidden)
+        self._count_import(record, index, 1)
+        _notify(key, state)
+
+    def put_failover(self, instance: Instance, native: NativeRegistration | None, state: State) -> None:
+        """Store a failover record, unless an equal one is stored."""
+        key, encoded = key_of(instance), encode_instance(instance)
+        replaced = self._local.find(key)
+        if replaced is not None:
+            if replaced.encoded == encoded and replaced.native == native:
+                return
+            self.count_failover(replaced, -1)
+        cause: Cause | None = "failover" if replaced is None else None
+        record = self._store(FailoverRecord, key, encoded, native, replaced, cause, state, hidden=False)
+        # Another region does not change how a local service is spelled.
+        service = self._local.service(key.service_id)
+        self._local.put(key, record, (instance if service is None else service).service_id, replaced, hidden=False)
+        self.count_failover(record, 1)
+
+    def remove_failover(self, record: Record, cause: Cause | None, state: State) -> None:
+        self.count_failover(record, -1)
+        self._local.remove(record.key, record, _publish("delete", record, cause, state))
+
+    def _store(
+        self,
+        kind: type[Record],
+        key: InstanceKey,
+        encoded: bytes,
+        native: NativeRegistration | None,
+        replaced: Record | None,
+        cause: Cause | None,
+        state: State,
+        *,
+        hidden: bool,
+    ) -> Record:
+        """Make a record with a new epoch and revision, and publish its change. The caller adds it to its index."""
+        index, epoch = self.index_of(key.service_id), self._leases.next_id
+        self._leases.next_id += 1
+        place, revision = index.place_of(key), state.revision + 1
+        record = kind(encoded, place, key.instance_id, epoch, revision, 0, state.clock_ms, DEADLINE_MS_MAX, native)
+        if replaced is None or hidden == index.hides(replaced):
+            _publish("new" if replaced is None else "change", record, cause, state, hidden=hidden)
+        elif hidden:  # it moved into a zone or group that is pulled out
+            _publish("delete", replaced, "pulled-out", state)
+        else:
+            _publish("new", record, "brought-back", state)
+        return record
+
+    # Derived counts
+
+    def count_restored(self, region: str) -> None:
+        """Count the records that a snapshot has put into the index of a region."""
+        index = self.indexes[region]
+        for service in index:
+            for record in service:
+                self._count_import(record, index, 1)
+
+    def _count_import(self, record: Record, index: ServiceIndex, sign: int) -> None:
+        """Count a record that is in ``index`` (``sign`` 1), or stop counting it (-1)."""
+        self._held.pop(record.service_id, None)
+        if sign > 0:
+            self.by_epoch[record.lease_id] = record
+        else:
+            del self.by_epoch[record.lease_id]
+        if is_available(record.instance, pulled_out=index.hides(record)):
+            add_count(self.up, record.service_id, sign)
+
+    def count_failover(self, record: Record, sign: int) -> None:
+        """Count a failover record (``sign`` 1), or stop counting it (-1)."""
+        self._held.pop(record.service_id, None)
+        add_count(self.failover_counts, record.service_id, sign)
+        self.failover_count += sign
+        self.failover_bytes += sign * record.size
+
+    def service(self, service_id: str) -> ServiceView | None:
+        """The local or imported service with this id in any case."""
+        service_id = canonical(service_id)
+        return self.index_of(service_id).service(service_id)
+
+
+def add_count(counts: Counter[str], name: str, amount: int) -> None:
+    """Add to a count, and drop it at 0."""
+    counts[name] += amount
+    if not counts[name]:
+        del counts[name]
+
+
+def _publish(
+    kind: InstanceChangeType, record: Record, cause: Cause | None, state: State, *, hidden: bool = False
+) -> int:
+    return state.part(ChangeHistory).copy_changed(kind, record, cause, hidden, state)
+
+
+def _notify(key: InstanceKey, state: State) -> None:
+    for part in state.mirroring_parts:
+        part.on_import_changed(key, state)

@@ -1,0 +1,119 @@
+"""Commands that link regions, apply their changes, and set failover policies."""
+
+from __future__ import annotations
+
+import msgspec
+
+from artemis.management.model import Author
+from artemis.model import Instance, InstanceKey, NativeRegistration
+from artemis.part import Command
+
+IMPORTS_MAX = 16
+IMPORT_INSTANCES_DEFAULT = 100_000
+IMPORT_BYTES_MAX = 64 * 1024 * 1024
+"""Limit for the encoded instances of one import."""
+BATCH_CHANGES_MAX = 1_000
+
+POLICIES_MAX = 10_000
+POLICY_REGIONS_MAX = 8
+ALL_SERVICES = "*"
+"""Names the policy of all services that have none of their own."""
+
+
+class LinkSettings(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """How to reach the exporter of a region, and how much to accept from it."""
+
+    urls: tuple[str, ...]
+    secret: str
+    """Secret of the export token."""
+    ca: str | None = None
+    """PEM certificates that are trusted for this link only."""
+    pinned: bool = False
+    """An operator chose ``urls``, so those that the exporter announces are ignored."""
+    instances_max: int = IMPORT_INSTANCES_DEFAULT
+
+    def __repr__(self) -> str:
+        """Leaves out the secret."""
+        return f"LinkSettings({self.urls!r}, pinned={self.pinned}, instances_max={self.instances_max})"
+
+
+class PutImport(Command, frozen=True, tag=12):
+    """Import a region, or replace the settings of its link and keep the copy. The outcome is ``Imported``.
+
+    Refusals: ``invalid`` name; ``quota`` of imports; ``reserved`` if a local id ends in ``@name``; ``conflict`` while
+    the import is being removed.
+    """
+
+    since_format = 6
+    name: str
+    link: LinkSettings
+
+
+class DeleteImport(Command, frozen=True, tag=13):
+    """Start to remove an import, if it exists. Refused as ``in-use`` while a failover policy names it."""
+
+    since_format = 6
+    name: str
+
+
+class RemotePut(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=1):
+    """The exporter lists this instance. Its ids are the exporter's, without ``@region``."""
+
+    instance: Instance
+    native: NativeRegistration | None = None
+
+
+class RemoteDelete(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True, tag=2):
+    """The exporter does not list the instance with this key, which has no ``@region``."""
+
+    key: InstanceKey
+
+
+RemoteChange = RemotePut | RemoteDelete
+
+
+class Confirmation(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A moment, on the importer's clocks, before which the exporter acknowledged no write that the copy lacks."""
+
+    clock_ms: int
+    """Lease time."""
+    at_ms: int
+    """Wall clock in milliseconds since 1970."""
+
+
+class ImportBatch(Command, frozen=True, tag=14):
+    """Apply changes of a region in order, all or none. The outcome is ``Imported``.
+
+    Refusals: ``conflict`` unless the import exists and has this ``step``; ``quota`` if the batch or its result exceeds
+    the bounds. A put of an instance above ``quota_instance_bytes`` counts as a delete.
+    """
+
+    since_format = 6
+    name: str
+    step: int
+    member: str
+    """The member that polled the exporter."""
+    changes: tuple[RemoteChange, ...]
+    cursor: str | None
+    """The exporter's cursor after these changes. None in all batches of a resync but the last."""
+    revision: int
+    """The exporter's revision at ``cursor``. Ignored without a cursor, as is ``confirmed``."""
+    confirmed: Confirmation | None = None
+    urls: tuple[str, ...] = ()
+    """The URLs that the exporter announces. Ignored if empty, or if those of the link are pinned."""
+
+
+class SetFailover(Command, frozen=True, tag=15):
+    """Store the failover policy of a service or of ``ALL_SERVICES``. Without regions, delete it.
+
+    The outcome is ``Configured``. Refusals: ``unknown-region``; ``reserved`` service id; ``quota`` of policies;
+    ``invalid`` for repeated or too many regions, or ``min_up`` below 1.
+    """
+
+    since_format = 6
+    service_id: str
+    regions: tuple[str, ...]
+    """Imported regions, the preferred one first."""
+    min_up: int | None
+    """Regions are added while fewer instances are up. None: all current regions are always in use."""
+    by: Author

@@ -1,0 +1,349 @@
+"""Failover: a service with too few instances up also lists those of other regions, under its ordinary id.
+
+An instance is *up* if it is listed, its status is ``up`` or empty, and protection does not hold it. A policy needs:
+
+1. no region while at least ``min_up`` of the service's own instances are up;
+2. else the next current region that has instances up, and so on until ``min_up`` are up in all;
+3. if that finds none at all, the first stale region that has instances up.
+
+A region is in use from when it is needed until it has not been needed for ``FAILBACK_AFTER_MS``. It leaves at once if
+it is stale and not needed, or no longer in the policy. Each instance that is up in a region in use has a *failover
+record* in the service: the imported instance with the plain service id.
+
+A failover record follows a change of its import within the same command. The rest is queued, and takes several entries
+if there is much of it: first the decision for each service, then the records of the regions that came or left.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
+from itertools import chain
+from zlib import crc32
+
+import msgspec
+from msgspec.structs import replace
+
+from artemis.catalog.part import Catalog
+from artemis.changes import OWN, ChangeHistory, Compacted
+from artemis.health.part import Health
+from artemis.management.model import Author, FailoverChange
+from artemis.management.part import Management
+from artemis.management.sweep import weight
+from artemis.model import InstanceKey, canonical, is_available
+from artemis.outcomes import Configured, RefusalReason, Refused
+from artemis.part import Part, Section, SectionReader, State
+from artemis.region_ids import plain_id, suffix_of
+from artemis.regions.commands import ALL_SERVICES, POLICIES_MAX, POLICY_REGIONS_MAX, SetFailover
+from artemis.regions.imports import Imports
+
+# These constants are part of the log format.
+FAILBACK_AFTER_MS = 30_000
+REVIEW_MS = 1_000
+"""Interval of lease time for what causes no change: leases that are held or released, and the end of a wait."""
+READS_MAX = 10_000
+"""Records that the decisions of one entry read. The decision that reaches this is completed."""
+DECISION_READS = 10
+"""What a decision costs in addition to the records that it reads."""
+MIRRORED_MAX = 1_000
+"""``weight`` of the imported records that one entry mirrors for regions that came or left."""
+
+
+class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """When a service fails over, and where to. The fields are those of ``SetFailover``, with a canonical id."""
+
+    service_id: str
+    regions: tuple[str, ...]
+    min_up: int | None
+    by: Author
+
+
+class RegionInUse(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A region whose instances a service lists. Times are on the lease clock."""
+
+    region: str
+    since_ms: int
+    unneeded_since_ms: int | None = None
+
+
+class _SectionHead(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """First row of the snapshot section. A row for each policy follows, then one for each service in failover."""
+
+    policy_count: int
+    service_count: int
+    review_ms: int
+    undecided: list[str]
+    watched: list[str]
+    unmirrored: list[str]
+    epochs: list[int]
+
+
+class Failover(Part):
+    """The part that holds the failover policies, and keeps the failover records in line with them."""
+
+    name = "failover"
+    since_format = 6
+    commands = (SetFailover,)
+
+    def __init__(self, state: State) -> None:
+        self._catalog = state.part(Catalog)
+        self._copies = self._catalog.copies
+        self._imports = state.part(Imports)
+        self._census = state.part(Health).census
+        self._reserved = state.reserved
+        self.policies: dict[str, Policy] = {}
+        """By canonical service id or ``ALL_SERVICES``, the oldest first. Read only."""
+        self.policies_digest = 0
+        self.in_use: dict[str, tuple[RegionInUse, ...]] = {}
+        """The regions of each service in failover, in the order of its policy. Read only."""
+        self._in_use_digest = 0
+        self._undecided = OrderedDict[str, None]()
+        """Queue of the services whose regions may have to change."""
+        self._watched: set[str] = set()
+        """Services with a held lease or a waiting region at their last decision. Every review queues them."""
+        self._review_ms = 0
+        self._unmirrored = OrderedDict[str, None]()
+        """Queue of the imported services whose region has come into use or left it."""
+        self._epochs: list[int] = []
+        """The rest of the imported service that is being mirrored, the next record last."""
+        # Between entries, these two equal the state's. Snapshots therefore leave them out.
+        self._seen_revision = 0
+        self._seen_stale: frozenset[str] = frozenset()
+
+    # Queries
+
+    def policy_of(self, service_id: str) -> Policy | None:
+        """The policy that applies to a service (canonical id): its own, or that of all services."""
+        if not self.policies or self._reserved.region_of(service_id):
+            return None
+        return self.policies.get(service_id) or self.policies.get(ALL_SERVICES)
+
+    def regions_of(self, service_id: str) -> list[str]:
+        """The regions that a service (canonical id) uses now."""
+        return [each.region for each in self.in_use.get(service_id, ())]
+
+    def needed_regions(self, service_id: str, regions: Iterable[str], min_up: int | None) -> list[str]:
+        """The regions that a service (canonical id) would need now under such a policy. Changes nothing."""
+        return self._needed(service_id, regions, min_up)[0]
+
+    def needs_import(self, region: str) -> bool:
+        return any(region in policy.regions for policy in self.policies.values())
+
+    # Policies
+
+    def execute(self, command: SetFailover, state: State) -> Configured | Refused:
+        service_id = canonical(command.service_id)
+        former = self.policies.get(service_id)
+        if command.regions:
+            if reason := self._refusal(command, service_id):
+                return Refused(state.revision, reason)
+            self._set_policy(service_id, Policy(service_id, command.regions, command.min_up, command.by))
+        elif former is not None:
+            self._set_policy(service_id, None)
+        else:
+            return Configured(state.revision)
+        subject = FailoverChange(service_id, command.regions, command.min_up)
+        state.part(Management).log.write(subject, "set" if command.regions else "unset", command.by)
+        if service_id == ALL_SERVICES:
+            self._queue_all(command.regions)
+        else:
+            self._queue(service_id)
+        return Configured(state.revision)
+
+    def _refusal(self, command: SetFailover, service_id: str) -> RefusalReason | None:
+        regions, imports = command.regions, self._imports.by_name
+        if len(regions) > POLICY_REGIONS_MAX or len(set(regions)) < len(regions):
+            return "invalid"
+        if command.min_up is not None and command.min_up < 1:
+            return "invalid"
+        if any(region not in imports or imports[region].removing for region in regions):
+            return "unknown-region"
+        if self._reserved.region_of(service_id):
+            return "reserved"
+        return "quota" if service_id not in self.policies and len(self.policies) >= POLICIES_MAX else None
+
+    def _set_policy(self, service_id: str, policy: Policy | None) -> None:
+        self.policies_digest += _checksum(service_id, policy) - _checksum(service_id, self.policies.get(service_id))
+        if policy is None:
+            del self.policies[service_id]
+        else:
+            self.policies[service_id] = policy
+
+    # Finding the services to reconsider
+
+    def _queue(self, service_id: str) -> None:
+        if service_id in self.in_use or self.policy_of(service_id) is not None:
+            self._undecided[service_id] = None
+
+    def _queue_all(self, regions: Iterable[str]) -> None:
+        """Queue the services in failover, and those that exist in one of ``regions``."""
+        imported = chain.from_iterable(map(self._imports.service_ids, regions))
+        for service_id in chain(self.in_use, map(plain_id, imported)):
+            self._queue(service_id)
+
+    def on_import_changed(self, key: InstanceKey, state: State) -> None:
+        if self.policies or self._copies.failover_count:
+            self._queue(plain_id(key.service_id))
+            self._mirror(key, state)
+
+    def _queue_affected(self, state: State) -> None:
+        """Queue the services that the current entry may have affected, other than through their imports."""
+        # Reading the ring costs a registration nothing in a cluster without policies, unlike a callback.
+        changes = state.part(ChangeHistory).since(self._seen_revision, OWN)
+        if isinstance(changes, Compacted):
+            self._queue_all(self._imports.by_name)
+        else:
+            for change in changes:
+                self._queue(change.service_id)
+        if flipped := self._seen_stale ^ self._copies.stale_regions:
+            self._queue_all([name for name in self._imports.by_name if name in flipped])
+        if self._is_review_due(state.clock_ms):
+            self._review_ms = state.clock_ms + REVIEW_MS
+            for service_id in sorted(self._watched.union(self._catalog.leases.table.held.services)):
+                self._undecided[service_id] = None
+
+    def _is_review_due(self, clock_ms: int) -> bool:
+        any_held = self._catalog.leases.table.held.until_ms_by_id
+        return clock_ms >= self._review_ms and bool(self._watched or any_held)
+
+    # Working off the queues
+
+    def has_work(self, clock_ms: int) -> bool:
+        if self._undecided or self._unmirrored or self._epochs:
+            return True
+        return bool(self.policies) and self._is_review_due(clock_ms)
+
+    def advance(self, state: State) -> None:
+        if self.policies:
+            self._queue_affected(state)
+        reads = 0
+        while self._undecided and reads < READS_MAX:
+            reads += DECISION_READS + self._decide(self._undecided.popitem(last=False)[0], state.clock_ms)
+        state.work += reads // DECISION_READS
+        if self._unmirrored or self._epochs:
+            self._mirror_queued(state)
+        self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
+
+    def _decide(self, service_id: str, clock_ms: int) -> int:
+        """Update the regions that a service uses. Returns the number of records read."""
+        policy, former = self.policy_of(service_id), {each.region: each for each in self.in_use.get(service_id, ())}
+        regions = () if policy is None else policy.regions
+        needed, reads = self._needed(service_id, regions, None if policy is None else policy.min_up)
+        in_use: dict[str, RegionInUse] = {}
+        for region in regions:
+            use = former.get(region)
+            if region in needed:
+                in_use[region] = RegionInUse(region, clock_ms if use is None else use.since_ms)
+            elif use is not None and region not in self._copies.stale_regions:
+                unneeded_since_ms = clock_ms if use.unneeded_since_ms is None else use.unneeded_since_ms
+                if clock_ms < unneeded_since_ms + FAILBACK_AFTER_MS:
+                    in_use[region] = replace(use, unneeded_since_ms=unneeded_since_ms)
+        self._set_in_use(service_id, tuple(in_use.values()))
+        # Regions come before others leave, so that the service is not empty in between.
+        for region in (*in_use, *former):
+            if (region in in_use) != (region in former):
+                self._unmirrored[f"{service_id}@{region}"] = None
+                self._unmirrored.move_to_end(f"{service_id}@{region}")
+        waiting = any(use.unneeded_since_ms is not None for use in in_use.values())
+        if waiting or (policy is not None and self._catalog.leases.table.held.count(service_id)):
+            self._watched.add(service_id)
+        else:
+            self._watched.discard(service_id)
+        return reads
+
+    def _needed(self, service_id: str, regions: Iterable[str], min_up: int | None) -> tuple[list[str], int]:
+        """The regions that a policy needs, and the number of records that were read to find them."""
+        offers = {region: up for region in regions if (up := self._copies.up[f"{service_id}@{region}"])}
+        if not offers:
+            return [], 0
+        count, reads = self._count_own(service_id, min_up or 1)
+        needed: list[str] = []
+        for region, up in offers.items():
+            if region not in self._copies.stale_regions and (min_up is None or count < min_up):
+                needed.append(region)
+                count += up
+        return needed if count else [next(iter(offers))], reads
+
+    def _count_own(self, service_id: str, enough: int) -> tuple[int, int]:
+        """Count the own instances of a service that are up, until ``enough``. Also returns the records read."""
+        service = self._catalog.index.service(service_id)
+        if service is None or len(service) == len(service.hidden) + self._copies.failover_counts[service_id]:
+            return 0, 0
+        held_leases, held_checks = self._catalog.leases.table.held, self._census.held_records
+        count = reads = 0
+        for record in service:
+            reads += 1
+            epoch = record.lease_id
+            if record.source != "own" or epoch in service.hidden:
+                continue
+            if epoch not in held_leases.until_ms_by_id and epoch not in held_checks.until_ms_by_id:
+                count += is_available(record.instance)
+                if count >= enough:
+                    break
+        return count, reads
+
+    def _set_in_use(self, service_id: str, in_use: tuple[RegionInUse, ...]) -> None:
+        former = self.in_use.get(service_id, ())
+        if in_use == former:
+            return
+        self._in_use_digest += _checksum(service_id, in_use) - _checksum(service_id, former)
+        if in_use:
+            self.in_use[service_id] = in_use
+        else:
+            del self.in_use[service_id]
+
+    def _mirror_queued(self, state: State) -> None:
+        """Mirror the records that an imported service had when its turn came. Later ones are mirrored as they come."""
+        room = MIRRORED_MAX
+        while room > 0 and (self._unmirrored or self._epochs):
+            if not self._epochs:
+                service = self._copies.service(self._unmirrored.popitem(last=False)[0])
+                self._epochs = [record.lease_id for record in service or ()][::-1]
+            record = self._copies.by_epoch.get(self._epochs.pop()) if self._epochs else None
+            room -= weight(record)
+            if record is not None:
+                state.work += weight(record)
+                self._mirror(record.key, state)
+
+    def _mirror(self, key: InstanceKey, state: State) -> None:
+        """Add, update or remove the failover record of the imported instance with this key."""
+        service_id, index = plain_id(key.service_id), self._copies.index_of(key.service_id)
+        source = index.find(key)
+        is_up = source is not None and not index.hides(source) and is_available(source.instance)
+        if source is not None and is_up and suffix_of(key.service_id) in self.regions_of(service_id):
+            instance = source.instance
+            self._copies.put_failover(instance.replace(service_id=plain_id(instance.service_id)), source.native, state)
+        elif (record := self._catalog.index.find(replace(key, service_id=service_id))) is not None:
+            self._copies.remove_failover(record, "failback" if is_up else None, state)
+
+    # Digests and snapshots
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        queues = [len(each) for each in (self._undecided, self._watched, self._unmirrored, self._epochs)]
+        return {"failover": [self.policies_digest, self._in_use_digest, self._review_ms, queues]}
+
+    def freeze(self, state: State) -> Section:
+        queues = list(self._undecided), sorted(self._watched), list(self._unmirrored), self._epochs.copy()
+        head = _SectionHead(len(self.policies), len(self.in_use), self._review_ms, *queues)
+        return Section([head, *self.policies.values(), *self.in_use.items()])
+
+    def restore(self, reader: SectionReader, state: State) -> None:
+        head = reader.row(_SectionHead)
+        self._review_ms, self._watched, self._epochs = head.review_ms, set(head.watched), head.epochs
+        self._undecided = OrderedDict.fromkeys(head.undecided)
+        self._unmirrored = OrderedDict.fromkeys(head.unmirrored)
+        for _ in range(head.policy_count):
+            policy = reader.row(Policy)
+            self._set_policy(policy.service_id, policy)
+        for _ in range(head.service_count):
+            self._set_in_use(*reader.row(tuple[str, tuple[RegionInUse, ...]]))
+        self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        """The first entry clears the ring of changes, and so queues every service."""
+        self._seen_revision, self._seen_stale = state.revision, self._copies.stale_regions
+
+
+def _checksum(service_id: str, value: object) -> int:
+    """The share of a service's row in a digest. 0 without a row."""
+    return crc32(msgspec.msgpack.encode((service_id, value))) if value else 0

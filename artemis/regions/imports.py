@@ -1,0 +1,308 @@
+"""Imports: this cluster's copies of the services of other regions, and the state of each link."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, islice
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from artemis.catalog import section
+from artemis.catalog.part import Catalog
+from artemis.catalog.services import ServiceIndex, ServiceView
+from artemis.errors import DataDamaged
+from artemis.management.part import Management
+from artemis.model import Instance, InstanceKey, NativeRegistration, Record, encode_instance, identity, key_of
+from artemis.outcomes import Configured, Imported, Outcome, RefusalReason, Refused
+from artemis.part import Part, Section, SectionReader, State
+from artemis.region_ids import imported_instance, imported_key, is_region_name
+from artemis.regions.commands import (
+    BATCH_CHANGES_MAX,
+    IMPORT_BYTES_MAX,
+    IMPORTS_MAX,
+    Confirmation,
+    DeleteImport,
+    ImportBatch,
+    LinkSettings,
+    PutImport,
+    RemoteChange,
+    RemoteDelete,
+)
+
+STALE_AFTER_MS = 15_000
+"""Lease time after its last confirmation at which a link becomes stale. Part of the log format."""
+REMOVALS_MAX = 1_000
+"""Records of deleted imports that one entry removes. Part of the log format."""
+
+LinkState = Literal["current", "stale", "syncing"]
+
+
+class Import(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The state of the link to one region."""
+
+    name: str
+    link: LinkSettings
+    step: int
+    """Changes with every command for this import, and never repeats. A batch must name it, so it applies only once."""
+    step_ms: int
+    """Lease time of the last change of ``step``."""
+    member: str | None = None
+    """The member that committed the last batch."""
+    cursor: str | None = None
+    """None until the first copy is complete, and during a resync."""
+    revision: int = 0
+    """The exporter's revision at the last cursor."""
+    confirmed: Confirmation | None = None
+    stale: bool = True
+    """Not confirmed within ``STALE_AFTER_MS``, or not since a restore. Lookups mark the instances as held."""
+    removing: bool = False
+    skipped: int = 0
+    """Number of puts that counted as deletes because the instance was too large."""
+
+    def state(self, clock_ms: int) -> LinkState:
+        """The state to report. A resync that makes no progress is ``stale``."""
+        if self.cursor is None and not self.removing and clock_ms < self.step_ms + STALE_AFTER_MS:
+            return "syncing"
+        return "stale" if self.stale else "current"
+
+    def is_overdue(self, clock_ms: int) -> bool:
+        return self.confirmed is None or clock_ms >= self.confirmed.clock_ms + STALE_AFTER_MS
+
+
+class _Write(NamedTuple):
+    """A remote change in local terms. Without an instance, it is a delete."""
+
+    key: InstanceKey
+    instance: Instance | None = None
+    encoded: bytes = b""
+    native: NativeRegistration | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.encoded) + (0 if self.native is None else self.native.size)
+
+
+class Imports(Part):
+    """The part that holds the imports. Their records are in ``Catalog.copies``."""
+
+    name = "imports"
+    since_format = 6
+    commands = (PutImport, DeleteImport, ImportBatch)
+
+    def __init__(self, state: State) -> None:
+        self._catalog = state.part(Catalog)
+        self._copies = self._catalog.copies
+        self.by_name: dict[str, Import] = {}
+        """The oldest first. Read only."""
+        self._last_step = 0
+
+    # Queries
+
+    def instance_count(self, name: str) -> int:
+        return self._copies.indexes[name].instance_count
+
+    def size_bytes(self, name: str) -> int:
+        return self._copies.indexes[name].size_bytes
+
+    def service_ids(self, name: str) -> list[str]:
+        """The canonical ids of the services of an import, with ``@name``."""
+        return self._copies.indexes[name].ids()
+
+    def frozen_services(self, name: str) -> list[ServiceView]:
+        """Frozen views of the services of an import, even if nothing is listed. ``held`` is not filled in."""
+        return self._copies.indexes[name].freeze()
+
+    def would_change(self, name: str, change: RemoteChange) -> bool:
+        """Whether a batch with this change would alter the copy now."""
+        write = self._write_of(change, name)
+        record = self._copies.indexes[name].find(write.key)
+        if record is None:
+            return write.instance is not None
+        return (record.encoded, record.native) != (write.encoded, write.native)
+
+    @property
+    def records_digest(self) -> int:
+        """A digest of all imported records."""
+        return sum(index.digest for index in self._copies.indexes.values()) % 2**64
+
+    # Applying the log
+
+    def execute(self, command: PutImport | DeleteImport | ImportBatch, state: State) -> Outcome:
+        match command:
+            case ImportBatch():
+                return self._apply_batch(command, state)
+            case PutImport():
+                return self._put(command, state)
+            case DeleteImport():
+                return self._delete(command.name, state)
+
+    def _put(self, command: PutImport, state: State) -> Imported | Refused:
+        name, former = command.name, self.by_name.get(command.name)
+        if former is None:
+            if reason := self._refusal_of_new(name, state):
+                return Refused(state.revision, reason)
+            self._copies.add_region(name)
+            former = Import(name, command.link, 0, 0)
+        elif former.removing:
+            return Refused(state.revision, "conflict")
+        return Imported(state.revision, self._step(replace(former, link=command.link), state))
+
+    def _refusal_of_new(self, name: str, state: State) -> RefusalReason | None:
+        if not is_region_name(name):
+            return "invalid"
+        if len(self.by_name) >= IMPORTS_MAX:
+            return "quota"
+        logical = state.part(Management).routing.logical
+        ids = chain.from_iterable((key.service_id, key.name) for key in logical)
+        in_use = self._catalog.uses_suffix(name) or any(each.endswith(f"@{name}") for each in ids)
+        return "reserved" if in_use else None
+
+    def _delete(self, name: str, state: State) -> Configured | Refused:
+        former = self.by_name.get(name)
+        if former is not None:
+            if any(part.needs_import(name) for part in state.mirroring_parts):
+                return Refused(state.revision, "in-use")
+            self._step(replace(former, removing=True, stale=True), state)
+        return Configured(state.revision)
+
+    def _apply_batch(self, batch: ImportBatch, state: State) -> Imported | Refused:
+        former = self.by_name.get(batch.name)
+        if former is None or former.removing or former.step != batch.step:
+            return Refused(state.revision, "conflict")
+        if len(batch.changes) > BATCH_CHANGES_MAX:
+            return Refused(state.revision, "quota")
+        index = self._copies.indexes[batch.name]
+        writes = [self._write_of(change, batch.name) for change in batch.changes]
+        if _exceeds_bounds(writes, index, former.link.instances_max):
+            return Refused(state.revision, "quota")
+        for write in writes:
+            if write.instance is not None:
+                self._copies.put_import(write.instance, write.encoded, write.native, state)
+            elif (record := index.find(write.key)) is not None:
+                self._copies.remove_import(record, None, state)
+        deletes = sum(isinstance(change, RemoteDelete) for change in batch.changes)
+        skipped = sum(write.instance is None for write in writes) - deletes
+        updated = replace(_after_batch(former, batch, state.clock_ms), skipped=former.skipped + skipped)
+        return Imported(state.revision, self._step(updated, state))
+
+    def _write_of(self, change: RemoteChange, region: str) -> _Write:
+        if isinstance(change, RemoteDelete):
+            key = change.key
+            return _Write(imported_key(identity(key.region_id, key.service_id, key.instance_id), region))
+        instance = imported_instance(change.instance, region)
+        # What the exporter sends is listed there, so it is not drained.
+        native = None if change.native is None else replace(change.native, drained=False)
+        write = _Write(key_of(instance), instance, encode_instance(instance), native)
+        # The suffixes do not count, so that regions with the same quota accept the same instances.
+        too_large = write.size - 2 * (len(region) + 3) > self._catalog.quota.instance_bytes
+        return _Write(write.key) if too_large else write
+
+    def _step(self, updated: Import, state: State) -> int:
+        """Store an import with a new step, and return that."""
+        self._last_step += 1
+        self._store(replace(updated, step=self._last_step, step_ms=state.clock_ms))
+        return self._last_step
+
+    def _store(self, updated: Import) -> None:
+        self.by_name[updated.name] = updated
+        self._publish_staleness()
+
+    def _publish_staleness(self) -> None:
+        self._copies.stale_regions = frozenset([each.name for each in self.by_name.values() if each.stale])
+
+    def needs_clock(self) -> bool:
+        return bool(self.by_name)
+
+    def has_work(self, clock_ms: int) -> bool:
+        for each in self.by_name.values():  # noqa: SIM110 (the leader asks in every iteration of its event loop)
+            if each.removing or (not each.stale and each.is_overdue(clock_ms)):
+                return True
+        return False
+
+    def advance(self, state: State) -> None:
+        if not self.has_work(state.clock_ms):
+            return
+        room = REMOVALS_MAX
+        for each in list(self.by_name.values()):
+            if each.removing:
+                room -= self._remove_records(each.name, room, state)
+            elif not each.stale and each.is_overdue(state.clock_ms):
+                self._store(replace(each, stale=True))
+
+    def _remove_records(self, name: str, most: int, state: State) -> int:
+        """Remove up to ``most`` records of an import, and the import with the last one. Returns their number."""
+        index = self._copies.indexes[name]
+        records: list[Record] = list(islice(chain.from_iterable(index), most))
+        for record in records:
+            self._copies.remove_import(record, "unlinked", state)
+        state.work += len(records)
+        if not index.instance_count:
+            self._copies.drop_region(name)
+            del self.by_name[name]
+            self._publish_staleness()
+        return len(records)
+
+    # Digests, snapshots and backups
+
+    def digest(self, state: State) -> Mapping[str, object]:
+        indexes = [(index.digest, index.hidden_count) for index in self._copies.indexes.values()]
+        return {"imports": [self._last_step, list(self.by_name.values()), indexes]}
+
+    def freeze(self, state: State) -> Section:
+        """A row with the number of imports. Then for each a row, and its services as in the catalog's section."""
+        rows: list[Iterable[object]] = [[(self._last_step, len(self.by_name))]]
+        for each in self.by_name.values():
+            index = self._copies.indexes[each.name]
+            rows.append([(each, len(index), index.digest)])
+            rows.append(section.rows(index.freeze(), index.deadlines_ms(), {}, state.log_format))
+        return Section(chain.from_iterable(rows))
+
+    def restore(self, reader: SectionReader, state: State) -> None:
+        self._last_step, count = reader.row(tuple[int, int])
+        for _ in range(count):
+            restored, service_count, digest = reader.row(tuple[Import, int, int])
+            index = self._copies.add_region(restored.name)
+            for record in _records(reader, service_count, index):
+                if record.source != "import" or state.reserved.region_of(record.service_id) != restored.name:
+                    raise DataDamaged(f"snapshot: the import {restored.name!r} holds a record of another source")
+            if index.digest != digest:
+                raise DataDamaged(f"snapshot: the digest of the import {restored.name!r} does not match")
+            self._copies.count_restored(restored.name)
+            self._store(restored)
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        """Mark every link as stale: the lease clock does not show the age of the backup. Cursors stay valid."""
+        for each in list(self.by_name.values()):
+            self._store(replace(each, stale=True, member=None))
+
+
+def _records(reader: SectionReader, service_count: int, index: ServiceIndex) -> Iterator[Record]:
+    return (record for record, _, _ in section.read(reader, service_count, index))
+
+
+def _exceeds_bounds(writes: list[_Write], index: ServiceIndex, instances_max: int) -> bool:
+    """Whether the copy would end up above a bound, and above what it is now."""
+    added = growth = 0
+    for write in {write.key: write for write in writes}.values():
+        record = index.find(write.key)
+        added += (write.instance is not None) - (record is not None)
+        growth += write.size - (0 if record is None else record.size)
+    too_many = added > 0 and index.instance_count + added > instances_max
+    return too_many or (growth > 0 and index.size_bytes + growth > IMPORT_BYTES_MAX)
+
+
+def _after_batch(former: Import, batch: ImportBatch, clock_ms: int) -> Import:
+    updated = replace(former, member=batch.member, cursor=batch.cursor)
+    if batch.urls and not former.link.pinned:
+        updated = replace(updated, link=replace(former.link, urls=batch.urls))
+    if batch.cursor is None:
+        return updated
+    updated = replace(updated, revision=batch.revision)
+    if batch.confirmed is None:
+        return updated
+    # A confirmation in the future would keep a cut link current.
+    confirmed = replace(batch.confirmed, clock_ms=min(batch.confirmed.clock_ms, clock_ms))
+    updated = replace(updated, confirmed=confirmed)
+    return replace(updated, stale=updated.is_overdue(clock_ms))
