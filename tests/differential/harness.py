@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from unittest import mock
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, settings
+from hypothesis.internal.conjecture import providers
+from hypothesis.internal.constants_ast import Constants
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tools import differences
@@ -23,6 +29,14 @@ def allowed(peer: str, key: str) -> bool:
     return True
 
 
+class Difference(AssertionError):
+    """The servers disagree. Differences of the same ``kind`` probably have the same cause."""
+
+    def __init__(self, kind: str, details: str) -> None:
+        super().__init__(f"{kind}\n{details}")
+        self.kind = kind
+
+
 class DifferentialMachine(RuleBasedStateMachine):
     """Sends the same calls to Artemis and its peer. Each example must begin by emptying both servers."""
 
@@ -36,21 +50,32 @@ class DifferentialMachine(RuleBasedStateMachine):
 
 @dataclass
 class Totals:
-    """What a run without a difference has covered."""
+    """What a run has covered, and how often it met each kind of difference."""
 
     seed: int
     examples: int = 0
     steps: int = 0
     seconds: float = 0.0
+    differences: Counter[str] = field(default_factory=Counter)
 
     def __str__(self) -> str:
-        return f"seed {self.seed}: {self.examples} examples, {self.steps} steps, {self.seconds:.0f} s, no difference"
+        found = "".join(f"\n{count} x {kind}" for kind, count in self.differences.most_common())
+        covered = f"seed {self.seed}: {self.examples} examples, {self.steps} steps, {self.seconds:.0f} s"
+        return f"{covered}, differences:{found}" if found else f"{covered}, no difference"
 
 
 def run(
-    new_machine: Callable[[], DifferentialMachine], *, seed: int, seconds: float, rounds: int | None = None
+    new_machine: Callable[[], DifferentialMachine],
+    *,
+    seed: int,
+    seconds: float,
+    rounds: int | None = None,
+    on_difference: Callable[[Exception], object] | None = None,
 ) -> Totals:
-    """Run rounds of examples until ``seconds`` have passed or ``rounds`` are done. Raises at the first difference.
+    """Run rounds of examples until ``seconds`` have passed or ``rounds`` are done.
+
+    The first difference is raised. With ``on_difference``, it only ends its round: the function is called with the
+    first difference of each kind, and the run continues.
 
     Round N uses the seed ``seed + N``, so a failure is reproduced by starting at the seed in its note. Failures are not
     shrunk: that takes thousands of calls to real servers, and the last step shows the difference anyway.
@@ -74,12 +99,43 @@ def run(
             return new_machine()
 
         try:
-            run_state_machine_as_test(hypothesis.seed(seed + number)(counted), settings=options)
+            with _without_local_constants():
+                run_state_machine_as_test(hypothesis.seed(seed + number)(counted), settings=options)
         except Exception as exc:
             exc.add_note(
                 f"Reproduce with --seed {seed + number}; {DifferentialMachine.steps - steps_before} steps ran."
             )
-            raise
+            if on_difference is None:
+                raise
+            kind = _kind_of(exc)
+            totals.differences[kind] += 1
+            if totals.differences[kind] == 1:
+                on_difference(exc)
         number += 1
     totals.steps, totals.seconds = DifferentialMachine.steps - steps_before, time.monotonic() - began
     return totals
+
+
+def _kind_of(exc: BaseException) -> str:
+    """The kind of a ``Difference``, or the place at which any other exception was raised."""
+    if isinstance(exc, BaseExceptionGroup):  # Hypothesis wraps a failure that does not repeat
+        return _kind_of(exc.exceptions[0])
+    if isinstance(exc, Difference):
+        return exc.kind
+    place = traceback.extract_tb(exc.__traceback__)[-1]
+    return f"{type(exc).__name__} in {place.name}, line {place.lineno}"
+
+
+@contextlib.contextmanager
+def _without_local_constants() -> Iterator[None]:
+    """Make the draws depend only on the seed, the strategies and the version of Hypothesis.
+
+    Hypothesis also draws literals that it finds in the imported modules of the project, and has no setting against it.
+    A new number in any source file would change what a seeded run tests.
+    """
+    providers.CONSTANTS_CACHE.cache.clear()
+    try:
+        with mock.patch.object(providers, "_get_local_constants", Constants):
+            yield
+    finally:
+        providers.CONSTANTS_CACHE.cache.clear()

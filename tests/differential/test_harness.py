@@ -1,10 +1,13 @@
 """The allow-list agrees with the manual, and runs are seeded and report differences."""
 
+import importlib
+import sys
+
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
-from tests.differential.harness import DifferentialMachine, allowed, run
+from tests.differential.harness import Difference, DifferentialMachine, allowed, run
 from tools import reference
 
 
@@ -45,3 +48,26 @@ def test_a_difference_names_its_seed():
     with pytest.raises(AssertionError) as failure:
         run(lambda: Recording([], limit=1), seed=5, seconds=60, rounds=1)
     assert any("--seed 5" in note for note in failure.value.__notes__)
+
+
+def test_literals_in_the_source_do_not_change_the_calls(tmp_path, monkeypatch):
+    before = [calls_of(seed) for seed in (1, 3)]
+    (tmp_path / "unrelated_source.py").write_text(f"LIMITS = {list(range(7_000_000, 7_000_500))}")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "unrelated_source", importlib.import_module("unrelated_source"))
+    assert [calls_of(seed) for seed in (1, 3)] == before
+
+
+class Disagreeing(DifferentialMachine):
+    @rule(number=st.integers(0, 9))
+    def call(self, number):
+        if number > 7:
+            raise Difference(f"kind {number}", "details")
+
+
+def test_a_run_that_keeps_going_reports_each_kind_once():
+    reported = []
+    totals = run(Disagreeing, seed=1, seconds=60, rounds=12, on_difference=reported.append)
+    assert sorted(each.kind for each in reported) == sorted(totals.differences) == ["kind 8", "kind 9"]
+    assert totals.differences.total() > 2
+    assert "x kind 9" in str(totals)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from functools import partial
 
 from tests.differential import harness
@@ -16,22 +17,38 @@ MAPS = ("Meta", "ServiceMeta", "NodeMeta", "Header")
 
 
 def assert_same(path: str, theirs: Response, ours: Response) -> None:
-    """Fail unless the two responses are equal after normalisation."""
-    shown = f"\nConsul:  {theirs.status} {_text(path, theirs)}\nArtemis: {ours.status} {_text(path, ours)}"
-    if ours.status == 400 and ours.body["message"].startswith("ns: ") and allowed("other-apis"):
-        return  # Consul ignores the namespace on some paths
+    """Raise ``Difference`` unless the two responses are equal after normalisation."""
+    if not _agree(path, theirs, ours):
+        # Quoted values vary between occurrences of the same difference.
+        errors = [re.sub(r"'.*'|\".*\"", "…", _error(each))[:80] for each in (theirs, ours)]
+        raise harness.Difference(
+            f"{'/'.join(path.split('/')[:2])}: {theirs.status} {errors[0]} / {ours.status} {errors[1]}",
+            f"Consul:  {theirs.status} {_text(path, theirs)}\nArtemis: {ours.status} {_text(path, ours)}",
+        )
+
+
+def _agree(path: str, theirs: Response, ours: Response) -> bool:
+    if ours.status == 400 and _error(ours).startswith("ns: ") and allowed("other-apis"):
+        return True  # Consul ignores the namespace on some paths
     # A write to another datacenter may also be invalid, and the servers need not name the same fault.
     is_other_datacenter = theirs.body == "No path to datacenter" and (path, ours.status) not in INVALID_WRITES
     if theirs.status == 500 and not is_other_datacenter and allowed("client-errors"):
-        assert ours.status in (400, 404), shown
-        return
+        return ours.status in (400, 404)
     if (theirs.status, ours.status) == (200, 404) and "/deregister/" in path and allowed("unknown-ids"):
-        return  # the state is compared next, so an id that Artemis should have known is noticed
-    assert theirs.status == ours.status, shown
+        return True  # the state is compared next, so an id that Artemis should have known is noticed
+    if theirs.status != ours.status:
+        return False
     if theirs.status in (400, 404, 405, 500) and allowed("error-bodies"):
-        return
-    assert _normal_body(path, theirs.body) == _normal_body(path, ours.body), shown
-    assert [name for name in HEADERS if name in theirs.headers and name not in ours.headers] == [], shown
+        return True
+    has_headers = all(name in ours.headers for name in HEADERS if name in theirs.headers)
+    return has_headers and _normal_body(path, theirs.body) == _normal_body(path, ours.body)
+
+
+def _error(response: Response) -> str:
+    """The message of a refused request, or an empty string."""
+    if response.status not in (400, 404, 405, 409, 500):
+        return ""
+    return response.body.get("message", "") if isinstance(response.body, dict) else str(response.body)
 
 
 def _text(path: str, response: Response) -> str:
