@@ -187,11 +187,14 @@ def test_every_name_above_an_existing_one_exists() -> None:
     """RFC 8020: a resolver that gets NXDOMAIN for a name denies all names below it."""
     forms = ("{}.service", "{}.service.lab", "blue.{}.service.lab", "_{}._tcp.service.lab", "_{}._blue.service")
     services = ("orders", "eu.west.stock", "eu.down")
-    names = [form.format(service) for form in (*forms, "_{}._tcp") for service in services]
+    dotted = ("v1.2.3.{}.service", "_{}._v1.2.3.service.lab", "_{}._v1.2.3", "build=4.RC.{}.service.lab")
+    names = [form.format(service) for form in (*forms, *dotted, "_{}._tcp") for service in services]
+    metadata = {"tags": "blue,v1.2.3", "build": "4.RC"}
+    missing = ("_none._tcp.service.lab", "est.stock.service", "stock", "green.orders.service", "n2.node.lab")
 
     async def run() -> None:
         node = LoopbackCluster("n1.rack")["n1.rack"]
-        await register(node, *(instance(name, "i1", "10.0.0.1", metadata={"tags": "blue"}) for name in services))
+        await register(node, *(instance(name, "i1", "10.0.0.1", metadata=metadata) for name in services))
         await register(node, instance("down", "d1", "10.0.0.1", status="down"))
         async with name_server(node) as server:
             for name in (*names, "n1.rack.node.lab", "0a000001.addr.lab"):
@@ -199,7 +202,7 @@ def test_every_name_above_an_existing_one_exists() -> None:
                 labels = [*name.split("."), "artemis."]
                 for above in (".".join(labels[start:]) for start in range(1, len(labels))):
                     assert (await server.ask(above)).rcode() == dns.rcode.NOERROR, f"{above} above {name}"
-            for name in ("_none._tcp.service.lab", "est.stock.service", "stock", "green.orders.service", "n2.node.lab"):
+            for name in (*missing, "2.orders.service", "3.down.service", "2.service", "c.service"):
                 assert (await server.ask(f"{name}.artemis.")).rcode() == dns.rcode.NXDOMAIN, name
 
     asyncio.run(run())

@@ -20,6 +20,7 @@ import msgspec
 
 from artemis.api.config.addresses import Url
 from artemis.api.protocols.common.targets import DiscoveryTarget, SkippedInstances
+from artemis.api.protocols.dns.dotted_tags import DottedTags
 from artemis.api.protocols.dns.messages import Host, NameQuery, NameResult
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -45,6 +46,7 @@ class NameDirectory:
         self._node = node
         self._filters = filters
         self._skipped = skipped
+        self._dotted_tags = DottedTags(node)
         self._service_suffixes = (".service", f".service.{region}")
         self._node_suffix = f".node.{region}"
         self._fixed_names = tuple(f"{name}.{region}" for name in ("service", "node", "addr"))
@@ -85,6 +87,8 @@ class NameDirectory:
         stem = name.removesuffix(ending)
         if stem.startswith("_") and "._" not in stem:
             return True  # ``_tcp`` or a tag, below which any service may be
+        if await self._is_above_dotted_tag(stem, under_service=bool(ending)):
+            return True
         # What remains are the last labels of a service id with dots, such as ``orders`` in ``eu.orders``.
         endings = [f".{stem}"] if ending else []
         labels, underscore, _ = stem.rpartition("._")
@@ -96,8 +100,15 @@ class NameDirectory:
                 return True
         return False
 
+    async def _is_above_dotted_tag(self, stem: str, *, under_service: bool) -> bool:
+        """Whether ``stem`` is like ``2`` in ``_orders._v1.2``, or like ``2.orders`` in ``v1.2.orders.service``."""
+        for labels, service_id in _splits(stem) if under_service else ():
+            if await self._dotted_tags.any_ends_with(labels, service_id):
+                return True
+        return await self._dotted_tags.any_ends_with(stem)
+
     def _services(self, name: str) -> Iterator[tuple[str, str | None]]:
-        """Yield the (service id, tag) pairs that ``name`` could mean, best first. Ids may contain dots."""
+        """Yield the (service id, tag) pairs that ``name`` could mean, best first. Ids and tags may contain dots."""
         ending = next(filter(name.endswith, self._service_suffixes), "")
         if not ending and not name.startswith("_"):
             return
@@ -106,8 +117,7 @@ class NameDirectory:
         service_id, underscore, tag = name.removeprefix("_").rpartition("._")
         if underscore:
             yield service_id, None if tag == "tcp" else tag
-        tag, dot, service_id = name.partition(".")
-        if dot:
+        for tag, service_id in _splits(name):
             yield service_id, tag
 
     async def _hosts(self, records: Sequence[Record], tag: str | None, *, with_text: bool) -> list[Host]:
@@ -129,6 +139,11 @@ class NameDirectory:
                         return hosts
                     hosts.append(host)
         return hosts
+
+
+def _splits(name: str) -> Iterator[tuple[str, str]]:
+    """Yield the text before and after each dot, from left to right."""
+    return ((name[:position], name[position + 1 :]) for position, each in enumerate(name) if each == ".")
 
 
 def _address_and_name(host: str) -> tuple[bytes, str]:
