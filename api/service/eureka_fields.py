@@ -110,8 +110,7 @@ class EurekaFields(Struct, frozen=True, kw_only=True, omit_defaults=True, rename
 
     def virtual_addresses(self, *, secure: bool) -> list[str]:
         """The canonical names in ``vipAddress`` or ``secureVipAddress``."""
-        names = self.secure_vip_address if secure else self.vip_address
-        return [name for name in canonical(names).split(",") if name]
+        return _names_in(self.secure_vip_address if secure else self.vip_address)
 
     def to_native(self) -> NativeRegistration:
         return NativeRegistration(PROTOCOL, msgspec.json.encode(self), self.drained)
@@ -153,6 +152,16 @@ def stored_fields(record: Record) -> EurekaFields | None:
     if found.complete:
         return found
     return _completed(found, instance, instance.port, "https" if instance.protocol == "https" else "http")
+
+
+def virtual_addresses_of(record: Record, *, secure: bool) -> list[str]:
+    """The canonical virtual addresses of any instance. One of another protocol has the id of its service."""
+    fields = stored_fields(record)
+    return _names_in(record.service_id) if fields is None else fields.virtual_addresses(secure=secure)
+
+
+def _names_in(addresses: str | None) -> list[str]:
+    return [name for name in canonical(addresses).split(",") if name]
 
 
 def derived_fields(instance: Instance, port: int, scheme: Scheme) -> EurekaFields:

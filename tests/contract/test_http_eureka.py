@@ -242,6 +242,27 @@ def test_single_things_are_found_by_name() -> None:
         assert api.get(f"/eureka/{path}").status_code == 404
 
 
+def test_a_virtual_address_selects_instances_within_and_across_services() -> None:
+    api = Api(LoopbackCluster()["n1"])
+    for app, name, addresses in (("a", "a1", "x,X,y"), ("a", "a2", "y"), ("b", "b1", "xx,x"), ("c", "c1", "xx")):
+        register(api, app=app, instanceId=name, vipAddress=addresses, status="DOWN" if name == "a1" else "UP")
+    api.post("/api/registry/register", {"instances": [snake_instance("X", "x1")]})
+    for name, ids, hashed in (("x", {"a1", "b1", "x1"}, "DOWN_1_UP_2_"), ("y", {"a1", "a2"}, "DOWN_1_UP_1_")):
+        found = listed(api, f"/eureka/vips/{name}")
+        assert {each["instanceId"] for one in found["application"] for each in one["instance"]} == ids
+        assert found["apps__hashcode"] == hashed
+    assert listed(api, "/eureka/vips/xx,x")["application"] == []
+
+
+def test_a_lookup_by_virtual_address_converts_no_cached_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    api = Api(LoopbackCluster()["n1"])
+    api.post("/api/registry/register", {"instances": [snake_instance(name, "i1") for name in ("a", "b")]})
+    first = listed(api, "/eureka/svips/a")
+    monkeypatch.delattr("artemis.api.protocols.eureka.applications.listed")
+    assert listed(api, "/eureka/svips/a") == first
+    assert listed(api, "/eureka/vips/none")["application"] == []
+
+
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

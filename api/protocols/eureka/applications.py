@@ -22,7 +22,8 @@ from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.instances import Action, Json, ListedInstance, describe, listed
-from artemis.api.service.eureka_fields import PROTOCOL, STATUSES
+from artemis.api.service.consul.model import NODES
+from artemis.api.service.eureka_fields import PROTOCOL, STATUSES, virtual_addresses_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, weight
 from artemis.catalog.services import ServiceView
 from artemis.changes import Change, InstanceChange
@@ -123,21 +124,40 @@ class Applications:
         ):
             yield piece
 
-    async def matching(self, wanted: Filter) -> AsyncIterator[Piece]:
-        """Produce a list of the ``wanted`` instances, with their own hash and, as in Eureka, without a version."""
+    async def with_address(self, name: str, *, secure: bool) -> AsyncIterator[Piece]:
+        """Produce a list of the instances with a canonical virtual address. It has its own hash and, as in Eureka, no
+        version.
+
+        Usually all instances of a service have the address or none has, so the cached lines of services suffice.
+        """
         services = await self._deps.layer.discovery.services_with_pulled_out()
-        counts, found = Counter[int](), set[str]()
-        async for batch in self._filtered(partial(self._status_codes, wanted=wanted), services):
-            for name, codes in batch:
-                counts.update(codes)
-                found.add(name)
-        lines = self._filtered(partial(self._lines, wanted=wanted), [it for it in services if it.service_id in found])
+        with_it, without_it = set[str](), set[str]()
+        entry = b",%b," % _address_key(name)
+        async for batch in encode_lines(self._views.line_cache, _ADDRESSES[secure], services):
+            for service_id, lines in batch:
+                matches = lines.count(entry)
+                if matches:
+                    with_it.add(service_id)
+                if matches < lines.count(b"\n"):
+                    without_it.add(service_id)
+        whole = [each for each in services if each.service_id in with_it and each.service_id not in without_it]
+        mixed = [each for each in services if each.service_id in with_it and each.service_id in without_it]
+
+        def wanted(shown: ListedInstance) -> bool:
+            return name in shown.fields.virtual_addresses(secure=secure)
+
+        async def batches(cached: ServiceEncoder, rows: EncodeRows) -> AsyncIterator[LineBatch]:
+            async for batch in encode_lines(self._views.line_cache, cached, whole):
+                yield [each for each in batch if each[1]]
+            # Passing a filter keeps the results of this one-off encoder out of the cache.
+            one_off = ServiceEncoder(rows, lists_hidden=True)
+            async for batch in encode_lines(self._views.line_cache, one_off, mixed, lambda _: True):
+                yield [each for each in batch if each[1]]
+
+        counts = await _count_statuses(batches(self._codes, partial(self._status_codes, wanted=wanted)))
+        lines = batches(self.lines, partial(self._lines, wanted=wanted))
         async for piece in self.joined(self.wire_format.head(-1, _hash_of(counts)), lines, self.wire_format.tail):
             yield piece
-
-    def _filtered(self, rows: EncodeRows, services: Sequence[ServiceView]) -> AsyncIterator[LineBatch]:
-        # Passing a filter keeps the results of this one-off encoder out of the cache.
-        return encode_lines(self._views.line_cache, ServiceEncoder(rows, lists_hidden=True), services, lambda _: True)
 
     async def changed(self) -> AsyncIterator[Piece]:
         """Produce the delta: the current state of each instance that changed in the last minutes."""
@@ -159,7 +179,7 @@ class Applications:
         for change in reversed(changes):
             if change.clock_ms < since_ms:
                 break
-            if change.type != "reload" and (key := change.key) not in seen:
+            if change.type != "reload" and change.service_id != NODES and (key := change.key) not in seen:
                 seen.add(key)
                 lines[key.service_id].append(self._deps.change_cache.one(self._change, change))
             await slicer.spend(weight(change))
@@ -181,14 +201,35 @@ class Applications:
 
     async def _hash(self, services: Sequence[ServiceView]) -> str:
         """Compute ``apps__hashcode`` for ``services``."""
-        counts = Counter[int]()
-        async for batch in encode_lines(self._views.line_cache, self._codes, services):
-            codes = b"".join([each for _, each in batch])
-            counts.update({code: codes.count(code) for code in range(len(STATUSES))})
-        return _hash_of(counts)
+        return _hash_of(await _count_statuses(encode_lines(self._views.line_cache, self._codes, services)))
 
     def _status_codes(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None = None) -> bytes:
         return bytes([STATUSES.index(each.status) for each in self._listed(records, hidden, wanted)])
+
+
+def _address_lines(records: Iterable[Record], _hidden: Set[int], *, secure: bool) -> bytes:
+    """Encode each distinct set of virtual addresses among ``records`` as one line, with commas around each address."""
+    distinct = {frozenset(virtual_addresses_of(record, secure=secure)) for record in records}
+    return b"".join([b",%b,\n" % b",".join(map(_address_key, names)) for names in distinct])
+
+
+def _address_key(name: str) -> bytes:
+    """A spelling of a virtual address that contains neither a comma nor a line break."""
+    return name.encode(errors="surrogatepass").hex().encode()
+
+
+_ADDRESSES = {
+    secure: ServiceEncoder(partial(_address_lines, secure=secure), lists_hidden=True) for secure in (False, True)
+}
+
+
+async def _count_statuses(batches: AsyncIterator[LineBatch]) -> Counter[int]:
+    """Count instances by the index of their status. ``batches`` has that index as one byte for each instance."""
+    counts = Counter[int]()
+    async for batch in batches:
+        codes = b"".join([each for _, each in batch])
+        counts.update({code: codes.count(code) for code in range(len(STATUSES))})
+    return counts
 
 
 def _hash_of(counts: Counter[int]) -> str:

@@ -25,7 +25,6 @@ from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.applications import DELTA_CACHE_S, JSON, XML, Applications
 from artemis.api.protocols.eureka.decoding import decode_instance, signed_number
-from artemis.api.protocols.eureka.instances import ListedInstance
 from artemis.api.service.eureka_fields import STATUSES, Status, status_named
 from artemis.api.service.registration import not_registered
 from artemis.api.service.text import shown
@@ -139,12 +138,8 @@ class EurekaRoutes:
         return await self._by_address(request, secure=True)
 
     async def _by_address(self, request: ApiRequest, *, secure: bool) -> ApiResponse:
-        wanted = canonical(request.path_values[0])
-
-        def has_address(listed: ListedInstance) -> bool:
-            return wanted in listed.fields.virtual_addresses(secure=secure)
-
-        return await self._list(request, None, lambda: self._lists(request).matching(has_address))
+        name = canonical(request.path_values[0])
+        return await self._list(request, None, lambda: self._lists(request).with_address(name, secure=secure))
 
     async def _matching(
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
