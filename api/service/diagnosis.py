@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple, cast
 from artemis.api.service.check_targets import describe_target
 from artemis.api.service.check_text import status_text
 from artemis.api.service.clock import WallClock
+from artemis.api.service.discovery import has_instances
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.traffic import PULL_OUT
 from artemis.changes import InstanceChange
@@ -106,7 +107,7 @@ class Diagnosis:
         view = self._registry.whole_service(service)
         if view is None:
             names, wanted, what = (
-                [each.service_id for each in self._registry.frozen_services() if len(each)],
+                [each.service_id for each in self._registry.frozen_services() if has_instances(each)],
                 service,
                 "service",
             )

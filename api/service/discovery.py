@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from artemis.api.service.consistency import ReadConsistency, ReadOptions, ReadResult
+from artemis.api.service.consul.model import NODES
 from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.placement import Placement
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -28,6 +29,11 @@ def instance_filter(
         )
 
     return matches if region_ids or zone_ids or entries else None
+
+
+def has_instances(service: ServiceView) -> bool:
+    """Whether a service has instances, listed or hidden. The records of Consul's nodes are not instances."""
+    return len(service) > 0 and service.service_id != NODES
 
 
 class DiscoveryService:
@@ -79,8 +85,9 @@ class DiscoveryService:
     async def services_with_pulled_out(self) -> list[ServiceView]:
         """Frozen views of all services that have instances now, for protocols that show pulled-out instances."""
         services = self._node.registry.frozen_services()
-        return [service async for chunk in slices(services) for service in chunk if len(service)]
+        return [service async for chunk in slices(services) for service in chunk if has_instances(service)]
 
     def service_with_pulled_out(self, service_id: str) -> ServiceView | None:
         """The view of one service as in ``services_with_pulled_out``, or None if it has no instances."""
-        return self._node.registry.frozen_service(service_id) or None
+        service = self._node.registry.frozen_service(service_id)
+        return service if service is not None and has_instances(service) else None

@@ -14,6 +14,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.clock import WallClock
+from artemis.api.service.consul.model import NODES
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import (
     LIGHT_BATCH_SIZE,
@@ -100,7 +101,7 @@ class InventoryService:
 
         def cursor_of(view: ServiceView) -> Cursor | None:
             service_id = canonical(view.service_id)
-            return (service_id,) if query.text in service_id else None
+            return (service_id,) if query.text in service_id and service_id != NODES else None
 
         views = self._node.registry.frozen_services()
         if query.unhealthy_only:
@@ -116,7 +117,7 @@ class InventoryService:
             names = f"{instance.instance_id} {instance.ip}:{instance.port} {instance.machine_name} {instance.url}"
             if query.instance_id not in ("", key.instance_id) or query.text not in canonical(names):
                 return None
-            if query.unhealthy_only and not self._is_unhealthy(record):
+            if key.service_id == NODES or (query.unhealthy_only and not self._is_unhealthy(record)):
                 return None
             return key.service_id, key.region_id, key.instance_id
 

@@ -245,6 +245,30 @@ def test_node_maintenance_covers_the_services_of_one_host_in_every_view(api, a, 
     assert [each["service_id"] for each in api.get("/api/discovery/services").json()["services"]] == ["web"]
 
 
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/api/discovery/services",
+        "/api/discovery/prometheus?all=true",
+        "/api/discovery/traefik?all=true",
+        "/api/services",
+        "/api/instances",
+        "/api/management/services.json",
+        "/eureka/apps",
+        "/eureka/apps/delta",
+        "/v1/catalog/services",
+    ],
+)
+def test_the_records_of_nodes_are_not_shown_as_a_service(api, a, path, caplog):
+    a.register()
+    a.put("check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"})
+    api.send("PUT", "/v1/catalog/register", body={"Node": "ext", "Address": C})
+    response = api.get(path)
+    assert "web" in response.text.lower()
+    assert "_consul-nodes" not in (response.text + caplog.text).lower()
+    assert not api.app.state.deps.node.registry.changes_since(0)[1:], "watches see only the registration"
+
+
 def test_a_critical_check_in_the_catalog_takes_the_instance_out_of_other_views(api):
     for status, count in (("passing", 1), ("critical", 0)):
         check = {"CheckID": "c", "ServiceID": "db", "Status": status}

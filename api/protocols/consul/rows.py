@@ -49,7 +49,6 @@ class Rows:
             self._encoders[shape] = ServiceEncoder(
                 partial(_encode, self._views, self.encoder, shape), lists_hidden=True
             )
-        services = [each for each in services if each.service_id != NODES]
         async for batch in encode_lines(self._views.line_cache, self._encoders[shape], services, wanted):
             lines = [line for _, joined in batch for line in joined.split(SEPARATOR)[:-1]]
             async for some in slices(lines, MEDIUM_BATCH_SIZE):

@@ -18,7 +18,7 @@ from artemis.model import Instance, NativeRegistration, Record, Verdict, canonic
 
 PROTOCOL = "consul"
 NODES = "_consul-nodes"
-"""The service whose instances stand for nodes."""
+"""The internal service whose instances stand for nodes. Lists of services leave it out."""
 LEASED = "consul.agent"
 """Metadata key of a Consul instance without a native registration, whose TTL check is its lease. Log formats before 6
 can store nothing else."""
@@ -91,7 +91,8 @@ class Registration(Struct, frozen=True, omit_defaults=True):
     """The reason for maintenance mode, while that is enabled."""
 
     def encode(self) -> NativeRegistration:
-        return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(self))
+        """A node is stored as drained, so that lookups, watches and DNS never show it as an instance."""
+        return NativeRegistration(PROTOCOL, msgspec.msgpack.encode(self), drained=self.service is None)
 
 
 class CheckRequest(NamedTuple):

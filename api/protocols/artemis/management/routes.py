@@ -31,7 +31,7 @@ from artemis.api.protocols.artemis.management.services import encoded_service, e
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.service.edit_limits import ITEMS_MAX
 from artemis.api.service.errors import Rejected
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.api.service.validation import INT64_MAX
 from artemis.model import canonical
 from artemis.registry import Registry
@@ -127,7 +127,7 @@ class ManagementRoutes:
 
     async def _services(self, body: JsonObject, registry: Registry) -> Row:
         first, last = _range(body)
-        views = [view async for chunk in slices(registry.frozen_services()) for view in chunk if len(view)][first:last]
+        views = (await self._deps.layer.discovery.services_with_pulled_out())[first:last]
         found = await join_batches(encoded_services(registry, views, self._deps.layer.clock.offset_ms()))
         return {"services": EncodedRows(found), "version": self._deps.layer.clock.now_ms()}
 
