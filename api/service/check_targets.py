@@ -38,6 +38,7 @@ class CheckTarget(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc
     """Path and query, percent-encoded."""
     headers: tuple[tuple[str, str], ...] = ()
     service: str = ""
+    follow_redirects: bool = True
 
     @property
     def address(self) -> str:
@@ -109,6 +110,7 @@ def resolve_target(definition: CheckDefinition, instance: Instance) -> CheckTarg
         method=definition.method,
         headers=definition.headers,
         service=definition.service,
+        follow_redirects=definition.follow_redirects,
     )
 
 

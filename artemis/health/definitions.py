@@ -78,6 +78,10 @@ class CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True
     """Unregister the instance when the check has been failing for this long. None: never."""
     ttl_ms: int | None = None
     """Time without a report after which a TTL check fails."""
+    follow_redirects: bool = True
+    """Whether an HTTP probe follows redirects within its origin. Otherwise a redirect fails it."""
+    warning_failures: int | None = None
+    """Consecutive failed probes, fewer than ``failures``, after which a passing check warns. None: it never does."""
 
     @property
     def is_probed(self) -> bool:
@@ -91,9 +95,10 @@ class CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True
 
 _PROBED: tuple[CheckType, ...] = ("http", "tcp", "grpc")
 _APPLIES_TO: dict[str, tuple[CheckType, ...]] = {
-    **dict.fromkeys(("url", "method", "headers"), ("http",)),
+    **dict.fromkeys(("url", "method", "headers", "follow_redirects"), ("http",)),
     **dict.fromkeys(("address", "tls"), ("tcp", "grpc")),
     **dict.fromkeys(("tls_server_name", "tls_skip_verify", "interval_ms", "timeout_ms", "failures", "passes"), _PROBED),
+    "warning_failures": _PROBED,
     "service": ("grpc",),
     "ttl_ms": ("ttl",),
 }
@@ -104,6 +109,7 @@ _RANGES = {
     "timeout_ms": (TIMEOUT_MS_MIN, TIMEOUT_MS_MAX),
     "failures": (1, THRESHOLD_MAX),
     "passes": (1, THRESHOLD_MAX),
+    "warning_failures": (1, THRESHOLD_MAX),
     "remove_after_ms": (REMOVE_AFTER_MS_MIN, DURATION_MS_MAX),
     "ttl_ms": (1, DURATION_MS_MAX),
 }

@@ -108,7 +108,7 @@ class Verdicts:
             check = replace(check, doubted=(*others, check.suspect)[-DOUBTED_MAX:])
         verdict: Verdict = "warning" if result.kind == "warn" else "passing"
         if verdict != check.verdict:
-            reason, code = ("status", result.code) if result.kind == "warn" else (None, 0)
+            reason, code = (result.reason or "status", result.code) if result.kind == "warn" else (None, 0)
             self._transition(check, _status(check, verdict, state, reason, code, (member,)), state)
         elif check.suspect is not None:
             self.table.put(replace(check, suspect=None, step=check.step + 1))

@@ -105,6 +105,18 @@ def test_it_takes_the_threshold_at_one_member_and_one_probe_at_another(start):
     scenario.expect_no_revision(1.9)
 
 
+def test_a_check_warns_between_its_two_thresholds(start):
+    timing = QUICK._replace(failures=5)
+    scenario = start(timing, warning_failures=2)
+    for result, verdict, within_s in ((PASS, "passing", timing.listed_within_s), (REFUSED, "failing", 5)):
+        scenario.set_results(ALL, REFUSED)
+        scenario.expect_no_revision(0.9)
+        scenario.expect("warning", ALL, within=2)
+        assert {scenario.check(number).status.reason for number in ALL} == {"refused"}
+        scenario.set_results(ALL, result)
+        scenario.expect(verdict, ALL, within=within_s)
+
+
 def test_an_overloaded_prober_reports_nothing(start):
     scenario = start()
     scenario.set_results(ALL, OVERLOADED)

@@ -129,6 +129,12 @@ async def test_three_redirects_within_the_origin_are_followed():
     assert len(server.requests) == 4
 
 
+async def test_a_redirect_fails_a_probe_that_follows_none():
+    async with scripted_server(redirect("/b"), OK) as server:
+        assert await probe("http", server.port, follow_redirects=False) == failed("redirect", 302)
+    assert len(server.requests) == 1
+
+
 @pytest.mark.parametrize(
     ("location", "is_followed"),
     [

@@ -124,7 +124,10 @@ class Coordinator:
             return "fail" if progress.is_fresh else None
         if check.suspect is not None and not facts.alone:
             return None
-        return "fail" if progress.streak >= check.definition.failures else None
+        if progress.streak >= check.definition.failures:
+            return "fail"
+        warns_at = check.definition.warning_failures
+        return "warn" if check.verdict == "passing" and warns_at is not None and progress.streak >= warns_at else None
 
 
 def _reports_pass(progress: Progress, latest: ProbeResult) -> bool:

@@ -36,7 +36,7 @@ async def probe_http(target: CheckTarget, connect: Callable[[], Awaitable[Stream
             return ProbeResult("warn", "status", head.status)  # hiding a busy instance would overload the others
         if head.status not in _REDIRECTS or head.location is None:
             raise ProbeFailed("status", head.status)
-        redirected = _redirected_path(target, path, head.location)
+        redirected = _redirected_path(target, path, head.location) if target.follow_redirects else None
         if redirected is None:
             break
         path = redirected

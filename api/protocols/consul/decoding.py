@@ -79,46 +79,49 @@ def _check(fields: Fields, check_id: str, name: str, default_remove_after_ms: in
     """Decode a check for members to run. A check of a node has no ``default_remove_after_ms``, and removes nothing."""
     fields.refuse("only HTTP, TCP, GRPC and TTL checks are supported", *_OTHER_CHECKS, *_OTHER_CHECKS_LATER)
     fields.refuse("probes send no body", "Body")
-    kinds = [kind for kind in ("HTTP", "TCP", "GRPC", "TTL") if fields.has(kind)]
+    ttl_ms = _milliseconds(fields, "TTL")
+    kinds = [kind for kind in ("HTTP", "TCP", "GRPC") if fields.has(kind)] + (["TTL"] if ttl_ms > 0 else [])
     if len(kinds) != 1:
-        raise bad_request(f"{fields.path('TTL')}: a check needs exactly one of HTTP, TCP, GRPC and TTL")
-    check = Check(check_id, name, fields.text("Notes"))
+        raise bad_request(f"{fields.path('TTL')}: a check needs exactly one of HTTP, TCP, GRPC and a positive TTL")
+    check = Check(check_id, name, fields.text("Notes"), output_bytes_max=fields.integer("OutputMaxSize", least=0))
     status = status_of(fields.text("Status") or "critical", fields.path("Status"))
     remove_after_ms = _milliseconds(fields, "DeregisterCriticalServiceAfter")
-    definition = _definition(fields, kinds[0])
+    definition = _definition(fields, kinds[0], ttl_ms)
     if default_remove_after_ms is not None:
         wanted_ms = remove_after_ms if remove_after_ms > 0 else default_remove_after_ms
         bounded_ms = _within(wanted_ms, definitions.REMOVE_AFTER_MS_MIN, definitions.DURATION_MS_MAX)
         definition = replace(definition, remove_after_ms=bounded_ms)
-    fields.integer("OutputMaxSize", least=0)
-    fields.integer("FailuresBeforeWarning")
-    fields.flag("DisableRedirects")
     fields.finish()
     return CheckRequest(check, replace(definition, name=check_id), status)
 
 
-def _definition(fields: Fields, kind: str) -> CheckDefinition:
+def _definition(fields: Fields, kind: str, ttl_ms: int) -> CheckDefinition:
     """Decode what a check does. As in Consul, options of other kinds of check have no effect."""
     interval_ms, timeout_ms = _milliseconds(fields, "Interval"), _milliseconds(fields, "Timeout")
     failures, passes = fields.integer("FailuresBeforeCritical"), fields.integer("SuccessBeforePassing")
-    method = fields.text("Method") or "GET"
+    warning_failures = fields.integer("FailuresBeforeWarning")
+    method, follow_redirects = fields.text("Method") or "GET", not fields.flag("DisableRedirects")
     headers = fields.mapping("Header", partial(items_of, read=text_of))
     uses_tls = {"TCP": fields.flag("TCPUseTLS"), "GRPC": fields.flag("GRPCUseTLS")}
     server_name, skip_verify = fields.text("TLSServerName"), fields.flag("TLSSkipVerify")
     if kind == "TTL":
-        ttl_ms = _milliseconds(fields, "TTL")
-        if ttl_ms <= 0 or interval_ms > 0:
-            raise bad_request(f"{fields.path('TTL')}: must be positive, and cannot be combined with Interval")
+        if interval_ms > 0:
+            raise bad_request(f"{fields.path('TTL')}: cannot be combined with Interval")
         return CheckDefinition(type="ttl", ttl_ms=ttl_ms)
     if interval_ms <= 0:
         raise bad_request(f"{fields.path('Interval')}: must be positive for a check with {kind}")
+    if warning_failures > max(failures, 1):
+        raise bad_request(f"{fields.path('FailuresBeforeWarning')}: must not exceed FailuresBeforeCritical")
+    failures = _within(failures, 1, definitions.THRESHOLD_MAX)
+    timeout_ms = timeout_ms if timeout_ms > 0 else TIMEOUT_MS
     target = fields.text(kind)
     tls = uses_tls.get(kind, target.lower().startswith("https:"))
     probe = CheckDefinition(
         type="tcp",
         interval_ms=_within(interval_ms, definitions.INTERVAL_MS_MIN, definitions.INTERVAL_MS_MAX),
-        timeout_ms=_within(timeout_ms or TIMEOUT_MS, definitions.TIMEOUT_MS_MIN, definitions.TIMEOUT_MS_MAX),
-        failures=_within(failures, 1, definitions.THRESHOLD_MAX),
+        timeout_ms=_within(timeout_ms, definitions.TIMEOUT_MS_MIN, definitions.TIMEOUT_MS_MAX),
+        failures=failures,
+        warning_failures=warning_failures if 0 < warning_failures < failures else None,
         passes=_within(passes, 1, definitions.THRESHOLD_MAX),
         tls_server_name=server_name if tls and server_name else None,
         tls_skip_verify=tls and skip_verify,
@@ -131,7 +134,7 @@ def _definition(fields: Fields, kind: str) -> CheckDefinition:
     if method not in ("GET", "HEAD"):
         raise bad_request(f"{fields.path('Method')}: must be GET or HEAD, not {shown(method)}")
     pairs = tuple((name, value) for name, values in headers.items() for value in values)
-    return replace(probe, type="http", url=target, method=method, headers=pairs)
+    return replace(probe, type="http", url=target, method=method, headers=pairs, follow_redirects=follow_redirects)
 
 
 def _milliseconds(fields: Fields, name: str) -> int:
@@ -161,7 +164,7 @@ def _ip_version(text: str) -> int | None:
         return None
 
 
-# Both APIs
+# Services, in the agent API and in the catalog API
 
 
 def _service(fields: Fields, name_field: str) -> Service:

@@ -59,7 +59,7 @@ class Service(Struct, frozen=True, omit_defaults=True):
     meta: dict[str, str] = {}
     tagged_addresses: dict[str, tuple[str, int]] = {}
     weights: tuple[int, int] = (1, 1)
-    """While passing, and while warning."""
+    """The weight while all checks pass, and the weight while one warns."""
     enable_tag_override: bool = False
     locality: tuple[str, str] | None = None
     """Region and zone."""
@@ -77,6 +77,8 @@ class Check(Struct, frozen=True, omit_defaults=True):
     output: str = ""
     definition: dict[str, object] = {}
     """The definition that was written to the catalog. It is only shown."""
+    output_bytes_max: int = 0
+    """``OutputMaxSize`` of a check that members run, or 0."""
 
 
 class Registration(Struct, frozen=True, omit_defaults=True):

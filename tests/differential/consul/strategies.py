@@ -62,10 +62,10 @@ SERVICE_FIELDS = {
 CHECK_OPTIONS = {
     "Notes": TEXT,
     "DeregisterCriticalServiceAfter": rarely(LONG, BAD_DURATION, 60),
-    "Timeout": one_of("5s", 5_000_000_000),
+    "Timeout": one_of("5s", 5_000_000_000, "0s", "-1s"),
     "SuccessBeforePassing": one_of(0, 1, 3),
     "FailuresBeforeCritical": one_of(0, 1, 3),
-    "OutputMaxSize": rarely(one_of(0, 4096), one_of(-1), 60),
+    "OutputMaxSize": rarely(one_of(0, 2, 4096), one_of(-1), 60),
     "TLSSkipVerify": st.booleans(),
     "Method": one_of("", "GET", "HEAD"),
     "Header": one_of(None, {}, {"X-Check": ["a", "b"]}),
@@ -73,7 +73,12 @@ CHECK_OPTIONS = {
     "GRPCUseTLS": one_of(False),
 }
 TTL_CHECK = rarely(
-    some({"TTL": LONG}, Status=rarely(STATUSES | one_of(""), one_of("fine"), 40), **CHECK_OPTIONS),
+    some(
+        {"TTL": LONG},
+        Interval=one_of("0s", ""),
+        Status=rarely(STATUSES | one_of(""), one_of("fine"), 40),
+        **CHECK_OPTIONS,
+    ),
     one_of(
         {"Notes": "no kind"},
         {"TTL": "-1s"},
@@ -147,7 +152,10 @@ def probed_services(draw, target: str):
         "tcp-up": {"TCP": target, "Status": "passing"},
         "grpc-down": {"GRPC": f"{target}/orders", "Status": "critical"},
     }
-    interval = rarely(some({"Interval": LONG}), one_of({}, {"Interval": "0s"}, {"Interval": "1h", "TTL": "1h"}))
+    interval = rarely(
+        some({"Interval": LONG}, TTL=one_of("0s", "", "-1s")),
+        one_of({}, {"Interval": "0s"}, {"Interval": "1h", "TTL": "1h"}),
+    )
     names = draw(st.lists(st.sampled_from(list(checks)), min_size=1, max_size=3, unique=True))
     sent = [{"CheckID": name, **checks[name], **draw(interval), **draw(some(**CHECK_OPTIONS))} for name in names]
     return {"Name": "probed", "Port": draw(one_of(80, 81)), "Checks": sent}
