@@ -174,9 +174,11 @@ class RegistrationService:
         """Renew the lease of an instance and return the revision. Raises ``NotFound``."""
         return _revision_of(await self.renew(call, (InstanceRef(**asdict(key)),), policy))
 
-    async def unregister_one(self, call: CallContext, key: InstanceKey, policy: WritePolicy) -> int:
-        """Remove an instance and return the revision."""
-        return _revision_of(await self.unregister(call, (InstanceRef(**asdict(key)),), policy))
+    async def unregister_one(
+        self, call: CallContext, key: InstanceKey, policy: WritePolicy, expected_revision: int | None = None
+    ) -> int:
+        """Remove an instance and return the revision. Raises ``StateConflict`` unless it has ``expected_revision``."""
+        return _revision_of(await self.unregister(call, (InstanceRef(**asdict(key)),), policy, expected_revision))
 
     async def update(
         self,

@@ -134,6 +134,20 @@ def test_checks_become_definitions(a, cluster):
     assert (grpc.address, grpc.service, grpc.tls, grpc.tls_server_name) == (f"{A}:50051", "orders", True, "orders.test")
 
 
+def test_options_of_later_versions_become_part_of_the_definition(a, cluster):
+    check = {"HTTP": f"http://{A}/", "Interval": "1s", "TTL": "0s", "Timeout": "-1s", "FailuresBeforeCritical": 3}
+    assert a.register(Check=check | {"DisableRedirects": True, "FailuresBeforeWarning": 2}).status_code == 200
+    (stored,) = (each.definition for each in cluster["n1"].registry.health.table.by_id.values())
+    assert (stored.follow_redirects, stored.warning_failures, stored.timeout_ms) == (False, 2, 10_000)
+    assert "must not exceed" in a.register(Check=check | {"FailuresBeforeWarning": 4}).json()["message"]
+
+
+def test_the_output_of_a_report_is_cut_to_its_limit(a):
+    a.register(Check={"TTL": "15s", "OutputMaxSize": 4})
+    a.put("check/warn/service:web-1?note=disk+full")
+    assert a.get("agent/checks")["service:web-1"]["Output"] == "disk ... (captured 4 of 9 bytes)"
+
+
 # Ids belong to hosts
 
 
@@ -164,21 +178,80 @@ def test_hosts_that_register_at_the_same_time_do_not_overwrite_each_other(api):
     assert sorted(addresses(api)) == [A, B, C]
 
 
-def test_another_host_reaches_an_id_only_while_it_is_unique(api, a, b):
+CALLS = {
+    # The path, and whether the instance is listed after the call has reached it.
+    "service/deregister/web-1{}": False,
+    "service/maintenance/web-1{}?enable=true": False,
+    "check/fail/service:web-1{}": False,
+    "check/fail/web-1{}": False,
+    "check/deregister/service:web-1{}": True,
+}
+
+
+@pytest.mark.parametrize("path", CALLS)
+def test_another_host_is_told_how_to_name_the_instance(api, a, path):
     a.register()
-    assert Host(api, C).put("check/pass/service:WEB-1").status_code == 200
+    revision, operator = api.app.state.deps.node.registry.revision, Host(api, C)
+    response = operator.put(path.format(""))
+    assert response.status_code == 404
+    assert all(part in response.json()["message"] for part in (f"web-1@{A}", C, "consul_trusted_proxies"))
+    assert api.app.state.deps.node.registry.revision == revision
+    Host(api, B).register()
+    assert operator.put(path.format(f"@{A}")).status_code == 200
+    assert addresses(api) == ([A, B] if CALLS[path] else [B])
+    assert api.app.state.deps.node.registry.revision > revision + 1
+
+
+def test_replicas_that_look_and_deregister_before_they_register_leave_each_other_alone(api):
+    for address in (A, B, C):
+        host = Host(api, address)
+        for path in ("agent/service/web-1", "agent/health/service/id/web-1"):
+            assert asyncio.run(host.sending("GET", path)).status_code == 404
+        assert host.put("check/register", {"Name": "more", "ServiceID": "web-1", "TTL": "1m"}).status_code == 404
+        assert host.put("service/deregister/web-1").status_code == 404
+        host.register()
+    assert addresses(api) == [A, B, C]
+    assert Host(api, C).get(f"agent/service/web-1@{A}")["ID"] == "web-1"
+
+
+def test_an_instance_reaches_what_another_host_registered_for_its_address(api, a, b):
+    Host(api, C).register(Address=A)
     b.register()
-    answer = Host(api, C).put("service/deregister/web-1")
-    assert answer.status_code == 409
-    assert all(part in answer.json()["message"] for part in (A, B, C, "consul_trusted_proxies"))
-    assert addresses(api) == [A, B]
+    assert a.put("service/deregister/web-1").status_code == 200
+    assert a.put("service/deregister/web-1").status_code == 404
+    assert addresses(api) == [B]
+
+
+def test_a_passing_report_from_another_host_reaches_an_id_while_it_is_unique(api, a, b):
+    a.register(Check={"TTL": "15s"})
+    assert Host(api, C).put("check/pass/service:WEB-1").status_code == 200
+    assert addresses(api) == [A]
+    b.register()
+    response = Host(api, C).put("check/pass/service:web-1")
+    assert response.status_code == 409
+    assert all(part in response.json()["message"] for part in (f"service:web-1@{A}", B, C))
+
+
+def test_a_slow_deregistration_does_not_remove_the_successor_of_its_instance(api, a, b, monkeypatch):
+    a.register()
+    remove = store.RegistrationStore.remove
+
+    async def overtaken(self, call, record):
+        monkeypatch.setattr(store.RegistrationStore, "remove", remove)
+        await a.sending("PUT", "agent/service/deregister/web-1")
+        await b.sending("PUT", "agent/service/register", WEB)
+        return await remove(self, call, record)
+
+    monkeypatch.setattr(store.RegistrationStore, "remove", overtaken)
+    assert a.put("service/deregister/web-1").status_code == 404
+    assert addresses(api) == [B]
 
 
 def test_only_a_trusted_proxy_names_the_host(api):
     Host(api, PROXY, x_forwarded_for=f"{C}, {A}:4711").register()
     Host(api, PROXY, x_forwarded_for=f"{B}, {PROXY}").register()
     assert addresses(api) == [A, B]
-    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 409
+    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 404
     assert Host(api, PROXY, x_forwarded_for="unknown").register().status_code == 400
 
 
@@ -351,6 +424,12 @@ def test_an_instance_of_an_earlier_release_gets_a_ttl_check(api, a, cluster, fir
     assert addresses(api) == []
     assert a.put("check/pass/service:web-1").status_code == 200
     assert [(each["instance_id"], each["metadata"]) for each in listed(api)] == [("web-1", {"tags": "blue"})]
+
+
+def test_any_host_deregisters_an_instance_of_an_earlier_release(api, a):
+    stored = snake_instance("web", "web-1", ip=C, machine_name=None, metadata={"consul.agent": ""})
+    api.post("/api/registry/register", {"instances": [stored]})
+    assert (a.put("service/deregister/web-1").status_code, addresses(api)) == (200, [])
 
 
 # Refusals and tokens

@@ -7,7 +7,6 @@ from hashlib import blake2b
 from http import HTTPStatus
 
 import orjson
-from starlette.exceptions import HTTPException
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
@@ -22,7 +21,6 @@ from artemis.api.service.consul.agents import AgentService
 from artemis.api.service.consul.index import RegistrationIndex
 from artemis.api.service.consul.model import Node
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, slices
-from artemis.api.service.text import shown
 from artemis.model import Record, canonical
 
 _STATUS_CODES = {
@@ -35,7 +33,7 @@ _STATUS_CODES = {
 
 
 class AgentRoutes:
-    """The handlers. They raise ``HTTPException`` and ``ArtemisError``."""
+    """Handlers of the reads of the agent API. They raise ``HTTPException`` and ``ArtemisError``."""
 
     def __init__(
         self,
@@ -101,7 +99,7 @@ class AgentRoutes:
             wait_ms = max(int((deadline - clock.time()) * 1000), 0)
             may_wait = await self._queries.wait_for_change(request, [canonical(service["Service"])], wait_ms)
             result = result._replace(read=await self._queries.read_again(request))
-        raise HTTPException(HTTPStatus.NOT_FOUND, f"unknown service ID: {shown(service_id)}")
+        raise self._agents.not_found(self._hosts.of(request), "service", service_id)
 
     async def health_by_id(self, request: ApiRequest) -> ApiResponse:
         """The aggregated status of one instance, which also decides the HTTP status."""
@@ -123,7 +121,7 @@ class AgentRoutes:
 
     def _resolve(self, request: ApiRequest, service_id: str) -> Entry | None:
         found = self._agents.resolve(self._hosts.of(request), "service", service_id)
-        return None if found is None else self._entry(found.record)
+        return None if found is None else self._entry(found.entry.record)
 
     async def _own_entries(self, request: ApiRequest) -> list[Entry]:
         records = self._index.find("agent", self._hosts.of(request).address)

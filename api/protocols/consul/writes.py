@@ -19,7 +19,7 @@ from artemis.api.service.context import CallContext
 
 
 class WriteRoutes:
-    """The handlers. They raise ``HTTPException`` and ``ArtemisError``."""
+    """Handlers of the writes. They raise ``HTTPException`` and ``ArtemisError``."""
 
     def __init__(
         self, deps: Dependencies, queries: Queries, hosts: Hosts, agents: AgentService, catalog: CatalogService

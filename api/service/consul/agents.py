@@ -42,6 +42,14 @@ class Host(NamedTuple):
     """The request was forwarded by a proxy that is not trusted, so other hosts probably have the same address."""
 
 
+class Match(NamedTuple):
+    """The registration that a call names."""
+
+    entry: Entry
+    id: str
+    """The service id or check id of the call, without ``@HOST``."""
+
+
 class AgentService:
     """The agent API. Writes return the revision or raise ``ArtemisError``."""
 
@@ -50,7 +58,7 @@ class AgentService:
         self._layer = layer
         self._store = store
 
-    # Finding
+    # Resolving ids
 
     def node_of(self, host: Host) -> Node:
         """The node of a host: that of a member on the same machine, or else one that is named after the address."""
@@ -58,39 +66,66 @@ class AgentService:
         names = [each.node_id for each in members if Url(each.url).address.host == host.address]
         return Node(min(names, default=host.address), host.address, is_agent=True)
 
-    def resolve(self, host: Host, kind: Kind, name: str) -> Entry | None:
-        """The registration that ``host`` means by a service id or check id. Raises ``StateConflict`` if that is
-        ambiguous.
+    def resolve(self, host: Host, kind: Kind, name: str) -> Match | None:
+        """The registration that ``host`` means by a service id or check id.
 
-        It is the host's own, or else the one at the host's address, or else the only one. The last two serve hosts with
-        several addresses, and tools on other machines. They do not apply to a host that had the id itself: its late or
-        repeated calls must not reach another replica.
+        It is the host's own, or else the only one at the host's address, or else the one that ``ID@HOST`` names. A bare
+        id never means another host's registration: replicas share ids, and many deregister theirs before they register.
         """
         if (own := self._own(host, kind, name)) is not None:
-            return own
-        if self._store.index.has_departed(host.address, kind, name):
-            return None
-        found = [each for each in self._store.entries(kind, name) if each.registration.agent or each.is_leased]
-        found = [each for each in found if each.record.instance.ip == host.address] or found
-        if len(found) > 1:
-            hosts = ", ".join(each.registration.node.address for each in found[:HOSTS_SHOWN])
-            raise StateConflict(
-                f"{kind} id {shown(name)} is ambiguous: {len(found)} hosts have registered it ({hosts}), and this call"
-                f" comes from {host.address}. Call from the host that registered it, give each instance its own id, or"
-                f" {_TRUST_THE_PROXY}"
-            )
-        return found[0] if found and found[0].registration.service is not None else None
+            return Match(own, name)
+        if not self._store.index.has_departed(host.address, kind, name):
+            found = self._of_agents(kind, name)
+            local = [each for each in found if each.record.instance.ip == host.address]
+            # Release 0.2.0 did not store which host had registered an instance. Its ids were unique in the cluster.
+            local = local or [each for each in found if each.is_leased and not each.record.instance.machine_name]
+            if len(local) == 1:
+                return Match(local[0], name)
+        bare, _, owner = name.rpartition("@")
+        index = self._store.index
+        records = index.find_both((kind, bare), ("agent", owner)) or index.find_both((kind, bare), ("node", owner))
+        return next((Match(each, bare) for each in map(self._store.entry, records) if each and each.has_agent), None)
 
     def _own(self, host: Host, kind: Kind, name: str) -> Entry | None:
         index = self._store.index
         mine = index.find_both((kind, name), ("agent", host.address))
         return next(filter(None, map(self._store.entry, mine)), None)
 
-    def _require(self, host: Host, kind: Kind, name: str) -> Entry:
-        entry = self.resolve(host, kind, name)
-        if entry is None:
-            raise NotFound(f"{kind} {shown(name)}: is not registered")
-        return entry
+    def _of_agents(self, kind: Kind, name: str) -> list[Entry]:
+        """The services that any host has registered with this service id or check id."""
+        entries = self._store.entries(kind, name)
+        return [each for each in entries if each.has_agent and each.registration.service is not None]
+
+    def _require(self, host: Host, kind: Kind, name: str) -> Match:
+        match = self.resolve(host, kind, name)
+        if match is None:
+            raise self.not_found(host, kind, name)
+        return match
+
+    def not_found(self, host: Host, kind: Kind, name: str) -> NotFound:
+        """The error for an id that ``resolve`` did not find. If other hosts have the id, it says how to reach it."""
+        others = self._of_agents(kind, name)
+        if not others:
+            return NotFound(f"{kind} {shown(name)}: is not registered")
+        return NotFound(f"{kind} {shown(name)}: is not registered by {host.address}. {_how_to_reach(name, others)}")
+
+    def _reported_check(self, host: Host, check_id: str, status: Status) -> Match:
+        """The check that a report means. Raises ``NotFound``, or ``StateConflict`` if it is ambiguous.
+
+        A report that keeps an instance listed also reaches the only check with its id. The address of a client can
+        change, or a sidecar can report for it, and a refusal would take a healthy instance out of traffic.
+        """
+        if (match := self.resolve(host, "check", check_id)) is not None:
+            return match
+        may_reach_others = status != "critical" and not self._store.index.has_departed(host.address, "check", check_id)
+        others = self._of_agents("check", check_id) if may_reach_others else []
+        if len(others) > 1:
+            raise StateConflict(
+                f"check {shown(check_id)}: is ambiguous for {host.address}. {_how_to_reach(check_id, others)}"
+            )
+        if not others:
+            raise self.not_found(host, "check", check_id)
+        return Match(others[0], check_id)
 
     # Services
 
@@ -130,8 +165,10 @@ class AgentService:
         return former
 
     async def deregister(self, call: CallContext, host: Host, service_id: str) -> int:
-        await self._store.refresh(call)
-        return await self._store.remove(call, self._require(host, "service", service_id).record)
+        async def write() -> int:
+            return await self._store.remove(call, self._require(host, "service", service_id).entry.record)
+
+        return await self._store.retrying(call, write)
 
     # Checks
 
@@ -139,8 +176,8 @@ class AgentService:
         """Add or replace a check of a service or, without ``service_id``, of the host's node."""
 
         async def write() -> int:
-            entry = self._require(host, "service", service_id) if service_id else self._node_entry(host)
-            self._require_unused(host, entry, [request.check])
+            entry = self._require(host, "service", service_id).entry if service_id else self._node_entry(host)
+            self._require_unused(Host((entry and entry.registration.agent) or host.address), entry, [request.check])
 
             def edit(registration: Registration) -> Registration:
                 return replace(registration, checks=merged(registration.checks, [request.check]))
@@ -157,16 +194,17 @@ class AgentService:
         return await self._store.retrying(call, write)
 
     async def remove_check(self, call: CallContext, host: Host, check_id: str) -> int:
-        def edit(registration: Registration) -> Registration:
-            kept = [each for each in registration.checks if canonical(each.id) != canonical(check_id)]
-            return replace(registration, checks=tuple(kept))
-
         async def write() -> int:
-            entry = self._require(host, "check", check_id)
-            definition = entry.definitions.get(canonical(check_id))
+            entry, bare_id = self._require(host, "check", check_id)
+
+            def edit(registration: Registration) -> Registration:
+                kept = [each for each in registration.checks if canonical(each.id) != canonical(bare_id)]
+                return replace(registration, checks=tuple(kept))
+
+            definition = entry.definitions.get(canonical(bare_id))
             if definition is None or entry.is_leased or _is_idle_node(edit(entry.registration)):
                 return await self._put_or_remove(call, entry, edit(self._adopted(host, entry)))
-            name = definition.name or check_id
+            name = definition.name or bare_id
             return await self._layer.checks.remove(call, entry.record.key, name, POLICY, native=_on(edit))
 
         return await self._store.retrying(call, write)
@@ -177,9 +215,10 @@ class AgentService:
         entry = self._own(host, "check", check_id)
         if entry is None:  # this node may lag, and another host's check must not be taken for the missing one
             await self._store.refresh(call)
-            if not self._store.index.find("check", check_id) and not check_id.startswith(CHECK_PREFIX):
+            is_known = self._store.index.find("check", check_id) or self.resolve(host, "check", check_id)
+            if not is_known and not check_id.startswith(CHECK_PREFIX):
                 check_id = CHECK_PREFIX + check_id
-            entry = self._require(host, "check", check_id)
+            entry, check_id = self._reported_check(host, check_id, status)
         key, definition = entry.record.key, entry.definitions.get(canonical(check_id))
         if definition is None:
             raise NotFound(f"check {shown(check_id)}: is not a TTL check")
@@ -187,7 +226,9 @@ class AgentService:
             return await self._report_to_lease(call, entry.record, status)
         if entry.is_leased:
             await self._store.put(call, entry, self._adopted(host, entry))
-        return await self._layer.checks.report(call, key, definition.name, _VERDICTS[status], truncated_note(note))
+        check = next((each for each in entry.registration.checks if canonical(each.id) == canonical(check_id)), None)
+        output = truncated_note(_cut(note, 0 if check is None else check.output_bytes_max))
+        return await self._layer.checks.report(call, key, definition.name, _VERDICTS[status], output)
 
     async def _report_to_lease(self, call: CallContext, record: Record, status: Status) -> int:
         instance, registration = record.instance, self._layer.registration
@@ -210,7 +251,7 @@ class AgentService:
     async def set_service_maintenance(self, call: CallContext, host: Host, service_id: str, reason: str | None) -> int:
         """Enable maintenance mode for a reason, or disable it if that is None. Enabling it again changes nothing."""
         await self._store.refresh(call)
-        entry = self._require(host, "service", service_id)
+        entry = self._require(host, "service", service_id).entry
         key = entry.record.key
         revision = await self._store.set_pull_outs(call, [key], SERVICE_MAINTENANCE, reason)
         if revision is None or entry.is_leased:
@@ -253,8 +294,26 @@ class AgentService:
 
 
 def merged(former: Iterable[Check], new: Iterable[Check]) -> tuple[Check, ...]:
-    """Both lists of checks. A later one replaces an earlier one with the same id."""
+    """Concatenate two lists of checks. A check replaces an earlier one with the same id."""
     return tuple({canonical(check.id): check for check in (*former, *new)}.values())
+
+
+def _how_to_reach(name: str, entries: Sequence[Entry]) -> str:
+    """Advice for a caller that has named an id of other hosts."""
+    hosts = [each.registration.agent or each.registration.node.address for each in entries[:HOSTS_SHOWN]]
+    more = f" and {len(entries) - len(hosts)} more" if len(entries) > len(hosts) else ""
+    return (
+        f"It was registered by {', '.join(hosts)}{more}. Call from there, or add the host to the id, as in"
+        f" {shown(f'{name}@{hosts[0]}')}. Behind a proxy, {_TRUST_THE_PROXY}"
+    )
+
+
+def _cut(output: str, bytes_max: int) -> str:
+    """Apply ``OutputMaxSize``, with the suffix that Consul adds. 0 is no limit."""
+    encoded = output.encode(errors="replace")
+    if not 0 < bytes_max < len(encoded):
+        return output
+    return f"{encoded[:bytes_max].decode(errors='replace')} ... (captured {bytes_max} of {len(encoded)} bytes)"
 
 
 def _is_idle_node(registration: Registration) -> bool:

@@ -44,7 +44,10 @@ class RegistrationIndex:
         return [record for record in found if record is not None]
 
     def find_both(self, one: Name, other: Name) -> list[Record]:
-        """The records with both names. Thousands of hosts may share an id, and one host may have thousands of ids."""
+        """The records that have the names ``one`` and ``other``.
+
+        The smaller set is searched: thousands of hosts may share an id, and one host may have thousands of ids.
+        """
         fewer, more = sorted((self._keys.get((kind, canonical(name)), {}) for kind, name in (one, other)), key=len)
         found = [self._node.registry.find(key) for key in fewer if key in more]
         return [record for record in found if record is not None]

@@ -53,6 +53,11 @@ class Entry(NamedTuple):
     def is_leased(self) -> bool:
         return self.record.native is None
 
+    @property
+    def has_agent(self) -> bool:
+        """Whether it was registered through the agent API, and not written to the catalog."""
+        return self.registration.agent is not None or self.is_leased
+
 
 class RegistrationStore:
     """The steps that the agent API and the catalog API share. Writes return the revision or raise ``ArtemisError``."""
@@ -170,8 +175,11 @@ class RegistrationStore:
         return await self._layer.checks.report(call, key, definition.name, "warning")
 
     async def remove(self, call: CallContext, record: Record) -> int:
-        """Unregister an instance. Its maintenance mode ends with it; an operator's pull-out does not."""
-        revision = await self._layer.registration.unregister_one(call, record.key, POLICY)
+        """Unregister an instance. Its maintenance mode ends with it; an operator's pull-out does not.
+
+        Raises ``StateConflict`` if ``record`` is outdated, because its key may belong to another host by now.
+        """
+        revision = await self._layer.registration.unregister_one(call, record.key, POLICY, record.revision)
         for operation in (SERVICE_MAINTENANCE, NODE_MAINTENANCE):
             revision = await self.set_pull_outs(call, [record.key], operation, None) or revision
         return revision
