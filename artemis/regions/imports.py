@@ -196,7 +196,8 @@ class Imports(Part):
         native = None if change.native is None else replace(change.native, drained=False)
         write = _Write(key_of(instance), instance, encode_instance(instance), native)
         # The suffixes do not count, so that regions with the same quota accept the same instances.
-        too_large = write.size - 2 * (len(region) + 3) > self._catalog.quota.instance_bytes
+        most = self._catalog.quota.instance_bytes
+        too_large = write.size > most and write._replace(encoded=encode_instance(change.instance)).size > most
         return _Write(write.key) if too_large else write
 
     def _step(self, updated: Import, state: State) -> int:

@@ -180,3 +180,12 @@ def test_a_large_failover_takes_several_entries_and_survives_a_snapshot(us, serv
     steps = [later - earlier for earlier, later in pairwise(revisions)]
     assert (sum(steps), max(steps)) == (2_500, failover.MIRRORED_MAX)
     assert (us.registry.instance_count, us.registry.changes_since(revisions[0], sources=OWN)) == (1, ())
+
+
+def test_a_region_that_is_needed_again_waits_its_full_time_anew(us) -> None:
+    us.policy("orders", "eu")
+    for _ in range(2):
+        us.propose(unregister(OWN_ONE))
+        us.register(OWN_ONE, ttl_ms=DAY_MS)
+        us.wait(20_000, "eu")
+    assert us.listed("orders") == ["a@eu", "own"]
