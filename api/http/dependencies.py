@@ -32,7 +32,7 @@ class Dependencies:
         """For reading the applied state and the status. Anything that waits or writes goes through ``layer``."""
         self.settings = settings
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt)
-        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory)
+        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory, filters)
         self.options = OptionReader(settings)
         self.limits = RateLimits(settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent)
         self.filters = filters

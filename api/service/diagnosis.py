@@ -4,24 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from difflib import get_close_matches
 from typing import Literal, NamedTuple, cast
 
 from artemis.api.service.check_targets import describe_target
 from artemis.api.service.check_text import status_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery import has_instances
+from artemis.api.service.endpoints import address_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.spelling import closest_name
+from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic import PULL_OUT
 from artemis.changes import InstanceChange
 from artemis.health.table import Check
+from artemis.machines import canonical_address, machine_of
 from artemis.management.model import Operation, Target
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
 from artemis.registry import Registry
 
 FINDINGS_MAX = 100
-NAME_CHARACTERS_MAX = 100
-"""Longer names are not compared for similarity, which takes quadratic time."""
 
 
 FindingCode = Literal[
@@ -41,6 +42,7 @@ FindingCode = Literal[
     "check-failing",
     "check-warning",
     "check-removed",
+    "service",
 ]
 
 
@@ -50,18 +52,6 @@ class Finding(NamedTuple):
     code: FindingCode
     text: str
     key: InstanceKey | None = None
-
-
-async def _closest_name(wanted: str, names: Sequence[str]) -> str | None:
-    """The name that is most similar to ``wanted``, if any is close."""
-    if len(wanted) > NAME_CHARACTERS_MAX:
-        return None
-    close: list[str] = []
-    async for chunk in slices(names, HEAVY_BATCH_SIZE):
-        close += get_close_matches(
-            wanted, [name for name in chunk if len(name) <= NAME_CHARACTERS_MAX], n=1, cutoff=0.8
-        )
-    return next(iter(get_close_matches(wanted, close, n=1, cutoff=0.8)), None)
 
 
 class Diagnosis:
@@ -84,39 +74,62 @@ class Diagnosis:
         keys = [record.key for record in records if record.instance_id == instance_id]
         findings = await self._of_registered(keys) or [
             *await self._removals(lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id)),
-            *self._pending_pull_outs(Target("instance", "", service_id, name=instance_id)),
+            *self._pending_pull_outs(
+                lambda at: (at.kind, at.service_id, at.name) == ("instance", service_id, instance_id)
+            ),
         ]
         if not any(finding.key for finding in findings):
             findings.insert(0, await self._unknown(service, instance))
         return findings
 
+    async def of_service(self, service: str) -> list[Finding]:
+        """How many instances of a service are available, and why the others are not."""
+        service_id, view = canonical(service), self._registry.whole_service(service)
+        records, held = ((), frozenset[int]()) if view is None else (view.all_records, view.held)
+        hidden = frozenset(() if view is None else view.hidden)
+        findings: list[Finding] = []
+        available = 0
+        async for chunk in slices(records, HEAVY_BATCH_SIZE):
+            for record in chunk:
+                available += is_available(
+                    record.instance, pulled_out=record.lease_id in hidden, silent=record.lease_id in held
+                )
+                if len(findings) <= FINDINGS_MAX and (current := self._registry.find(record.key)):
+                    findings += [each for each in self._of_record(current, {}) if each.code != "listed"]
+        if not available:
+            findings += reversed(await self._removals(lambda key, _: key.service_id == service_id))
+        if not records:
+            findings += self._pending_pull_outs(lambda target: target.service_id == service_id)
+        if not records and not any(finding.key for finding in findings):
+            return [await self._unknown(service, None), *findings]
+        text = f"{shown(service)} has {counted(len(records), 'registered instance')}, {available} available."
+        return [Finding("service", text), *findings]
+
     async def of_machine(self, address: str) -> list[Finding]:
         """Everything that is known about the instances that are or were at an IP address."""
-        ip = canonical(address)
+        ip = canonical_address(address)
         findings = await self._of_registered(self._registry.at_machine(ip, FINDINGS_MAX + 1)) or [
             *await self._moved_from(ip),
-            *await self._removals(lambda _, at: canonical(at) == ip),
-            *self._pending_pull_outs(Target("server", "", name=ip)),
+            *await self._removals(lambda _, at: canonical_address(at or "") == ip),
+            *self._pending_pull_outs(lambda target: target.kind == "server" and canonical_address(target.name) == ip),
         ]
         if not any(finding.key for finding in findings):
             findings.insert(0, self._never_seen(f"No instance has registered with the address {address}"))
         return findings
 
-    async def _unknown(self, service: str, instance: str) -> Finding:
-        """The finding for an instance without any trace. Its name may be misspelled."""
+    async def _unknown(self, service: str, instance: str | None) -> Finding:
+        """The finding for a service or instance without any trace. Its name may be misspelled."""
         view = self._registry.whole_service(service)
-        if view is None:
-            names, wanted, what = (
-                [each.service_id for each in self._registry.frozen_services() if has_instances(each)],
-                service,
-                "service",
-            )
+        if view is None or instance is None:
+            names = [each.service_id for each in self._registry.frozen_services() if has_instances(each)]
+            wanted, what = service, "service"
         else:
             names = [record.instance_id for record in view.all_records]
             wanted, what = instance, f"instance of {view.service_id}"
-        if similar := await _closest_name(wanted, names):
+        if similar := await closest_name(wanted, names):
             return Finding("other-spelling", f"No {what} named {wanted!r}. Did you mean {similar!r}?")
-        return self._never_seen(f"No instance {instance!r} of {service!r} has registered")
+        named = "" if instance is None else f" {instance!r}"
+        return self._never_seen(f"No instance{named} of {service!r} has registered")
 
     def _never_seen(self, sentence: str) -> Finding:
         since_ms = self._registry.tombstones.complete_since_ms
@@ -195,10 +208,10 @@ class Diagnosis:
             for operation in held.operations:
                 yield "pulled-out", self._operation(held.target, operation)
 
-    def _pending_pull_outs(self, wanted: Target) -> Iterator[Finding]:
-        """The pull-outs that will apply to an instance when it registers. ``wanted`` is canonical, in any region."""
+    def _pending_pull_outs(self, wanted: Callable[[Target], bool]) -> Iterator[Finding]:
+        """The pull-outs that will apply to an instance when it registers. ``wanted`` gets canonical targets."""
         for target, held in self._registry.management.operations.items():
-            if (target.kind, target.service_id, target.name) == (wanted.kind, wanted.service_id, wanted.name):
+            if wanted(target):
                 for operation in held.operations:
                     yield Finding("pulled-out", self._operation(held.target, operation).replace("Its", "The", 1))
 
@@ -207,7 +220,7 @@ class Diagnosis:
         what = {
             "instance": "The instance",
             "server": f"Its machine {target.name}",
-            "zone": f"Its zone {target.zone_id!r}",
+            "zone": f"Its zone {target.zone_id!r}" + (", for all services," if target.is_whole_zone else ""),
             "group": f"Its group {target.name!r}",
         }[target.kind]
         text = f"{what} was pulled out by {by.operator_id or 'somebody'} at {_format_time(by.at_ms)}"
@@ -247,7 +260,7 @@ class Diagnosis:
         moved: dict[InstanceKey, None] = {}
         async for chunk in slices(self._registry.history()):
             moved.update(
-                [(each.key, None) for each in chunk if each.type != "reload" and canonical(each.instance.ip) == ip]
+                [(each.key, None) for each in chunk if each.type != "reload" and machine_of(each.instance) == ip]
             )
         findings: list[Finding] = []
         for key in moved:
@@ -265,7 +278,11 @@ class Diagnosis:
                 if change.type == "reload":
                     continue
                 findings.pop(change.key, None)
-                if change.type == "delete" and change.because is None and wanted(change.key, change.instance.ip):
+                if (
+                    change.type == "delete"
+                    and change.because is None
+                    and wanted(change.key, machine_of(change.instance))
+                ):
                     text = f"It expired or was unregistered at {self._time(change.clock_ms)}."
                     findings[change.key] = Finding("removed", text, change.key)
         for key, row in self._registry.tombstones.by_key.items():
@@ -286,7 +303,7 @@ class Diagnosis:
 
 
 def _address(instance: Instance) -> str:
-    return f"{instance.ip}:{instance.port}" if instance.ip else instance.url or "an unknown address"
+    return address_of(instance.ip, instance.port) if instance.ip else instance.url or "an unknown address"
 
 
 def _format_time(at_ms: int) -> str:

@@ -15,12 +15,14 @@ from typing import Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 
+from artemis.api.service.actions import Action, Actions, RuleEventName, collect_actions
 from artemis.api.service.check_text import verdict_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.api.service.traffic import PULL_OUT
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import Change, InstanceChange
+from artemis.machines import canonical_address, machine_of
 from artemis.management.model import GroupOperation, LogRow, Target
 from artemis.model import Cause, InstanceKey, canonical
 from artemis.registry import Registry
@@ -28,7 +30,7 @@ from artemis.registry import Registry
 _WITHOUT_CAUSE: dict[str, EventName] = {"new": "registered", "change": "changed", "delete": "removed"}
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
 
-EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back", Cause]
+EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back", RuleEventName, Cause]
 R = TypeVar("R")
 
 
@@ -39,6 +41,8 @@ class HistoryQuery(NamedTuple):
     instance_id: str
     since_ms: int
     limit: int
+    collapse: bool = False
+    """One event for each action of an operator, instead of one for each row and instance that it changed."""
 
     def matches(self, service_id: str, instance_id: str) -> bool:
         """Whether the query selects an instance. Its ids may be in any case."""
@@ -74,9 +78,25 @@ class OperatorEvent(NamedTuple):
     by: str
     reason: str | None
     address: str | None
+    instances: int | UnsetType = UNSET
+    """How many instances left or entered lookups. Only in a collapsed history, while it has their changes."""
 
 
-Event = InstanceEvent | OperatorEvent
+class RuleEvent(NamedTuple):
+    """A change of a route rule. Only in a collapsed history."""
+
+    at: int
+    event: EventName
+    service_id: str
+    rule: str
+    detail: str | UnsetType
+    by: str
+    reason: str | None
+    address: str | None
+    instances: int | UnsetType = UNSET
+
+
+Event = InstanceEvent | OperatorEvent | RuleEvent
 
 
 class History(NamedTuple):
@@ -106,15 +126,18 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     records = () if view is None else view.all_records
     seen: set[InstanceKey] = set()
     ips: set[str] = set()
+    actions = await collect_actions(registry, log, query.since_ms) if query.collapse else Actions(registry)
     async for chunk in slices(records):
-        ips.update([canonical(each.instance.ip) for each in chunk if query.instance_id in ("", each.instance_id)])
+        ips.update([machine_of(each.instance) for each in chunk if query.instance_id in ("", each.instance_id)])
 
     def of_change(change: Change) -> Event | None:
         if change.type == "reload" or not query.matches(change.service_id, change.key.instance_id):
             return None
         instance = change.instance
         seen.add(change.key)
-        ips.add(canonical(instance.ip))
+        ips.add(machine_of(instance))
+        if actions.absorb(change, _time_of(change, offset_ms)):
+            return None
         return InstanceEvent(
             _time_of(change, offset_ms),
             change.because or _WITHOUT_CAUSE[change.type],
@@ -131,7 +154,7 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     def of_end(row: Tombstone) -> Event | None:
         if not query.matches(row.key.service_id, row.key.instance_id):
             return None
-        ips.add(canonical(row.ip))
+        ips.add(canonical_address(row.ip or ""))
         key = row.key
         if key in seen:  # the change log still has this removal
             return None
@@ -140,7 +163,10 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
 
     found = await _newest(changes, of_change, query)
     found += await _newest(ended, of_end, query)
-    found += await _newest(log, lambda row: _operation(row, query, ips), query)
+    if query.collapse:
+        found += await _newest(actions.found, lambda action: _action(action, query, ips), query)
+    else:
+        found += await _newest(log, lambda row: _operation(row, query, ips), query)
     found.sort(key=attrgetter("at"), reverse=True)
     return found
 
@@ -158,16 +184,33 @@ async def _newest(rows: Sequence[R], event_of: Callable[[R], Event | None], quer
     return found
 
 
-def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> Event | None:
+def _action(action: Action, query: HistoryQuery, ips: Set[str]) -> Event | None:
+    """The one event for an action, if it concerns the query."""
+    instances = action.instances or UNSET
+    if action.rule is None:
+        event = _operation(action.rows[0], query, ips)
+        return event and event._replace(instances=instances)
+    if query.instance_id and not action.instances:
+        return None
+    if query.service_id not in ("", canonical(action.rule.service_id)):
+        return None
+    by, rule, detail = action.rows[0].by, action.rule, action.weights_text() or UNSET
+    author = by.operator_id, by.reason, by.address or None
+    return RuleEvent(by.at_ms, action.rule_event, rule.service_id, rule.name, detail, *author, instances)
+
+
+def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> OperatorEvent | None:
     """The event for a row of the operation log, if it concerns the query. ``ips``: of the selected instances."""
     target = row.subject.target if isinstance(row.subject, GroupOperation) else row.subject
     if not isinstance(target, Target):
         return None
     if query.service_id:
         if target.kind == "server":
-            if canonical(target.name) not in ips:
+            if canonical_address(target.name) not in ips:
                 return None
-        elif not query.matches(target.service_id, target.name if target.kind == "instance" else query.instance_id):
+        elif not target.is_whole_zone and not query.matches(
+            target.service_id, target.name if target.kind == "instance" else query.instance_id
+        ):
             return None
     by = row.by
     event: EventName = "bring-back" if row.complete else "pull-out"

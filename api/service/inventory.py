@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from heapq import merge
 from operator import itemgetter
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, Struct, UnsetType
 
@@ -27,6 +27,8 @@ from artemis.api.service.slicing import (
 )
 from artemis.catalog.services import ServiceView
 from artemis.leases.table import NONE_HELD
+from artemis.machines import machine_of
+from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, InstanceHealth, Record, canonical, is_available
 
 ROWS_MAX = 1_000
@@ -39,6 +41,51 @@ Cursor = tuple[str, ...]
 T = TypeVar("T")
 
 
+Health = Literal[
+    "healthy", "unhealthy", "unavailable", "up", "down", "pulled-out", "starting", "failing", "warning", "held"
+]
+"""``healthy``: available. ``unavailable``: all others. ``unhealthy``: unavailable, but not pulled out."""
+
+
+class InstanceFilter(NamedTuple):
+    """Selects the instances that meet all conditions. None matches everything. Ids are canonical."""
+
+    region_id: str | None = None
+    zone_id: str | None = None
+    group_id: str | None = None
+    machine: str | None = None
+    tags: frozenset[str] = frozenset()
+    metadata: tuple[tuple[str, str | None], ...] = ()
+    """Keys with their values, or with None for any value."""
+    health: Health | None = None
+
+    def matches(self, instance: Instance) -> bool:
+        """Whether an instance meets all conditions except ``health``."""
+        metadata = instance.metadata or {}
+        return (
+            self.region_id in (None, canonical(instance.region_id))
+            and self.zone_id in (None, canonical(instance.zone_id))
+            and self.group_id in (None, canonical(instance.group_id).strip() or DEFAULT_GROUP)
+            and (self.machine is None or self.machine == machine_of(instance))
+            and all(key in metadata and value in (None, metadata[key]) for key, value in self.metadata)
+            and (not self.tags or self.tags <= _all_tags(instance))
+        )
+
+
+NO_FILTER = InstanceFilter()
+
+
+def plain_tags(instance: Instance) -> list[str]:
+    """The comma-separated ``tags`` in the metadata of an instance."""
+    return [tag.strip() for tag in ((instance.metadata or {}).get("tags") or "").split(",") if tag.strip()]
+
+
+def _all_tags(instance: Instance) -> set[str]:
+    """The canonical tags as DNS and Consul show them, where each metadata entry is a tag ``key=value``."""
+    entries = [f"{key}={value}" for key, value in (instance.metadata or {}).items()]
+    return set(map(canonical, (*plain_tags(instance), *entries)))
+
+
 class InventoryQuery(NamedTuple):
     """Selects one page. Strings are canonical, and an empty one matches everything."""
 
@@ -48,6 +95,7 @@ class InventoryQuery(NamedTuple):
     service_id: str = ""
     instance_id: str = ""
     unhealthy_only: bool = False
+    wanted: InstanceFilter = NO_FILTER
 
 
 class ServiceCounts(Struct, frozen=True):
@@ -80,6 +128,9 @@ class InstanceState(NamedTuple):
     renewed_at: int
     permanent: bool
     health: InstanceHealth | None
+    available: bool
+    state: str
+    """``pulled-out``; the verdict ``starting``, ``failing`` or ``held``; ``silent``; or else the status."""
 
 
 class _CacheEntry(NamedTuple):
@@ -97,7 +148,7 @@ class InventoryService:
         self._summaries: BoundedCache[str, _CacheEntry] = BoundedCache(SUMMARY_CACHE_BYTES_MAX, _size_of)
 
     async def services(self, query: InventoryQuery) -> tuple[list[ServiceCounts], Cursor | None]:
-        """The services whose id contains ``query.text``."""
+        """The services whose id contains ``query.text``, and that have an instance which ``query.wanted`` selects."""
 
         def cursor_of(view: ServiceView) -> Cursor | None:
             service_id = canonical(view.service_id)
@@ -106,6 +157,8 @@ class InventoryService:
         views = self._node.registry.frozen_services()
         if query.unhealthy_only:
             views = [view async for chunk in slices(views) for view in await self._unhealthy(chunk)]
+        if query.wanted != NO_FILTER:
+            views = await self._having(views, query.wanted)
         page, following = await _page([views], cursor_of, query)
         return await self._summarize(page), following
 
@@ -114,10 +167,12 @@ class InventoryService:
 
         def cursor_of(record: Record) -> Cursor | None:
             instance, key = record.instance, record.key
-            names = f"{instance.instance_id} {instance.ip}:{instance.port} {instance.machine_name} {instance.url}"
+            names = _searched_text(instance) if query.text else ""
             if query.instance_id not in ("", key.instance_id) or query.text not in canonical(names):
                 return None
             if key.service_id == NODES or (query.unhealthy_only and not self._is_unhealthy(record)):
+                return None
+            if query.wanted != NO_FILTER and not self._matches(record, query.wanted):
                 return None
             return key.service_id, key.region_id, key.instance_id
 
@@ -127,6 +182,38 @@ class InventoryService:
         ordered = await _sorted_by_id(views, "".join(query.after[:1]))
         page, following = await _page((view.all_records for view in ordered), cursor_of, query)
         return [(record.instance, state) for record in page if (state := self._state_of(record))], following
+
+    async def _having(self, views: Sequence[ServiceView], wanted: InstanceFilter) -> list[ServiceView]:
+        found: list[ServiceView] = []
+        slicer = Slicer(MEDIUM_BATCH_SIZE)
+        for view in views:
+            for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
+                matches = any(self._matches(record, wanted) for record in chunk)
+                await slicer.spend(total_weight(chunk))
+                if matches:
+                    found.append(view)
+                    break
+        return found
+
+    def _matches(self, record: Record, wanted: InstanceFilter) -> bool:
+        if not wanted.matches(record.instance):
+            return False
+        state = None if wanted.health is None else self._state_of(record)
+        if state is None:
+            return wanted.health is None
+        match wanted.health:
+            case "healthy" | "up":
+                return state.available
+            case "unavailable":
+                return not state.available
+            case "unhealthy":
+                return self._is_unhealthy(record)
+            case "held":
+                return state.held
+            case "down":
+                return not is_available(record.instance)
+            case _:
+                return wanted.health in (state.state, state.health and state.health.verdict)
 
     async def _unhealthy(self, views: Sequence[ServiceView]) -> list[ServiceView]:
         summaries = zip(views, await self._summarize(views), strict=True)
@@ -153,9 +240,10 @@ class InventoryService:
         if lease is None or view is None:
             return None
         record = view.find(record.key) or record  # its verdicts may have changed
+        hidden, held, instance = record.lease_id in view.hidden, record.lease_id in view.held, record.instance
         return InstanceState(
-            in_traffic=record.lease_id not in view.hidden,
-            held=record.lease_id in view.held,
+            in_traffic=not hidden,
+            held=held,
             revision=record.revision,
             lease_epoch=record.lease_id,
             lease_ttl_ms=lease.ttl_ms,
@@ -164,6 +252,8 @@ class InventoryService:
             renewed_at=lease.renewed_ms + offset_ms,
             permanent=record.permanent,
             health=record.health,
+            available=is_available(instance, pulled_out=hidden, silent=held),
+            state=_state_word(view, record, instance),
         )
 
     def _is_unhealthy(self, record: Record) -> bool:
@@ -177,6 +267,19 @@ class InventoryService:
         """The overdue leases of a service that protection keeps."""
         view = self._node.registry.whole_service(service_id)
         return NONE_HELD if view is None else view.held
+
+
+def _searched_text(instance: Instance) -> str:
+    address = f"{instance.ip or machine_of(instance)}:{instance.port or ''}"
+    return " ".join(filter(None, (instance.instance_id, address, instance.machine_name, instance.url)))
+
+
+def _state_word(view: ServiceView, record: Record, instance: Instance) -> str:
+    if view.is_pulled_out(record):
+        return "pulled-out"
+    if record.health is not None and record.health.verdict in ("starting", "failing", "held"):
+        return record.health.verdict
+    return "silent" if record.lease_id in view.held else canonical(instance.status) or "up"
 
 
 async def _count(view: ServiceView, held: Set[int]) -> ServiceCounts:

@@ -13,11 +13,13 @@ from artemis.api.service.consistency import ReadConsistency
 from artemis.api.service.discovery import DiscoveryService
 from artemis.api.service.eureka import EurekaService
 from artemis.api.service.feed import ChangeFeed
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.inventory import InventoryService
 from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.placement import Placement
 from artemis.api.service.registration import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.rules import RuleService
 from artemis.api.service.tokens import TokenService
 from artemis.api.service.traffic import TrafficService
 from artemis.api.service.validation import WriteValidator
@@ -34,6 +36,7 @@ class ServiceLayer:
         now_ms: Callable[[], int],
         authorizer: Authorizer | None = None,
         memory: ResourceLimit | None = None,
+        filters: DiscoveryFilters | None = None,
     ) -> None:
         """``now_ms``: the wall clock. ``memory``: the limit that subscriptions count towards."""
         placement = Placement(settings)
@@ -46,7 +49,8 @@ class ServiceLayer:
         self.checks = CheckService(node, validator, self.consistency)
         self.discovery = DiscoveryService(node, self.consistency, placement)
         self.watches = WatchService(node, self.feed)
-        self.traffic = TrafficService(node, self.consistency, self.clock)
+        self.traffic = TrafficService(node, self.clock, filters)
+        self.rules = RuleService(node, self.traffic, filters, settings.region_id)
         self.eureka = EurekaService(node, self.registration, self.traffic, validator, self.authorizer, self.clock)
         self.inventory = InventoryService(node, self.clock)
         self.tokens = TokenService(node, self.clock)

@@ -26,3 +26,8 @@ def shown(value: object) -> str:
     # Truncate first: the text may have megabytes, and repr() would escape all of them.
     text = repr(value[: QUOTED_CHARACTERS_MAX + 1] if isinstance(value, str) else value)
     return text if len(text) <= QUOTED_CHARACTERS_MAX else f"{text[:QUOTED_CHARACTERS_MAX]}…"
+
+
+def counted(number: int, noun: str) -> str:
+    """A number with its noun, such as "1 instance" or "2 instances"."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

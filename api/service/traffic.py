@@ -1,6 +1,6 @@
-"""Traffic management: pull-outs, groups and route rules.
+"""Traffic management: pull-outs, and edits of the management plane.
 
-A pull-out names a target: an instance, a machine, or a zone or group of a service. It also covers instances that
+A pull-out names a target: an instance, a machine, a zone, or a group of a service. It also covers instances that
 register later, and it does not affect leases. Each call is one command, so all of its edits take effect or none does.
 
 ``request`` arguments are the decoded request. They tell a retry from a different request with the same request id.
@@ -9,26 +9,26 @@ register later, and it does not affect leases. Each call is one command, so all 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterable
 from time import monotonic
-from typing import Annotated
+from typing import NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from artemis.api.service.clock import WallClock
-from artemis.api.service.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.context import CallContext
 from artemis.api.service.edit_limits import bounded_edits, check_cost
+from artemis.api.service.effects import Effect, TrafficWarning, measure
+from artemis.api.service.errors import Rejected
+from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
-from artemis.catalog.services import ServiceView
 from artemis.errors import InvalidInput, Unavailable
-from artemis.management.edits import Begin, Edit, End, Manage, PutGroup, ReleaseLink
-from artemis.management.model import Author, GroupKey, Link, Operations, RouteRule, Target, targets_of
-from artemis.management.routes import ACTIVE, fixed_weight, is_active
-from artemis.management.routing import Routing, ScopedName
+from artemis.machines import canonical_address
+from artemis.management.edits import Begin, Edit, End, Manage, PutGroup
+from artemis.management.model import WIDE_TARGETS_FORMAT, Author, GroupKey, Operations, Target
+from artemis.management.routes import ACTIVE
+from artemis.management.routing import Routing
 from artemis.model import canonical
 from artemis.outcomes import Managed
 
@@ -38,32 +38,22 @@ UNTIL_MS_MAX = 366 * 86_400_000
 SWEEP_POLL_S = 0.005
 
 
-class CoveredService(Struct, frozen=True):
-    """The effect of a pull-out or bring-back on one service."""
+class Intent(NamedTuple):
+    """Who asks for a change, and how it is to be made."""
 
-    service_id: str
-    instances: Annotated[int, Meta(description="Registered instances that the target covers.")]
-    registered: int
-    in_traffic: Annotated[int, Meta(description="Instances that lookups list afterwards.")]
-
-
-class RoutedGroup(Struct, frozen=True, kw_only=True):
-    """The part of the requests that a route rule sends to one group."""
-
-    region_id: str | None = None
-    zone_id: str | None = None
-    group_id: str
-    share: Annotated[float, Meta(ge=0, le=1)]
-    weight: int | None = None
-    new_weight: Annotated[int | None, Meta(description="A changed weight that takes effect after `release`.")] = None
+    by: Author
+    request: object = None
+    dry_run: bool = False
+    strict: bool = False
+    """Reject the change if a name in it matches nothing."""
 
 
 class TrafficService:
     """The writes of operators. They raise ``ArtemisError``, and return once lookups on this node show the change."""
 
-    def __init__(self, node: ReplicatedRegistry, consistency: ReadConsistency, clock: WallClock) -> None:
+    def __init__(self, node: ReplicatedRegistry, clock: WallClock, filters: DiscoveryFilters | None) -> None:
         self._node = node
-        self._consistency = consistency
+        self._filters = filters
         self._clock = clock
         self._editing = asyncio.Lock()
 
@@ -102,29 +92,55 @@ class TrafficService:
         """End one ``operation`` on a target, or all of them whoever began them, and return the revision."""
         return await self._commit(call, Manage((End(target, operation),), by), request)
 
-    async def release(
-        self,
-        call: CallContext,
-        options: ReadOptions,
-        name: ScopedName,
-        by: Author,
-        *,
-        dry_run: bool,
-        request: object = None,
-    ) -> RouteRule | None:
-        """Activate the changed weights of a route rule. Returns the rule afterwards, or None if it does not exist."""
-        await self._consistency.wait(options)
-        rule = self._rule(name)
-        if rule is not None and not dry_run:
-            edits = tuple(ReleaseLink(rule.name, link.group) for link in rule.links if _is_unreleased(link))
-            if edits:
-                await self._commit(call, Manage(edits, by), request)
-        return self._rule(name)
+    async def change(
+        self, call: CallContext, target: Target, intent: Intent, *, out: bool, duration_ms: int | None = None
+    ) -> Effect:
+        """Pull a target out or bring it back, and report what that changes for clients."""
+        await self.catch_up(call)
+        registry = self._node.registry
+        if target.is_whole_zone and registry.log_format < WIDE_TARGETS_FORMAT:
+            raise Rejected("zone: a zone of all services needs version 0.3.0 on every member; name a service")
+        if target.kind == "server" and registry.log_format >= WIDE_TARGETS_FORMAT:
+            # An earlier pull-out may be stored under another spelling of an IPv6 address.
+            stored = ":" not in target.name or registry.management.is_out(target.canonical)
+            target = target if stored else replace(target, name=canonical_address(target.name))
+        # A retry reports the effect of the first attempt.
+        was_out = not out if self.is_retry(call, intent) else registry.management.is_out(target.canonical)
+
+        async def effect() -> Effect:
+            state = self._node.registry  # a snapshot may have replaced it
+            return await measure(state, self._filters, target, was_out=was_out, is_out=out, dry_run=intent.dry_run)
+
+        if intent.dry_run or intent.strict:
+            expected = await effect()
+            self.check_strict(call, intent, expected.warnings)
+            if intent.dry_run:
+                return expected
+        if out:
+            await self.pull_out(call, target, intent.by, duration_ms=duration_ms, request=intent.request)
+        else:
+            await self.bring_back(call, target, intent.by, request=intent.request)
+        return await effect()
+
+    async def catch_up(self, call: CallContext) -> None:
+        """Wait until this node has applied every acknowledged write."""
+        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+
+    def is_retry(self, call: CallContext, intent: Intent) -> bool:
+        """Whether an earlier attempt of this request has been applied."""
+        key = idempotency_key(call.request_id, intent.request)
+        return key is not None and isinstance(self._node.registry.outcome_of(key), Managed)
+
+    def check_strict(self, call: CallContext, intent: Intent, warnings: Iterable[TrafficWarning]) -> None:
+        """Raise ``Rejected`` if a strict request names something that does not exist."""
+        unmatched = [each.text for each in warnings if each.code == "no-match"]
+        if unmatched and intent.strict and not self.is_retry(call, intent):
+            raise Rejected(f"{' '.join(unmatched)} Nothing was changed.")
 
     async def routing(self, call: CallContext, *, linearizable: bool) -> Routing:
         """The groups and rules from which to build edits. Resolving row ids requires a ``linearizable`` read."""
         if linearizable:
-            await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+            await self.catch_up(call)
         return self._node.registry.management.routing
 
     async def apply(self, call: CallContext, edits: Iterable[Edit], by: Author, request: object = None) -> int:
@@ -143,64 +159,10 @@ class TrafficService:
         finally:
             self._editing.release()
 
-    async def impact(self, target: Target, *, pulled_out: bool) -> list[CoveredService]:
-        """The effect of pulling ``target`` out or bringing it back. The result is the same before and afterwards."""
-        registry, target = self._node.registry, target.canonical
-        views: dict[str, ServiceView] = {}
-        instances, gained = Counter[str](), Counter[str]()
-        async for chunk in slices(registry.candidates(target), MEDIUM_BATCH_SIZE):
-            for record in chunk:
-                instance, key = record.instance, record.key
-                view = views.get(key.service_id) or registry.whole_service(key.service_id)
-                if view is None or (current := view.find(key)) is None or target not in targets_of(instance, key):
-                    continue
-                views[key.service_id] = view.frozen()
-                instances[key.service_id] += 1
-                if pulled_out:
-                    gained[key.service_id] -= current.lease_id not in view.hidden
-                elif current.lease_id in view.hidden and not (current.failing or current.drained):
-                    # It returns only if no other target covers it.
-                    covering = registry.management.hiding(instance, key)
-                    gained[key.service_id] += all(each.target.canonical == target for each in covering)
-        return [
-            CoveredService(view.service_id, instances[name], len(view), len(view) - len(view.hidden) + gained[name])
-            for name, view in sorted(views.items())
-        ]
-
     def pull_outs(self, service_id: str) -> list[Operations]:
-        """Targets out of traffic, oldest first. A canonical ``service_id`` selects its own and all machines."""
+        """Targets out of traffic, oldest first. A canonical ``service_id`` selects its own and the shared ones."""
         found = self._node.registry.management.out_of_traffic()
         return [each for each in found if not service_id or canonical(each.target.service_id) in ("", service_id)]
-
-    def rules(self, service_id: str) -> list[RouteRule]:
-        """The route rules of a canonical ``service_id``, or all if it is empty."""
-        rules = self._node.registry.management.routing.rules
-        return [rule for rule in (rules.of_service(service_id) if service_id else rules.values()) if not rule.deleted]
-
-    def shares(self, rule: RouteRule) -> list[RoutedGroup]:
-        """How a rule divides requests among its groups. Inactive rules and groups get none."""
-        groups = self._node.registry.management.routing.groups
-        linked = [(link, group) for link in rule.links if (group := groups.get(link.group)) and not group.deleted]
-        weights = [
-            fixed_weight(link.weight) if is_active(rule.status) and is_active(group.status) else 0
-            for link, group in linked
-        ]
-        total = sum(weights) or 1
-        return [
-            RoutedGroup(
-                region_id=group.key.region_id or None,
-                zone_id=group.key.zone_id or None,
-                group_id=group.key.name,
-                share=weight / total,
-                weight=link.weight,
-                new_weight=link.unreleased_weight if _is_unreleased(link) else None,
-            )
-            for (link, group), weight in zip(linked, weights, strict=True)
-        ]
-
-    def _rule(self, name: ScopedName) -> RouteRule | None:
-        rule = self._node.registry.management.routing.rules.get(name)
-        return None if rule is None or rule.deleted else rule
 
     async def _commit(self, call: CallContext, command: Manage, request: object) -> int:
         node, timeout_ms = self._node, call.deadline.remaining_ms()
@@ -215,7 +177,3 @@ class TrafficService:
                 )
             await asyncio.sleep(SWEEP_POLL_S)
         return node.registry.revision
-
-
-def _is_unreleased(link: Link) -> bool:
-    return link.weight != link.unreleased_weight

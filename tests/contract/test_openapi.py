@@ -147,8 +147,12 @@ def test_the_examples_are_what_a_node_answers() -> None:
         "bringBack",
         "listServiceCounts",
         "listInstances",
-        "unregisterInstances",
+        "listMachines",
+        "setRule",
         "release",
+        "rollBackRule",
+        "deleteRule",
+        "unregisterInstances",
         "createToken",
         "listTokens",
         "deleteToken",
@@ -164,16 +168,16 @@ def test_the_examples_are_what_a_node_answers() -> None:
         if name == "explain":
             queries = ["service=orders", "instance=orders-1"]
         if name == "release":
-            group = {"serviceId": "orders", "regionId": "lab", "zoneId": "zone1", "appId": "a", "name": "next"}
-            rule = {"serviceId": "orders", "name": "canary", "strategy": "weighted-round-robin", "status": "active"}
-            made = {"routeRule": rule, "groups": [{**group, "status": "active", "weight": 10}]}
-            by = {"operation": "create", "operatorId": "ann", "token": "t"}
-            api.post("/api/management/group/create-route-rule.json", {**by, **made})
+            staged = {"groups": [{"group_id": "default", "weight": 20}], "stage": True}
+            api.post("/api/rules/set", {"service_id": "orders", "rule": "canary", "by": "a", "reason": "b", **staged})
         sent = operation.get("requestBody", {"content": {"application/json": {}}})["content"]["application/json"]
         answer = api.send(method, f"{path}?{'&'.join(queries)}", body=sent.get("example"), headers=ADMIN).json()
         example = operation["responses"]["200"]["content"]["application/json"]["example"]
         changing = {key: example[key] for key in ("token", "version", "log_format") if key in answer}
         assert answer | changing == example, name
+    rule = {"service_id": "orders", "rule": "canary", "groups": [{"group_id": "default", "weight": 1}]}
+    api.post("/api/registry/register", {"instances": [snake_instance("orders", region_id="lab")]})
+    api.post("/api/rules/set", {**rule, "by": "ann", "reason": "a test"})
     assert not OPERATIONS, "each operation has an example"
     for path, query, rare in (
         ("/api/watch", {"since": "0"}, "because"),

@@ -39,12 +39,21 @@ async def parse_body(
         problem, _, path = str(exc).partition(" - at `$")
         where = path.strip("`.")
         if "unknown field" in problem:
-            inner = next((field.type for field in msgspec.structs.fields(schema) if field.name == where), None)
-            names = (get_args(inner)[0] if inner else schema).__struct_encode_fields__
+            inner = next(
+                (field.type for field in msgspec.structs.fields(schema) if field.name == where.partition("[")[0]), None
+            )
+            names = (_struct_in(inner) or schema).__struct_encode_fields__
             problem += f"; the fields are {', '.join(names)}"
         raise bad_request(f"{where or 'body'}: {problem[0].lower()}{problem[1:]}") from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise bad_request(f"body: must be a JSON object ({exc})") from exc
+
+
+def _struct_in(kind: object) -> type[msgspec.Struct] | None:
+    """The first struct in a type annotation."""
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        return kind
+    return next(filter(None, map(_struct_in, get_args(kind))), None)
 
 
 def to_fields(values: msgspec.Struct | Mapping[str, object]) -> Fields:

@@ -1,9 +1,12 @@
-"""The reports for operators: ``GET …/api/services``, ``…/instances``, ``…/history`` and ``…/why``.
+"""The reports for operators: ``GET …/api/services``, ``…/instances``, ``…/machines``, ``…/history`` and ``…/why``.
 
-The first two are paginated: ``next`` in a response is the ``after`` parameter of the next request.
+The first three are paginated: ``next`` in a response is the ``after`` parameter of the next request.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import cast, get_args
 
 import msgspec
 from msgspec.structs import asdict
@@ -18,18 +21,31 @@ from artemis.api.protocols.admin.traffic import target_fields
 from artemis.api.protocols.artemis.dialects import DataMap
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.diagnosis import FINDINGS_MAX, Diagnosis
-from artemis.api.service.history import HistoryQuery, InstanceEvent, OperatorEvent, read_history
-from artemis.api.service.inventory import ROWS_MAX, Cursor, InstanceState, InventoryQuery
+from artemis.api.service.history import Event, HistoryQuery, OperatorEvent, read_history
+from artemis.api.service.inventory import (
+    ROWS_MAX,
+    Cursor,
+    Health,
+    InstanceFilter,
+    InstanceState,
+    InventoryQuery,
+    plain_tags,
+)
+from artemis.api.service.machines import list_machines
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import INT64_MAX
+from artemis.machines import canonical_address, machine_of
 from artemis.model import Instance, canonical
 
 DEFAULT_LIMIT = 100
+FILTERS = ("region", "zone", "group", "machine", "tag", "metadata", "health")
+REPEATED = ("tag", "metadata")
+REPEATS_MAX = 20
 
 
 async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the services whose id contains ``text``, with their instance counts."""
-    wanted = _inventory_query(request, "text", "trouble", "after", "limit")
+    wanted = _inventory_query(request, "text", "trouble", "after", "limit", *FILTERS)
 
     async def query() -> Fields:
         page, cursor = await deps.layer.inventory.services(wanted)
@@ -40,7 +56,7 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the instances whose id, address, machine or URL contains ``text``, in one service or in all."""
-    wanted = _inventory_query(request, "text", "service", "instance", "trouble", "after", "limit")
+    wanted = _inventory_query(request, "text", "service", "instance", "trouble", "after", "limit", *FILTERS)
     if wanted.instance_id and not wanted.service_id:
         raise bad_request("service: is required with instance")
 
@@ -51,14 +67,26 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
+async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """List the machines whose address or name contains ``text``, with their instance counts."""
+    wanted = _inventory_query(request, "text", "zone", "trouble", "after", "limit")
+
+    async def query() -> Fields:
+        page, cursor = await list_machines(deps.node.registry, wanted)
+        return {"machines": list(map(to_fields, page)), "next": _encode_cursor(cursor)}
+
+    return await report(deps, request, query)
+
+
 async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List what happened to instances, newest first."""
-    given = read_parameters(request.query, ("service", "instance", "since", "limit", *READ_PARAMETERS))
+    given = read_parameters(request.query, ("service", "instance", "since", "limit", "collapse", *READ_PARAMETERS))
     if "instance" in given and not given.get("service"):
         raise bad_request("service: is required with instance")
     since_ms = read_number(given, "since", 0, range(INT64_MAX + 1), " milliseconds since 1970")
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(ROWS_MAX + 1))
-    wanted = HistoryQuery(canonical(given.get("service")), canonical(given.get("instance")), since_ms, limit)
+    service_id, instance_id = canonical(given.get("service")), canonical(given.get("instance"))
+    wanted = HistoryQuery(service_id, instance_id, since_ms, limit, _flag(given, "collapse"))
 
     async def query() -> Fields:
         found = await read_history(deps.node.registry, deps.layer.clock, wanted)
@@ -69,22 +97,25 @@ async def history(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Explain the state of an instance (``service`` and ``instance``) or of those on a machine (``ip``).
+    """Explain the state of a ``service``, of one ``instance`` of it, or of the instances at an ``ip``.
 
     ``region`` and ``zone`` are those of the client that does not find it.
     """
     given = read_parameters(request.query, ("service", "instance", "ip", "region", "zone", *READ_PARAMETERS))
-    by_name = [not is_blank(given.get(name)) for name in ("service", "instance")]
-    if is_blank(given.get("ip")) != all(by_name) or any(by_name) != all(by_name):
-        raise bad_request("query: must have either service and instance, or ip")
+    service, instance, ip = (
+        None if is_blank(given.get(name)) else given[name] for name in ("service", "instance", "ip")
+    )
+    if bool(service) == bool(ip) or (instance and not service):
+        raise bad_request("query: must have either service, with or without instance, or ip")
 
     async def query() -> Fields:
         diagnosis = Diagnosis(deps.node.registry, deps.layer.clock, given.get("region"), given.get("zone"))
-        findings = await (
-            diagnosis.of_machine(given["ip"])
-            if "ip" in given
-            else diagnosis.of_instance(given["service"], given["instance"])
-        )
+        if service is None:
+            findings = await diagnosis.of_machine(given["ip"])
+        elif instance is None:
+            findings = await diagnosis.of_service(service)
+        else:
+            findings = await diagnosis.of_instance(service, instance)
         reasons = [
             {"code": code, "text": text, **(to_fields(key) if key else {})}
             for code, text, key in findings[:FINDINGS_MAX]
@@ -95,17 +126,43 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 def _inventory_query(request: DialectRequest, *names: str) -> InventoryQuery:
-    given = read_parameters(request.query, (*names, *READ_PARAMETERS))
+    repeated = [(name, value) for name, value in request.query if name in REPEATED and name in names]
+    if len(repeated) > REPEATS_MAX:
+        raise bad_request(f"{', '.join(REPEATED)}: must be given at most {REPEATS_MAX} times")
+    given = read_parameters((each for each in request.query if each not in repeated), (*names, *READ_PARAMETERS))
+    repeated += [(name, given[name]) for name in REPEATED if name in given]  # in another case
     limit = read_number(given, "limit", DEFAULT_LIMIT, range(1, ROWS_MAX + 1))
     try:
         after = msgspec.json.decode(given.get("after", "[]"), type=tuple[str, ...])
     except msgspec.DecodeError as exc:
         raise bad_request("after: must be the next value of a previous response") from exc
     text, service_id, instance_id = (canonical(given.get(name)) for name in ("text", "service", "instance"))
-    trouble = given.get("trouble", "false")
-    if trouble not in ("true", "false"):
-        raise bad_request(f"trouble: must be true or false, not {shown(trouble)}")
-    return InventoryQuery(limit, after, text, service_id, instance_id, unhealthy_only=trouble == "true")
+    wanted = _instance_filter(given, repeated)
+    return InventoryQuery(limit, after, text, service_id, instance_id, _flag(given, "trouble"), wanted)
+
+
+def _instance_filter(given: Mapping[str, str], repeated: Sequence[tuple[str, str]]) -> InstanceFilter:
+    health = canonical(given.get("health")) or None
+    if health not in (None, *get_args(Health)):
+        raise bad_request(f"health: must be one of {', '.join(get_args(Health))}, not {shown(health)}")
+    # The other views take key:value, and people type key=value. A key alone matches any value.
+    pairs = [value.split("=" if "=" in value else ":", 1) for name, value in repeated if name == "metadata" and value]
+    return InstanceFilter(
+        region_id=canonical(given.get("region")) or None,
+        zone_id=canonical(given.get("zone")) or None,
+        group_id=canonical(given.get("group")) or None,
+        machine=canonical_address(given.get("machine", "")) or None,
+        tags=frozenset(canonical(value) for name, value in repeated if name == "tag" and value),
+        metadata=tuple((key, next(iter(value), None)) for key, *value in pairs),
+        health=cast(Health | None, health),
+    )
+
+
+def _flag(given: Mapping[str, str], name: str) -> bool:
+    value = given.get(name, "false")
+    if value not in ("true", "false"):
+        raise bad_request(f"{name}: must be true or false, not {shown(value)}")
+    return value == "true"
 
 
 def _encode_cursor(cursor: Cursor | None) -> str | None:
@@ -115,12 +172,13 @@ def _encode_cursor(cursor: Cursor | None) -> str | None:
 def _instance_fields(instance: Instance, state: InstanceState) -> Fields:
     metadata = None if instance.metadata is None else DataMap(instance.metadata)
     fields = {**asdict(instance), "metadata": metadata, **state._asdict()}
+    fields |= {"machine": machine_of(instance) or None, "tags": plain_tags(instance)}
     if health := fields.pop("health"):
         fields |= {"verdict": health.verdict, "pulled_out": health.pulled_out}
         fields["checks"] = list(map(check_state, health.checks))
     return to_fields(fields | {"permanent": state.permanent or msgspec.UNSET})
 
 
-def _event_fields(event: InstanceEvent | OperatorEvent) -> Fields:
+def _event_fields(event: Event) -> Fields:
     fields = to_fields(event._asdict())
     return fields | to_fields(target_fields(event.target)) if isinstance(event, OperatorEvent) else fields

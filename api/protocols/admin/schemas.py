@@ -10,7 +10,6 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from artemis.api.service.traffic import RoutedGroup
 from artemis.auth.tokens import TokenPermission
 from artemis.health.definitions import Outcome
 from artemis.model import Verdict
@@ -97,14 +96,6 @@ class ProbedCheck(Struct, kw_only=True):
     reason: str | None = None
     code: int | None = None
     summary: str
-
-
-class RouteRule(Struct):
-    service_id: str
-    name: str
-    status: str
-    strategy: str
-    groups: list[RoutedGroup]
 
 
 class Listener(Struct, kw_only=True):

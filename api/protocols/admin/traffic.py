@@ -1,14 +1,14 @@
-"""``…/api/pull-out``, ``…/bring-back``, ``…/release`` and ``…/traffic``.
+"""``…/api/pull-out``, ``…/bring-back`` and ``…/traffic``.
 
 The management routes of the Java server work on the same state: ``bring-back`` also ends operations that were begun
-there, and route rules are created there. The docstrings of the request structs appear in the OpenAPI document.
+there. The docstrings of the request structs appear in the OpenAPI document.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Annotated, TypeVar
+from typing import Annotated, Protocol, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -17,27 +17,27 @@ from msgspec.structs import asdict
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
-from artemis.api.http.responses import ApiResponse, Refusal
+from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin import schemas
 from artemis.api.protocols.admin.bodies import Fields, parse_body, report, to_fields
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.context import CallContext
-from artemis.api.service.traffic import PULL_OUT, CoveredService
+from artemis.api.service.traffic import PULL_OUT, Intent
 from artemis.errors import InvalidInput
-from artemis.management.model import Operations, RouteRule, Target
-from artemis.management.routing import ScopedName as RuleName
+from artemis.management.model import Operations, Target
 from artemis.model import canonical
 
-SUMMARY_SERVICES_MAX = 10
 ROWS_MAX = 1_000
 ROWS_BYTES_MAX = 256 * 1024
 
 T = TypeVar("T")
 Name = Annotated[str, Meta(pattern=r"\S", description="Case-insensitive.")]
 Reason = Annotated[str, Meta(pattern=r"\S", max_length=1_000)]
-By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="The person or program that requests the change.")]
-DryRun = Annotated[bool, Meta(description="Report the effect without changing anything.")]
+By = Annotated[str, Meta(pattern=r"\S", max_length=200, description="The person or program that makes the change.")]
+DryRun = Annotated[bool, Meta(description="Report the effect, but change nothing.")]
+# Unset by default, so that requests without it keep their fingerprint (``idempotency_key``).
+Strict = Annotated[bool, Meta(description="Fail instead of warning if a name matches nothing.")] | UnsetType
 Region = Annotated[str, Meta(description="The region of the node if absent; empty for none.")] | UnsetType
 
 
@@ -50,16 +50,17 @@ class OneInstance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All instances with this IP address, of all services."""
+    """All instances with this address, of all services. Without `ip`, the address of an instance is its URL's host."""
 
     ip: Name
     region_id: Region = UNSET
 
 
-class ServiceZone(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All instances of a service in one zone."""
+class ServiceZone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All instances of a service in one zone. With `all_services` instead of `service_id`, those of every service."""
 
-    service_id: Name
+    service_id: Name | UnsetType = UNSET
+    all_services: bool | UnsetType = UNSET
     zone_id: Name
     region_id: Region = UNSET
 
@@ -68,13 +69,26 @@ class ServiceGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """All instances of a service in one zone that name this group. Those that name none are in `default`."""
 
     service_id: Name
-    zone_id: Name
+    zone_id: Annotated[str, Meta(description="Empty for instances without a zone.")]
     group_id: Name
     region_id: Region = UNSET
 
 
+class TrafficChange(Protocol):
+    """The fields that every change of traffic has. Not a base class: the order of fields is part of fingerprints."""
+
+    @property
+    def reason(self) -> str: ...
+    @property
+    def by(self) -> str: ...
+    @property
+    def dry_run(self) -> bool: ...
+    @property
+    def strict(self) -> bool | UnsetType: ...
+
+
 class BringBack(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Exactly one of `instance`, `machine`, `zone` and `group`, and who wants it why."""
+    """Exactly one of `instance`, `machine`, `zone` and `group`, with the author and the reason."""
 
     instance: OneInstance | UnsetType = UNSET
     machine: Machine | UnsetType = UNSET
@@ -83,10 +97,11 @@ class BringBack(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     reason: Reason
     by: By
     dry_run: DryRun = False
+    strict: Strict = UNSET
 
 
 class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """As `BringBack`, for a limited time if `until` is given."""
+    """Exactly one of `instance`, `machine`, `zone` and `group`. The pull-out expires at `until`, if that is given."""
 
     until: (
         Annotated[
@@ -99,16 +114,6 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
         ]
         | UnsetType
     ) = UNSET
-
-
-class Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A route rule of a service, and who wants its new weights to count, and why."""
-
-    service_id: Name
-    rule: Annotated[str, Meta(pattern=r"\S", description="Its name.")]
-    reason: Reason
-    by: By
-    dry_run: DryRun = False
 
 
 class TrafficRoutes:
@@ -125,64 +130,36 @@ class TrafficRoutes:
             duration_ms = None if body.until is UNSET else self._traffic.duration_until(body.until)
         except InvalidInput as exc:
             raise bad_request(exc.message) from exc
-        target, call = self._target(body), self._call(request, body)
-        if not body.dry_run:
-            by = self._traffic.author(call, body.by, body.reason)
-            await self._traffic.pull_out(call, target, by, duration_ms=duration_ms, request=("pull-out", body))
-        return await self._impact(request, body, target, pulled_out=True)
+        return await self._change(request, body, out=True, duration_ms=duration_ms)
 
     async def bring_back(self, request: DialectRequest) -> ApiResponse:
         """End all operations on a target, whoever began them."""
-        body = await parse_body(request, self._deps.settings, BringBack)
-        target, call = self._target(body), self._call(request, body)
-        if not body.dry_run:
-            by = self._traffic.author(call, body.by, body.reason)
-            await self._traffic.bring_back(call, target, by, request=("bring-back", body))
-        return await self._impact(request, body, target, pulled_out=False)
-
-    async def release(self, request: DialectRequest) -> ApiResponse:
-        """Activate the changed weights of a route rule, and respond with the rule."""
-        body = await parse_body(request, self._deps.settings, Release)
-        call, options = self._call(request, body), self._deps.options.read(request)
-        name = RuleName(canonical(body.service_id), canonical(body.rule))
-        by = self._traffic.author(call, body.by, body.reason, "release")
-        rule = await self._traffic.release(call, options, name, by, dry_run=body.dry_run, request=("release", body))
-        if rule is None:
-            raise Refusal("bad-request", f"rule: must be a route rule of {body.service_id!r}, not {body.rule!r}")
-        return respond(self._deps.node, request, {"rule": self._rule_fields(rule)}, "linearizable")
+        return await self._change(request, await parse_body(request, self._deps.settings, BringBack), out=False)
 
     async def traffic(self, request: DialectRequest) -> ApiResponse:
         """List the newest pull-outs and the first route rules, with their totals."""
         service_id = canonical(read_parameters(request.query, ("service", *READ_PARAMETERS)).get("service"))
 
         async def query() -> Fields:
-            out, rules = self._traffic.pull_outs(service_id), self._traffic.rules(service_id)
+            out, rules = self._traffic.pull_outs(service_id), self._deps.layer.rules.rules(service_id)
             newest, first = list(_first_page(reversed(out))), list(_first_page(rules))
             return {
                 "out": list(map(self._pull_out_fields, newest)),
                 "outTotal": len(out),
-                "rules": list(map(self._rule_fields, first)),
+                "rules": list(map(to_fields, await self._deps.layer.rules.shares(first))),
                 "rulesTotal": len(rules),
                 "truncated": len(newest) < len(out) or len(first) < len(rules),
             }
 
         return await report(self._deps, request, query)
 
-    def _call(self, request: DialectRequest, body: BringBack | Release) -> CallContext:
-        request.audit_fields = lambda: msgspec.to_builtins(body)
-        options = self._deps.options.write(request)
-        if options.expected_revision is not None:
-            raise bad_request("If-Match, If-None-Match: must not be sent; an operation has no conditions")
-        return call_context(request, options)
-
-    async def _impact(
-        self, request: DialectRequest, body: BringBack, target: Target, *, pulled_out: bool
+    async def _change(
+        self, request: DialectRequest, body: BringBack, *, out: bool, duration_ms: int | None = None
     ) -> ApiResponse:
-        if body.dry_run:  # no write has brought this node up to date
-            await self._deps.layer.consistency.wait(self._deps.options.read(request))
-        services = await self._traffic.impact(target, pulled_out=pulled_out)
-        fields = {"summary": _summary(services), "services": list(map(to_fields, services))}
-        return respond(self._deps.node, request, fields, "linearizable")
+        target = self._target(body)
+        call, intent = intent_of(self._deps, request, body, "pull-out" if out else "bring-back", "create")
+        effect = await self._traffic.change(call, target, intent, out=out, duration_ms=duration_ms)
+        return respond(self._deps.node, request, to_fields(effect), "linearizable")
 
     def _target(self, body: BringBack) -> Target:
         named = [each for each in (body.instance, body.machine, body.zone, body.group) if each is not UNSET]
@@ -196,7 +173,11 @@ class TrafficRoutes:
             case OneInstance():
                 return Target("instance", region_id, target.service_id, name=target.instance_id)
             case ServiceZone():
-                return Target("zone", region_id, target.service_id, target.zone_id)
+                if (target.service_id is UNSET) != (target.all_services is True):
+                    raise bad_request("zone: must have either service_id, or all_services set to true")
+                return Target(
+                    "zone", region_id, "" if target.service_id is UNSET else target.service_id, target.zone_id
+                )
             case ServiceGroup():
                 return Target("group", region_id, target.service_id, target.zone_id, target.group_id)
 
@@ -214,17 +195,18 @@ class TrafficRoutes:
         ]
         return to_fields(schemas.OutOfTraffic(**asdict(target_fields(held.target)), orders=orders))
 
-    def _rule_fields(self, rule: RouteRule) -> Fields:
-        groups = self._traffic.shares(rule)
-        return to_fields(schemas.RouteRule(rule.service_id, rule.name, canonical(rule.status), rule.strategy, groups))
 
-
-def _summary(services: list[CoveredService]) -> str:
-    """A sentence such as "3 of 5 instances of orders"."""
-    parts = [f"{each.instances} of {each.registered} instances of {each.service_id}" for each in services]
-    if len(parts) > SUMMARY_SERVICES_MAX:
-        parts[SUMMARY_SERVICES_MAX:] = [f"and of {len(parts) - SUMMARY_SERVICES_MAX} other services"]
-    return ", ".join(parts) or "no registered instance"
+def intent_of(
+    deps: Dependencies, request: DialectRequest, body: TrafficChange, action: str, label: str
+) -> tuple[CallContext, Intent]:
+    """The call and the intent of a change. ``label`` is its name in the operation log."""
+    request.audit_fields = lambda: msgspec.to_builtins(body)
+    options = deps.options.write(request)
+    if options.expected_revision is not None:
+        raise bad_request("If-Match, If-None-Match: must not be sent; an operation has no conditions")
+    call = call_context(request, options)
+    by = deps.layer.traffic.author(call, body.by, body.reason, label)
+    return call, Intent(by, (action, body), body.dry_run, strict=body.strict is True)
 
 
 def target_fields(target: Target) -> schemas.TargetFields:

@@ -8,7 +8,7 @@ from functools import partial
 from starlette.routing import BaseRoute
 
 from artemis.api.http.routing import GET, POST
-from artemis.api.protocols.admin import reports
+from artemis.api.protocols.admin import reports, rules
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
 from artemis.api.protocols.admin.members import change_members
@@ -34,11 +34,17 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     operations = (
         operation(POST, "/pull-out", traffic.pull_out, "operate", "pull-out", "operate", "manage"),
         operation(POST, "/bring-back", traffic.bring_back, "operate", "bring-back", "operate", "manage"),
-        operation(POST, "/release", traffic.release, "operate", "release", "operate", "manage"),
+        operation(POST, "/release", partial(rules.release, deps), "operate", "release", "operate", "manage"),
+        operation(POST, "/rules/set", partial(rules.set_rule, deps), "operate", "set-rule", "operate", "manage"),
+        operation(POST, "/rules/rollback", partial(rules.roll_back, deps), "operate", "rollback", "operate", "manage"),
+        operation(
+            POST, "/rules/delete", partial(rules.delete_rule, deps), "operate", "delete-rule", "operate", "manage"
+        ),
         operation(GET, "/history", partial(reports.history, deps), "read", "history", "history"),
         operation(GET, "/why", partial(reports.why, deps), "read", "why", "history"),
         operation(GET, "/services", partial(reports.services, deps), "read", "list-services", "history"),
         operation(GET, "/instances", partial(reports.instances, deps), "read", "list-instances", "history"),
+        operation(GET, "/machines", partial(reports.machines, deps), "read", "list-machines", "history"),
         operation(GET, "/traffic", traffic.traffic, "read", "traffic", "history"),
         operation(GET, "/checks", checks.checks, "read", "list-checks", "history"),
         operation(POST, "/checks/report", checks.report, "register", "report-check", "heartbeat", "heartbeat"),

@@ -25,7 +25,7 @@ from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
-from artemis.api.service.inventory import ROWS_MAX
+from artemis.api.service.inventory import ROWS_MAX, Health
 from artemis.api.service.validation import INT64_MAX
 from artemis.model import Verdict
 
@@ -57,6 +57,14 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "ip": ("The IP address of a machine.", _TEXT),
     "region": ("The region of the client.", _TEXT),
     "zone": ("The zone of the client.", _TEXT),
+    "filter:region": ("Only instances in this region.", _TEXT),
+    "filter:zone": ("Only instances in this zone.", _TEXT),
+    "group": ("Only instances in this group. Those that name none are in `default`.", _TEXT),
+    "machine": ("Only instances at this address.", _TEXT),
+    "tag": ("Only instances with this tag. May be repeated.", _TEXT),
+    "metadata": ("Only instances with this metadata: `key=value`, or `key` for any value. May be repeated.", _TEXT),
+    "health": ("Only instances in this state.", {**_TEXT, "enum": list(get_args(Health))}),
+    "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),
     "services": ("Watch only these services.", {"type": "array", "items": _TEXT}),
     "x-artemis-consistency": (

@@ -10,12 +10,16 @@ from typing import NamedTuple
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.members import ChangeMember
+from artemis.api.protocols.admin.rules import RollBackRule, RuleChange, SetRule
 from artemis.api.protocols.admin.tokens import NewToken, TokenName
-from artemis.api.protocols.admin.traffic import BringBack, PullOut, Release
+from artemis.api.protocols.admin.traffic import BringBack, PullOut
 from artemis.api.protocols.openapi import schemas
 from artemis.api.protocols.openapi.schemas import described, response, response_of
+from artemis.api.service.effects import Effect
 from artemis.api.service.inventory import ServiceCounts
-from artemis.api.service.traffic import CoveredService
+from artemis.api.service.machines import MachineCounts
+from artemis.api.service.rules import RuleEffect
+from artemis.api.service.shares import RuleShares
 
 Example = Mapping[str, object]
 
@@ -42,7 +46,7 @@ _NAMED = {**_KEY, "zone_id": "zone1", "url": "http://10.0.0.7:8080/"}
 _INSTANCE = {**_NAMED, "ip": "", "port": 0, "status": "up"}
 _SERVICE = {"service_id": "orders", "instances": [_INSTANCE]}
 _ORDER = {"instance": _KEY, "reason": "its disk fails", "by": "ann"}
-_COVERED = {"service_id": "orders", "instances": 1, "registered": 1}
+_COVERED = {"service_id": "orders", "instances": 1, "registered": 1, "changed": 1}
 _ZONE = {"region_id": "lab", "zone_id": "zone1"}
 _NODE = {"url": "http://n1.test:8080", "zone": _ZONE}
 _MEMBER = {"votes": True, "leads": True, "connected": True, "behind": 0, "address": "n1.test:9080"}
@@ -66,7 +70,18 @@ _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
 _VERSION = described(int, "The revision of the response.", extra_json_schema=admin.INT64)
 _OLDEST = described(int, "The oldest revision that can still be watched.", extra_json_schema=admin.INT64)
 _RENEWED = response("Renewed", failed_instance_keys=list[schemas.FailedKey])
-_OPERATED = response("Operated", summary=str, services=list[CoveredService])
+_OPERATED = schemas.refusable("Operated", Effect)
+_RULE_CHANGED = schemas.refusable("RuleChanged", RuleEffect)
+_FILTERS = ("filter:region", "filter:zone", "group", "machine", "tag", "metadata", "health")
+_RULE_CHANGE = {"service_id": "orders", "rule": "canary", "reason": "no errors", "by": "ann"}
+
+
+def _rule_example(summary: str, weight: int, share: float) -> Example:
+    """The effect of a change of a rule whose only group has this weight afterwards."""
+    group = {**_ZONE, "group_id": "default", "share": share, "weight": weight, "available": 1, "effective_share": share}
+    rule = {"service_id": "orders", "name": "canary", "status": "active", "strategy": "weighted-round-robin"}
+    return {"summary": summary, "rule": {**rule, "groups": [group]}, "warnings": [], "needs_confirmation": False}
+
 
 OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
     "registry": (
@@ -206,10 +221,15 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "pullOut",
             "POST /api/pull-out",
             "Take instances out of traffic",
-            "Hides an instance, the instances of a machine, or those of a service in a zone or group. They keep their "
+            "Hides an instance, the instances of a machine, of a zone, or of a group of a service. They keep their "
             "leases. They stay out when they register again, until `bring-back` or `until`.",
             _OPERATED,
-            {"summary": "1 of 1 instances of orders", "services": [{**_COVERED, "in_traffic": 0}]},
+            {
+                "summary": "1 of 1 instances of orders",
+                "services": [{**_COVERED, "in_traffic": 0, "available_before": 1, "available": 0}],
+                "warnings": [{"code": "none-available", "text": "orders has no available instance."}],
+                "needs_confirmation": True,
+            },
             _WRITE,
             PullOut,
             _ORDER,
@@ -220,7 +240,12 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Bring instances back",
             "Removes all pull-outs of this target. Instances that another pull-out covers stay out.",
             _OPERATED,
-            {"summary": "1 of 1 instances of orders", "services": [{**_COVERED, "in_traffic": 1}]},
+            {
+                "summary": "1 of 1 instances of orders",
+                "services": [{**_COVERED, "in_traffic": 1, "available_before": 0, "available": 1}],
+                "warnings": [],
+                "needs_confirmation": False,
+            },
             _WRITE,
             BringBack,
             _ORDER,
@@ -251,14 +276,14 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 ],
                 "truncated": False,
             },
-            ("service", "instance", "history:since", "limit", *_READ),
+            ("service", "instance", "history:since", "limit", "collapse", *_READ),
         ),
         DocumentedOperation(
             "explain",
             "GET /api/why",
             "Explain why an instance is not listed",
-            "Requires `service` and `instance`, or `ip`. `region` and `zone` are those of the client that does not find"
-            " it.",
+            "Requires `service`, with or without `instance`, or `ip`. `region` and `zone` are those of the client that"
+            " does not find it.",
             response("Reasons", reasons=list[schemas.Reason], truncated=admin.Truncated),
             {
                 "reasons": [
@@ -280,7 +305,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Services whose name contains `text`, sorted by name and paginated.",
             response("ServiceList", services=list[ServiceCounts], next=schemas.Next),
             {"services": [{"service_id": "orders", "registered": 1, "in_traffic": 1, "up": 1, "zones": ["zone1"]}]},
-            ("text", "trouble", "after", "limit", *_READ),
+            ("text", *_FILTERS, "trouble", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "listInstances",
@@ -302,10 +327,37 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                         "lease_left_ms": 20_000,
                         "registered_at": 1_700_000_000_000,
                         "renewed_at": 1_700_000_000_000,
+                        "available": True,
+                        "state": "up",
+                        "machine": "10.0.0.7",
+                        "tags": [],
                     }
                 ]
             },
-            ("text", "service", "instance", "trouble", "after", "limit", *_READ),
+            ("text", "service", "instance", *_FILTERS, "trouble", "after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "listMachines",
+            "GET /api/machines",
+            "List machines with the number of their instances",
+            "Those whose address or name contains `text`, in pages. A machine that is pulled out is always listed.",
+            response("MachineList", machines=list[MachineCounts], next=schemas.Next),
+            {
+                "machines": [
+                    {
+                        "ip": "10.0.0.7",
+                        "region_id": "lab",
+                        "names": [],
+                        "zones": ["zone1"],
+                        "services": ["orders"],
+                        "registered": 1,
+                        "in_traffic": 1,
+                        "up": 1,
+                        "pulled_out": False,
+                    }
+                ]
+            },
+            ("text", "filter:zone", "trouble", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "getTraffic",
@@ -317,7 +369,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "At most 1,000 targets, the newest first, and 1,000 rules. The totals count all.",
                 out=list[admin.OutOfTraffic],
                 out_total=int,
-                rules=list[admin.RouteRule],
+                rules=list[RuleShares],
                 rules_total=int,
                 truncated=admin.Truncated,
             ),
@@ -337,25 +389,48 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             ("service", *_READ),
         ),
         DocumentedOperation(
+            "setRule",
+            "POST /api/rules/set",
+            "Create a route rule, or change its weights",
+            "The weights take effect at once and together, unless `stage` is true.",
+            _RULE_CHANGED,
+            _rule_example("default 100%", 10, 1.0),
+            _WRITE,
+            SetRule,
+            {**_RULE_CHANGE, "groups": [{"group_id": "default", "weight": 10}]},
+        ),
+        DocumentedOperation(
             "release",
             "POST /api/release",
-            "Activate the new weights of a route rule",
-            "Responds with the updated rule. Tools of the Java server create the rules.",
-            response("Released", rule=admin.RouteRule),
-            {
-                "rule": {
-                    "service_id": "orders",
-                    "name": "canary",
-                    "status": "active",
-                    "strategy": "weighted-round-robin",
-                    "groups": [
-                        {"region_id": "lab", "zone_id": "zone1", "group_id": "next", "share": 1.0, "weight": 10}
-                    ],
-                }
-            },
+            "Activate the staged weights of a route rule",
+            "In a dry run, `rule` is the rule as it is now.",
+            _RULE_CHANGED,
+            _rule_example("default 100%", 20, 1.0),
             _WRITE,
-            Release,
-            {"service_id": "orders", "rule": "canary", "reason": "no errors", "by": "ann"},
+            RuleChange,
+            _RULE_CHANGE,
+        ),
+        DocumentedOperation(
+            "rollBackRule",
+            "POST /api/rules/rollback",
+            "Withdraw a canary, or restore the previous weights",
+            "A group that is withdrawn stays pulled out until it gets a weight again.",
+            _RULE_CHANGED,
+            _rule_example("default 100%", 10, 1.0),
+            _WRITE,
+            RollBackRule,
+            _RULE_CHANGE,
+        ),
+        DocumentedOperation(
+            "deleteRule",
+            "POST /api/rules/delete",
+            "Delete a route rule",
+            "Callers then treat all available instances alike.",
+            _RULE_CHANGED,
+            _rule_example("callers choose among the 1 available instance", 10, 0.0),
+            _WRITE,
+            RuleChange,
+            _RULE_CHANGE,
         ),
     ),
     "cluster": (

@@ -18,7 +18,7 @@ from artemis.api.protocols.admin.schemas import INT64, CheckState, Millis, Opera
 from artemis.api.service.check_specs import CheckSpec
 from artemis.api.service.diagnosis import FindingCode
 from artemis.api.service.endpoints import PORT_MAX
-from artemis.api.service.history import EventName, InstanceEvent, OperatorEvent
+from artemis.api.service.history import EventName, InstanceEvent, OperatorEvent, RuleEvent
 from artemis.api.service.inventory import InstanceState
 from artemis.api.service.validation import InstanceRef, InstanceSpec
 from artemis.health import definitions
@@ -55,6 +55,11 @@ class ResponseStatus(Struct):
 def response(name: str, about: str | None = None, **fields: Any) -> type:
     """A response that has ``fields``, unless the registry refused the request."""
     return derive(name, about, required="response_status", response_status=ResponseStatus, **fields)
+
+
+def refusable(name: str, body: type[Struct]) -> type:
+    """A response that has the fields of ``body``, unless the registry refused the request."""
+    return derive(name, body.__doc__, body, required="response_status", response_status=ResponseStatus)
 
 
 def response_of(*bodies: type[Struct]) -> type:
@@ -173,6 +178,10 @@ RegisteredInstance = derive(
     verdict=described(model.Verdict, "The worst verdict of its checks. Absent without checks."),
     pulled_out=described(bool, "Whether an operator has pulled it out. Absent without checks."),
     checks=list[CheckState],
+    available=described(bool, "It should receive requests: it is in traffic, up, and not held."),
+    state=described(str, "`pulled-out`, `starting`, `failing`, `held`, `silent`, or else its status in lower case."),
+    machine=described(str, "Its `ip`, or else the host of its `url`."),
+    tags=described(list[str], "The comma-separated `tags` in its metadata."),
     held=Held,
     revision=Revision,
     lease_epoch=Revision,
@@ -186,13 +195,15 @@ Event = derive(
     "An instance event, or an operator action with its target, `by` and `reason`.",
     InstanceEvent,
     OperatorEvent,
+    RuleEvent,
     TargetFields,
     required="at event",
     at=Millis,
     event=EventName,
     address=described(str, "IP address of the client that requested it."),
     in_traffic=described(bool, "Whether lookups list the instance since then."),
-    detail=described(str, "The verdicts of its checks, if they caused the event."),
+    detail=described(str, "The verdicts of the checks that caused the event, or the weights of a rule."),
+    instances=described(int, "With `collapse`: how many instances left or entered lookups."),
     operation=OperationName,
 )
 Reason = derive(

@@ -1,0 +1,83 @@
+"""``…/api/rules/set``, ``…/rules/rollback``, ``…/rules/delete`` and ``…/api/release``.
+
+The docstrings of the request structs appear in the OpenAPI document.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.bodies import parse_body, to_fields
+from artemis.api.protocols.admin.traffic import By, DryRun, Name, Reason, Strict, intent_of
+from artemis.api.protocols.artemis.parsing import DialectRequest
+from artemis.api.protocols.common.responses import respond
+from artemis.api.service.rule_plans import CanaryShare, GroupWeight
+from artemis.api.service.rules import ROLLBACK
+
+GROUPS_MAX = 100
+
+
+class RuleChange(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A route rule of a service, with the author and the reason of a change."""
+
+    service_id: Name
+    rule: Annotated[str, Meta(pattern=r"\S", description="Its name.")]
+    reason: Reason
+    by: By
+    dry_run: DryRun = False
+    strict: Strict = UNSET
+
+
+class SetRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The new weights of a route rule: either `groups` or `canary`."""
+
+    groups: Annotated[list[GroupWeight], Meta(min_length=1, max_length=GROUPS_MAX)] | UnsetType = UNSET
+    canary: CanaryShare | UnsetType = UNSET
+    stage: Annotated[bool, Meta(description="The weights take effect only after `release`.")] = False
+
+
+class RollBackRule(RuleChange, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """With `group_id`, that group loses its weight and is pulled out. Otherwise the previous weights return."""
+
+    group_id: Name | UnsetType = UNSET
+
+
+async def set_rule(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Create a route rule, or replace its weights."""
+    body = await parse_body(request, deps.settings, SetRule)
+    given = [each for each in (body.groups, body.canary) if each is not UNSET]
+    if len(given) != 1:
+        raise bad_request("body: must have either groups or canary")
+    call, intent = intent_of(deps, request, body, "set-rule", "stage" if body.stage else "reweight")
+    effect = await deps.layer.rules.set_weights(call, body.service_id, body.rule, given[0], intent, stage=body.stage)
+    return respond(deps.node, request, to_fields(effect), "linearizable")
+
+
+async def release(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Activate the staged weights of a route rule."""
+    body = await parse_body(request, deps.settings, RuleChange)
+    call, intent = intent_of(deps, request, body, "release", "release")
+    effect = await deps.layer.rules.release(call, body.service_id, body.rule, intent)
+    return respond(deps.node, request, to_fields(effect), "linearizable")
+
+
+async def roll_back(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Withdraw a canary group, or restore the previous weights."""
+    body = await parse_body(request, deps.settings, RollBackRule)
+    call, intent = intent_of(deps, request, body, "roll-back-rule", ROLLBACK)
+    group_id = None if body.group_id is UNSET else body.group_id
+    effect = await deps.layer.rules.roll_back(call, body.service_id, body.rule, group_id, intent)
+    return respond(deps.node, request, to_fields(effect), "linearizable")
+
+
+async def delete_rule(deps: Dependencies, request: DialectRequest) -> ApiResponse:
+    """Delete a route rule."""
+    body = await parse_body(request, deps.settings, RuleChange)
+    call, intent = intent_of(deps, request, body, "delete-rule", "delete")
+    effect = await deps.layer.rules.delete(call, body.service_id, body.rule, intent)
+    return respond(deps.node, request, to_fields(effect), "linearizable")

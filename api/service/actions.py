@@ -1,0 +1,125 @@
+"""Groups the rows of the operation log into the actions of operators, for a history with one event for each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
+from artemis.changes import InstanceChange
+from artemis.management.model import GroupOperation, LinkChange, LogRow, RouteRule, Target
+from artemis.model import canonical
+from artemis.registry import Registry
+
+RuleEventName = Literal["rule-changed", "rule-staged", "rule-released", "rule-rolled-back", "rule-deleted"]
+
+ROWS_MAX = 20_000
+"""The newest rows of the operation log that are searched."""
+EFFECT_WINDOW_MS = 30_000
+"""How far apart an action and its changes may be: they are timed by different nodes, and a sweep takes a while."""
+CANDIDATES_MAX = 20
+"""The newest actions on one target that a change is compared with."""
+
+_RULE_EVENTS: dict[str, RuleEventName] = {
+    "stage": "rule-staged",
+    "release": "rule-released",
+    "rollback": "rule-rolled-back",
+    "delete": "rule-deleted",
+}
+"""By the label in the operation log."""
+
+
+@dataclass
+class Action:
+    """The rows that one request wrote about one target or one rule."""
+
+    rows: list[LogRow]
+    rule: RouteRule | None
+    weights: dict[tuple[str, int], int] = field(default_factory=dict)
+    """The weights that it wrote, by group name and id."""
+    instances: int = 0
+    """Instances that left or entered lookups because of it."""
+
+    @property
+    def rule_event(self) -> RuleEventName:
+        return _RULE_EVENTS.get(self.rows[0].by.operation, "rule-changed")
+
+    def weights_text(self) -> str:
+        """The weights that it wrote, summed over zones, such as "stable 90, next 10"."""
+        sums: dict[str, int] = {}
+        for (name, _), weight in self.weights.items():
+            sums[name] = sums.get(name, 0) + weight
+        return ", ".join(f"{name} {weight}" for name, weight in sums.items())
+
+
+class Actions:
+    """Actions, oldest first, and the changes of instances that they caused."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._management = registry.management
+        self.found: list[Action] = []
+        self._by_target: dict[tuple[Target, bool], list[Action]] = {}
+
+    def add(self, row: LogRow, rule: RouteRule | None) -> Action:
+        """Add the next row of the log, which is about ``rule`` or else about a target."""
+        action = self.found[-1] if self.found else None
+        if action is None or not _continues(action, row, rule):
+            self.found.append(action := Action([], rule))
+        action.rows.append(row)
+        if (target := _target_of(row)) is not None:
+            same = self._by_target.setdefault((target.canonical, bool(row.complete)), [])
+            same[:] = [*same[1 - CANDIDATES_MAX :], action]
+        return action
+
+    def absorb(self, change: InstanceChange, at_ms: int) -> bool:
+        """Count a change towards the action that caused it. False if there is none."""
+        if not self._by_target or change.because not in ("pulled-out", "brought-back"):
+            return False
+        targets = self._management.targets(change.instance, change.key)
+        ending = change.because == "brought-back"
+        candidates = [action for target in targets for action in self._by_target.get((target, ending), ())]
+        nearest = min(candidates, key=lambda action: abs(action.rows[0].by.at_ms - at_ms), default=None)
+        if nearest is None or abs(nearest.rows[0].by.at_ms - at_ms) > EFFECT_WINDOW_MS:
+            return False
+        nearest.instances += 1
+        return True
+
+
+async def collect_actions(registry: Registry, log: Sequence[LogRow], since_ms: int) -> Actions:
+    """The actions on targets and route rules in ``log``, from shortly before ``since_ms`` on."""
+    routing, actions = registry.management.routing, Actions(registry)
+    rules = {rule.id: rule async for chunk in slices(list(routing.rules.values())) for rule in chunk}
+    names = {each.id: each.key.name async for chunk in slices(list(routing.groups.values())) for each in chunk}
+    async for rows in slices(log[-ROWS_MAX:], MEDIUM_BATCH_SIZE):
+        for row in rows:
+            subject = row.subject
+            if row.by.at_ms < since_ms - EFFECT_WINDOW_MS:
+                continue
+            if isinstance(subject, RouteRule):
+                actions.add(row, subject)
+            elif isinstance(subject, LinkChange):
+                action = actions.add(row, rules[subject.rule_id])
+                if subject.weight is not None:
+                    action.weights[names[subject.group_id], subject.group_id] = subject.weight
+            elif _target_of(row) is not None:
+                actions.add(row, None)
+    return actions
+
+
+def _target_of(row: LogRow) -> Target | None:
+    subject = row.subject.target if isinstance(row.subject, GroupOperation) else row.subject
+    return subject if isinstance(subject, Target) else None
+
+
+def _continues(action: Action, row: LogRow, rule: RouteRule | None) -> bool:
+    """Whether ``row`` belongs to the same request and subject as the rows of ``action``."""
+    first, target = action.rows[0], _target_of(row)
+    if row.by != first.by:
+        return False
+    if action.rule is None:
+        return target is not None and (target, row.complete) == (_target_of(first), first.complete)
+    if rule is not None:
+        return rule.id == action.rule.id
+    # A rollback also pulls groups out, and a new weight brings them back.
+    return target is not None and canonical(target.service_id) == canonical(action.rule.service_id)

@@ -1,0 +1,111 @@
+"""Which instances of a service are available to clients, before and after an operator's change, and why not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from artemis.api.service.check_text import verdict_text
+from artemis.api.service.filters import DiscoveryFilters
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
+from artemis.api.service.text import shown
+from artemis.management.model import Target
+from artemis.model import HIDING_VERDICTS, Instance, Record, canonical, is_available
+from artemis.registry import Registry
+
+Assumed = Mapping[Target, bool]
+"""Canonical targets that count as pulled out (True) or not (False), whatever the applied state says."""
+
+
+class Availability(NamedTuple):
+    """Everything that decides whether clients get one instance."""
+
+    instance: Instance
+    record: Record | None
+    """None for a logical instance."""
+    targets: tuple[Target, ...]
+    """The canonical targets that cover the instance."""
+    pull_outs: tuple[Target, ...]
+    """Those of ``targets`` that are pulled out."""
+    held: bool = False
+    filtered: bool = False
+    """A discovery filter hides it."""
+
+    @property
+    def listed(self) -> bool:
+        """Whether lookups that ignore the status list the instance."""
+        record = self.record
+        return not (self.pull_outs or self.filtered or (record is not None and (record.failing or record.drained)))
+
+    @property
+    def available(self) -> bool:
+        return self.listed and is_available(self.instance, silent=self.held)
+
+    def obstacles(self) -> Iterator[str]:
+        """Each reason why the instance is not available, as a clause."""
+        for target in self.pull_outs:
+            yield "it is pulled out itself" if target.kind == "instance" else f"{describe(target)} is pulled out"
+        if self.record is not None and self.record.drained:
+            yield "its own registration takes it out of traffic (a status override or maintenance mode)"
+        for check in self.record.health.checks if self.record is not None and self.record.health else ():
+            if check.verdict in HIDING_VERDICTS:
+                yield f"its check is {check.verdict}: {verdict_text(check)}"
+        if not is_available(self.instance):
+            yield f"its status is {shown(self.instance.status)}"
+        if self.held:
+            yield "its lease is overdue or its check fails, and only protection keeps it listed"
+        if self.filtered:
+            yield "a discovery filter hides it"
+
+
+def describe(target: Target) -> str:
+    """Name a target in a sentence, such as ``zone 'a' of 'orders'``."""
+    service = shown(target.service_id)
+    match target.kind:
+        case "server":
+            return f"machine {shown(target.name)}"
+        case "instance":
+            return f"instance {shown(target.name)} of {service}"
+        case "zone":
+            return f"zone {shown(target.zone_id)} of {'all services' if target.is_whole_zone else service}"
+        case "group":
+            return f"group {shown(target.name)} of {service} in zone {shown(target.zone_id)}"
+
+
+async def availability_of(
+    registry: Registry, filters: DiscoveryFilters | None, service_id: str, *assumptions: Assumed
+) -> list[list[Availability]]:
+    """The registered and logical instances of a service, once for each assumption and always in the same order."""
+    management, view = registry.management, registry.whole_service(service_id)
+    records, held = ((), frozenset[int]()) if view is None else (view.all_records, view.held)
+    logical = [
+        row.instance.replace(status="up") for row in management.routing.logical.of_service(canonical(service_id))
+    ]
+    results: list[list[Availability]] = [[] for _ in assumptions]
+    members: list[Record | Instance] = [*records, *logical]
+    async for chunk in slices(members, HEAVY_BATCH_SIZE):
+        for each in chunk:
+            record, instance = (each, each.instance) if isinstance(each, Record) else (None, each)
+            targets = tuple(management.targets(instance, each.key))
+            is_held = record is not None and record.lease_id in held
+            for result, assumed in zip(results, assumptions, strict=True):
+                out = tuple(target for target in targets if assumed.get(target, management.is_out(target)))
+                result.append(Availability(instance, record, targets, out, is_held))
+    if filters is None or view is None:
+        return results
+    return [await _filtered(filters, view.service_id, result) for result in results]
+
+
+async def _filtered(filters: DiscoveryFilters, service_id: str, instances: list[Availability]) -> list[Availability]:
+    listed = tuple(each.record for each in instances if each.record is not None and each.listed)
+    hidden = {record.lease_id for record in listed}
+    hidden -= {record.lease_id for record in await filters.apply(service_id, listed)}
+    return [
+        each._replace(filtered=True) if each.record and each.record.lease_id in hidden else each for each in instances
+    ]
+
+
+def count_available(instances: list[Availability]) -> int:
+    """The available instances. Most clients ignore logical ones, so those count only if none is registered."""
+    registered = [each for each in instances if each.record is not None]
+    return sum(each.available for each in registered or instances)

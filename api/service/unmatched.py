@@ -1,0 +1,87 @@
+"""Explains why the target of a pull-out or bring-back matches no instance. Usually a name is misspelled."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+
+from artemis.api.service.availability import describe
+from artemis.api.service.discovery import has_instances
+from artemis.api.service.endpoints import endpoint_of
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, total_weight
+from artemis.api.service.spelling import closest_name, suggestion
+from artemis.api.service.text import shown
+from artemis.catalog.services import ServiceView
+from artemis.machines import machine_of
+from artemis.management.model import Target, targets_of
+from artemis.model import Instance, canonical
+from artemis.registry import Registry
+
+
+async def explain_unmatched(registry: Registry, target: Target, *, pulling_out: bool) -> str:
+    """Say which part of ``target`` matches nothing, and name the nearest match."""
+    if not pulling_out and (similar := await _similar_pull_out(registry, target)):
+        return f"The {describe(target)} is neither registered nor pulled out. Did you mean {similar}?"
+    if not target.service_id:
+        return await _explain(target, registry.frozen_services())
+    view = registry.frozen_service(target.service_id)
+    if view is None or not len(view):
+        return await unknown_service(registry, target.service_id)
+    return await _explain(target, [view])
+
+
+async def unknown_service(registry: Registry, service_id: str) -> str:
+    """Say that a service has no instances, and name the nearest match."""
+    others = [each.service_id for each in registry.frozen_services() if has_instances(each)]
+    return f"No service named {shown(service_id)} has instances.{await suggestion(service_id, others)}"
+
+
+async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
+    wanted = target.canonical
+    names: dict[str, None] = {}
+    zones: dict[str, None] = {}
+    async for instance in _instances(views):
+        zones[canonical(instance.zone_id)] = None
+        own = next(each for each in targets_of(instance, instance.key) if each.kind == wanted.kind)
+        if wanted.kind == "server":
+            own = Target("server", own.region_id, name=machine_of(instance))
+            if own.name and own.name != wanted.name and wanted.name in _other_names(instance):
+                return f"No instance has the address {shown(target.name)}. Did you mean {shown(own.name)}?"
+        if (own.zone_id, own.name) == (wanted.zone_id, wanted.name):
+            return f"The {describe(target)} is in region {shown(own.region_id)}, not {shown(target.region_id)}."
+        if wanted.kind != "group" or own.zone_id == wanted.zone_id:
+            names[own.name] = None
+    if wanted.zone_id and wanted.zone_id not in zones:
+        scope = f" of {shown(target.service_id)}" if target.service_id else ""
+        return f"No instance{scope} is in zone {shown(target.zone_id)}.{await suggestion(target.zone_id, zones)}"
+    return f"No registered instance matches the {describe(target)}.{await suggestion(target.name, names)}"
+
+
+def _other_names(instance: Instance) -> set[str]:
+    """Names by which an operator may know the machine of an instance, although a pull-out does not match them."""
+    in_url = machine_of(instance.replace(ip=None))
+    port = endpoint[2] if (endpoint := endpoint_of(instance)) else 0
+    return {canonical(instance.machine_name), in_url, f"{machine_of(instance)}:{port}", canonical(instance.url)}
+
+
+async def _instances(views: Iterable[ServiceView]) -> AsyncIterator[Instance]:
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    for view in views:
+        for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
+            for record in chunk:
+                yield record.instance
+            await slicer.spend(2 * total_weight(chunk))
+
+
+async def _similar_pull_out(registry: Registry, target: Target) -> str | None:
+    """Describe the pull-out of the same kind that is spelled most like ``target``."""
+
+    def path(each: Target) -> str:
+        return "/".join(filter(None, (each.service_id, each.zone_id, each.name)))
+
+    standing = {path(each): each for each in registry.management.operations if each.kind == target.kind}
+    similar = await closest_name(path(target), standing)
+    if similar is None:
+        return None
+    found = standing[similar]
+    elsewhere = found.region_id != canonical(target.region_id)
+    return describe(found) + (f" in region {shown(found.region_id)}" if elsewhere else "")
