@@ -26,6 +26,7 @@ LOG_FORMAT = 6
 - 5: pull-outs of very many instances take several entries (``management.sweep``), as do many that expire together.
 - 6: the quota and the limit of the management plane apply to the result of a command. The first entry after a
   restore moves revisions and lease ids. Health checks, permanent instances and native registrations.
+  Pull-outs of a zone of all services, and of machines by the host of a URL (``management.model.wide_targets_of``).
   Imports, export tokens and failover. Not released yet.
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import TypeVar
 from zlib import crc32
 
@@ -17,6 +18,7 @@ from artemis.changes import ChangeHistory, InstanceChangeType
 from artemis.errors import DataDamaged
 from artemis.leases.part import Leases
 from artemis.leases.queues import LeaseLists
+from artemis.machines import machine_of
 from artemis.model import (
     DEADLINE_MS_MAX,
     Cause,
@@ -58,6 +60,8 @@ class Catalog(Part):
         self.leases: Leases[Record] = state.part(Leases)
         self._machines = LeaseLists()
         """Lease ids by ``machine_bucket``. Searching 100,000 records for an address would take 100 ms."""
+        self._derived_machines = LeaseLists()
+        """Lease ids by the bucket of ``machine_of``, for instances whose ``ip`` is in another bucket."""
         self.copies = Copies(self.index, state)
         self._reserved = state.reserved
         self._suffixes = Counter[str]()
@@ -95,13 +99,27 @@ class Catalog(Part):
         if (suffix := suffix_of(instance_id)) is not None:
             add_count(self._suffixes, suffix, sign)
 
-    def in_bucket(self, bucket: int) -> Iterator[Record]:
-        """The records in a ``machine_bucket``, in an order that differs between nodes."""
-        return filter(None, map(self.leases.table.by_id.get, self._machines.get(bucket)))
+    def in_bucket(self, bucket: int, *, derived: bool = True) -> Iterator[Record]:
+        """The records in a ``machine_bucket``, in an order that differs between nodes.
+
+        Before log format 6 only the field ``ip`` counts: pass ``derived=False``.
+        """
+        lease_ids = chain(self._machines.get(bucket), self._derived_machines.get(bucket) if derived else ())
+        return filter(None, map(self.leases.table.by_id.get, lease_ids))
 
     def at_machine(self, ip: str) -> Iterator[Record]:
-        """The records at a canonical IP address, in an order that differs between nodes."""
-        return (record for record in self.in_bucket(machine_bucket(ip)) if canonical(record.instance.ip) == ip)
+        """The records at a canonical address, in an order that differs between nodes."""
+        for record in self.in_bucket(machine_bucket(ip)):
+            instance = record.instance
+            if canonical(instance.ip) == ip or machine_of(instance) == ip:
+                yield record
+
+    def _index_machine(self, instance: Instance, lease_id: int) -> None:
+        ip = instance.ip
+        bucket = machine_bucket(ip)
+        self._machines.add(bucket, lease_id)
+        if (not ip or ":" in ip or ip.isspace()) and (derived := machine_bucket(machine_of(instance))) != bucket:
+            self._derived_machines.add(derived, lease_id)
 
     # Changing instances
 
@@ -132,6 +150,7 @@ class Catalog(Part):
                     part.on_replace_checked(replaced)
             table.drop(replaced.lease_id)
             self._machines.compact(table.by_id)
+            self._derived_machines.compact(table.by_id)
         key = InstanceKey(place.region_id, place.service_id, instance_id)
 
         hidden = pulled_out = state.hides(instance, key) or (native is not None and native.drained)
@@ -163,7 +182,7 @@ class Catalog(Part):
             encoded, place, instance_id, lease_id, revision, ttl_ms, granted_ms, deadline_ms, native, health
         )
         table.add(record)
-        self._machines.add(machine_bucket(instance.ip), lease_id)
+        self._index_machine(instance, lease_id)
         self.index.put(key, record, instance.service_id, replaced, hidden=hidden)
         return record
 
@@ -228,6 +247,7 @@ class Catalog(Part):
             self._count_suffix(record.instance_id, -1)
         self.leases.table.drop(record.lease_id)
         self._machines.compact(self.leases.table.by_id)
+        self._derived_machines.compact(self.leases.table.by_id)
         key, hidden = record.key, self.index.hidden_count > 0 and self.index.hides(record)
         publish = state.part(ChangeHistory).instance_changed
         revision = publish("delete", key, record.encoded, cause, hidden, state, record.native, record.health)
@@ -374,7 +394,7 @@ class Catalog(Part):
             if "@" in record.instance_id:
                 self._count_suffix(record.instance_id, 1)
             table.add(record, held_until_ms)
-            self._machines.add(machine_bucket(instance.ip), record.lease_id)
+            self._index_machine(instance, record.lease_id)
         # Find inconsistencies here rather than through a KeyError in a later entry.
         if max(table.by_id, default=0) >= self.leases.next_id:
             raise DataDamaged("snapshot: would give a lease id a second time")

@@ -11,6 +11,7 @@ from collections import OrderedDict
 import msgspec
 
 from artemis.leases.table import renewed_ms
+from artemis.machines import machine_of
 from artemis.model import Cause, InstanceKey, Record
 from artemis.part import Part, Section, SectionReader, State
 
@@ -26,6 +27,7 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
     key: InstanceKey
     ip: str | None
+    """Since format 6, the host of its URL if the instance had no ``ip``."""
     because: Cause
     at_ms: int
     """Wall clock in milliseconds since 1970."""
@@ -55,7 +57,9 @@ class Tombstones(Part):
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
         if state.log_format >= self.since_format:
             silent_ms = 0 if record.permanent else state.clock_ms - max(renewed_ms(record), record.granted_ms)
-            self._add(Tombstone(record.key, record.instance.ip, cause, state.at_ms, silent_ms, state.address))
+            instance = record.instance
+            ip = instance.ip if instance.ip or state.log_format < 6 else machine_of(instance) or instance.ip
+            self._add(Tombstone(record.key, ip, cause, state.at_ms, silent_ms, state.address))
 
     def _add(self, tombstone: Tombstone) -> None:
         self.by_key[tombstone.key] = tombstone

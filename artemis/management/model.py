@@ -12,9 +12,13 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from artemis.machines import machine_of
 from artemis.model import Instance, InstanceKey, canonical
 
 TargetKind = Literal["instance", "server", "zone", "group"]
+
+WIDE_TARGETS_FORMAT = 6
+"""Log format since which ``wide_targets_of`` applies."""
 
 DEFAULT_GROUP = "default"
 """Group of the instances that name none."""
@@ -24,8 +28,9 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """What an operation pulls out of traffic.
 
     - ``instance``: the instance ``name`` of a service in a region, registered or not.
-    - ``server``: all instances of a region whose ``ip`` is ``name``.
-    - ``zone``: all instances of a service in one zone of a region.
+    - ``server``: all instances of a region whose ``ip`` is ``name``, or since format 6 whose ``machine_of`` is.
+    - ``zone``: all instances of a service in one zone of a region. Since format 6, of all services if
+      ``service_id`` is empty.
     - ``group``: the instances in such a zone that name the group ``name``.
     """
 
@@ -34,6 +39,11 @@ class Target(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     service_id: str = ""
     zone_id: str = ""
     name: str = ""
+
+    @property
+    def is_whole_zone(self) -> bool:
+        """Whether the target is a zone of all services."""
+        return self.kind == "zone" and not self.service_id
 
     @property
     def canonical(self) -> Target:
@@ -279,3 +289,10 @@ def targets_of(instance: Instance, key: InstanceKey) -> Iterator[Target]:
     yield Target("group", region_id, service_id, zone_id, DEFAULT_GROUP if group.isspace() or not group else group)
     yield Target("server", region_id, "", "", canonical(instance.ip))
     yield Target("instance", region_id, service_id, "", key.instance_id)
+
+
+def wide_targets_of(instance: Instance, key: InstanceKey) -> Iterator[Target]:
+    """The canonical targets that pull out an instance in addition to ``targets_of``."""
+    yield Target("zone", key.region_id, "", canonical(instance.zone_id), "")
+    if (machine := machine_of(instance)) != canonical(instance.ip):
+        yield Target("server", key.region_id, "", "", machine)

@@ -11,6 +11,7 @@ from artemis.catalog.part import Catalog
 from artemis.changes import ChangeHistory
 from artemis.management.edits import Begin, DeleteGroup, End, Manage, PutGroup, PutLogical, SetRetention, growth_max
 from artemis.management.model import (
+    WIDE_TARGETS_FORMAT,
     Author,
     Group,
     GroupKey,
@@ -22,6 +23,7 @@ from artemis.management.model import (
     RouteRule,
     Target,
     targets_of,
+    wide_targets_of,
 )
 from artemis.management.operation_log import LogState, OperationLog
 from artemis.management.operations import ENDS_MAX, OperationTable
@@ -72,6 +74,7 @@ class Management(Part):
         self.routing = Routing(self.log, {})
         self.operations = OperationTable()
         self._reserved = state.reserved
+        self._wide_targets = False
 
     @property
     def size_bytes(self) -> int:
@@ -83,18 +86,28 @@ class Management(Part):
         """A 64-bit checksum of all rows. Of the operation log, it covers only the length."""
         return (self.operations.digest + self.routing.digest + len(self.log)) % 2**64
 
+    def targets(self, instance: Instance, key: InstanceKey) -> Iterator[Target]:
+        """The canonical targets whose operations pull out an instance with this key, in the current log format."""
+        found = targets_of(instance, key)
+        return chain(wide_targets_of(instance, key), found) if self._wide_targets else found
+
+    def is_out(self, target: Target) -> bool:
+        """Whether a canonical target has an operation that is in effect."""
+        return target in self.operations and self._in_effect(target)
+
     def hiding(self, instance: Instance, key: InstanceKey) -> Iterator[Operations]:
         """The operations that pull out an instance with this key."""
-        for target in targets_of(instance, key) if self.operations else ():
+        for target in self.targets(instance, key) if self.operations else ():
             row = self.operations.get(target)
-            if row is not None and self._in_effect(row.target) and self._applies_to(target, key):
+            if row is not None and self._in_effect(row.target) and self.applies_to(target, key):
                 yield row
 
-    def _applies_to(self, target: Target, key: InstanceKey) -> bool:
-        """Servers are local, because address ranges of regions may overlap. A failover record follows its import."""
+    def applies_to(self, target: Target, key: InstanceKey) -> bool:
+        """Servers and whole zones are local, because regions may reuse names. A failover record follows its import."""
         if not self._reserved.covers(key):
             return True
-        return target.kind != "server" and self._reserved.region_of(key.service_id) is not None
+        is_local = target.kind == "server" or target.is_whole_zone
+        return not is_local and self._reserved.region_of(key.service_id) is not None
 
     def hides(self, instance: Instance, key: InstanceKey) -> bool:
         return any(self.hiding(instance, key)) if self.operations else False
@@ -124,6 +137,7 @@ class Management(Part):
         # Formats 4 and 5 check only the size before the command.
         if growth and self.size_bytes + (growth if state.log_format >= 6 else 0) > SIZE_BYTES_MAX:
             return Refused(state.revision, "quota")
+        self._follow_format(state)
         effects, by = Effects(), command.by
         for edit in command.edits:
             match edit:
@@ -149,6 +163,8 @@ class Management(Part):
 
     def advance(self, state: State) -> None:
         """End the operations that have expired."""
+        if not self._wide_targets:
+            self._follow_format(state)
         if not self.operations or not self.has_work(state.clock_ms):
             return
         effects = Effects()
@@ -156,6 +172,20 @@ class Management(Part):
             by = Author(operator_id=operation.by.operator_id, reason="its time was up", at_ms=state.at_ms)
             self._end(target, operation.name, by, effects)
         self._publish(effects, state)
+
+    def on_new_cluster(self, saved_at_ms: int, state: State) -> None:
+        self._follow_format(state)
+
+    def _follow_format(self, state: State) -> None:
+        """After an upgrade, apply the pull-outs of machines to the instances that they cover from now on."""
+        if self._wide_targets or state.log_format < WIDE_TARGETS_FORMAT:
+            return
+        self._wide_targets = True
+        effects = Effects()
+        effects.targets = {target: None for target in self.operations if target.kind == "server"}
+        effects.services = dict.fromkeys(self.routing.services_at({target.name for target in effects.targets}))
+        if effects.targets:
+            self._publish(effects, state)
 
     def _publish(self, effects: Effects, state: State) -> None:
         """Update the catalog, with a change for each difference that lookups see."""
@@ -186,6 +216,8 @@ class Management(Part):
         effects.targets[target] = None
         if target.kind == "server":
             effects.services.update(dict.fromkeys(self.routing.services_at({target.name})))
+        elif target.is_whole_zone:
+            effects.services.update(dict.fromkeys(self.routing.services_in(target.zone_id)))
         elif target.service_id in self.routing.logical.services:
             effects.services[target.service_id] = None
 
@@ -225,6 +257,7 @@ class Management(Part):
 
     def restore(self, reader: SectionReader, state: State) -> None:
         head = reader.row(_SectionHead)
+        self._wide_targets = state.log_format >= WIDE_TARGETS_FORMAT
         self.log = OperationLog(head.log)
         routing = self.routing = Routing(self.log, head.next_ids)
         for _ in range(head.operation_count):

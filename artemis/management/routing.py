@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from artemis.machines import machine_of
 from artemis.management.edits import (
     DeleteGroup,
     DeleteLink,
@@ -87,7 +88,15 @@ class Routing:
 
     def services_at(self, ips: Set[str]) -> list[str]:
         """The service of each logical instance at one of these addresses. All in canonical form."""
-        return [key.service_id for key, row in self.logical.items() if canonical(row.instance.ip) in ips] if ips else []
+        return [
+            key.service_id
+            for key, row in (self.logical.items() if ips else ())
+            if (ip := canonical(row.instance.ip)) in ips or (":" in ip and machine_of(row.instance) in ips)
+        ]
+
+    def services_in(self, zone_id: str) -> list[str]:
+        """The service of each logical instance in a zone. All in canonical form."""
+        return [key.service_id for key, row in self.logical.items() if canonical(row.instance.zone_id) == zone_id]
 
     def edit(self, edit: RoutingEdit, by: Author) -> str:
         """Make one edit and log it. Returns the canonical id of its service."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from msgspec.structs import astuple
 
 from artemis.catalog.part import Catalog, machine_bucket
-from artemis.management.model import Target
+from artemis.management.model import WIDE_TARGETS_FORMAT, Target
 from artemis.model import Cause, Instance, InstanceKey, Record, canonical
 from artemis.part import Part, Section, SectionReader, State
 
@@ -55,6 +55,12 @@ class Sweep(Part):
     def start(self, targets: Collection[Target], state: State) -> None:
         """Hide or show the instances of canonical targets: now if the entry has room for that, else later."""
         catalog = state.part(Catalog)
+        if any(target.is_whole_zone for target in targets) and state.log_format >= WIDE_TARGETS_FORMAT:
+            # No index leads to the instances of a zone. Checking every service also covers the other targets.
+            waiting = len(self._units)
+            self._units.update(dict.fromkeys(catalog.index.ids()))
+            self.queued += len(self._units) - waiting
+            return
         if state.log_format < self.since_format or _fits(targets, catalog, state):
             for record, instance in _matching(targets, catalog):
                 catalog.refresh(record, instance, _CAUSES, state)
@@ -75,7 +81,7 @@ class Sweep(Part):
             if not self._lease_ids:
                 unit = next(iter(self._units))
                 del self._units[unit]
-                self._lease_ids = _lease_ids_of(unit, catalog)[::-1]
+                self._lease_ids = _lease_ids_of(unit, catalog, state)[::-1]
             record = catalog.with_epoch(self._lease_ids.pop()) if self._lease_ids else None
             room -= weight(record)
             if record is not None:
@@ -92,10 +98,10 @@ class Sweep(Part):
         self._units, self._lease_ids, self.queued = reader.row(tuple[dict[SweepUnit, None], list[int], int])
 
 
-def candidates(target: Target, catalog: Catalog) -> Sequence[Record]:
-    """The records of a canonical target, and possibly others. Decodes no instance."""
+def candidates(target: Target, catalog: Catalog, *, derived: bool = True) -> Sequence[Record]:
+    """The records of a canonical target, and possibly others. Decodes no instance. Not for a whole zone."""
     if target.kind == "server":
-        return list(catalog.in_bucket(machine_bucket(target.name)))
+        return list(catalog.in_bucket(machine_bucket(target.name), derived=derived))
     if target.kind == "instance":
         key = InstanceKey(target.region_id, target.service_id, target.name)
         record = catalog.copies.index_of(key.service_id).find(key)
@@ -109,7 +115,8 @@ def candidates(target: Target, catalog: Catalog) -> Sequence[Record]:
 def _fits(targets: Iterable[Target], catalog: Catalog, state: State) -> bool:
     """Whether the current entry has room to search ``targets``. Adds that work to ``state.work``."""
     searched = {each.service_id if each.kind in ("zone", "group") else each: each for each in targets}
-    records = (record for target in searched.values() for record in candidates(target, catalog))
+    derived = state.log_format >= WIDE_TARGETS_FORMAT
+    records = (record for target in searched.values() for record in candidates(target, catalog, derived=derived))
     while state.work <= SEARCHED_MAX and (record := next(records, None)) is not None:
         state.work += weight(record)
     return state.work <= SEARCHED_MAX
@@ -141,9 +148,10 @@ def _by_key(records: Iterable[Record]) -> list[Record]:
     return sorted(records, key=lambda record: astuple(record.key))
 
 
-def _lease_ids_of(unit: SweepUnit, catalog: Catalog) -> list[int]:
+def _lease_ids_of(unit: SweepUnit, catalog: Catalog, state: State) -> list[int]:
     """The lease ids of a unit, in the same order on all nodes."""
     if isinstance(unit, int):
-        return sorted(record.lease_id for record in catalog.in_bucket(unit))
+        records = catalog.in_bucket(unit, derived=state.log_format >= WIDE_TARGETS_FORMAT)
+        return sorted(record.lease_id for record in records)
     service = catalog.copies.service(unit)
     return [] if service is None else [record.lease_id for record in service.all_records]

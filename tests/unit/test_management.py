@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from artemis import snapshot
 from artemis.catalog.commands import Unregister
 from artemis.changes import Compacted, wire_instance
-from artemis.commands import Proposal
+from artemis.commands import Entry, Proposal
+from artemis.management import sweep
 from artemis.management.edits import (
     Begin,
     DeleteGroup,
@@ -259,3 +262,58 @@ def test_a_machine_is_pulled_out_in_the_same_order_after_a_snapshot() -> None:
         replica.propose(Manage((Begin(Target("server", "lab", name="10.0.0.1"), "pull-out"),), Author()))
     assert steady.registry.revision == 6
     assert steady.registry.history() == restarted.registry.history()
+
+
+@pytest.mark.parametrize(
+    ("fields", "machine"),
+    [
+        ({"url": "http://10.30.0.7:8080/a?b=http://c"}, "10.30.0.7"),
+        ({"url": "10.30.0.7:8080"}, "10.30.0.7"),
+        ({"url": "https://ann:a:b@Host-7.example#x", "ip": ""}, "host-7.example"),
+        ({"url": "http://[2001:DB8:0:0::7]:8080/"}, "2001:db8::7"),
+        ({"ip": "2001:db8:0:0:0:0:0:7"}, "2001:db8::7"),
+        ({"ip": "::ffff:10.30.0.7"}, "10.30.0.7"),
+        ({"ip": "10.30.0.7", "url": "http://gateway/"}, "10.30.0.7"),
+    ],
+)
+@pytest.mark.parametrize("searched_max", [0, 2_000])
+def test_a_machine_is_the_ip_or_else_the_host_of_the_url(fields, machine, searched_max, monkeypatch) -> None:
+    monkeypatch.setattr(sweep, "_fits", lambda *_: bool(searched_max))
+    replica = Replica()
+    on_it = Instance(service_id="orders", instance_id="a", region_id="lab", **fields)
+    replica.register(on_it, instance(instance_id="b", ip=None, url="http://10.30.0.70:8080/"))
+    target = Target("server", "lab", name=machine)
+    manage(replica, Begin(target, "pull-out"))
+    replica.register(on_it.replace(instance_id="later"))
+    assert listed(again(replica)) == ["b"]
+    manage(replica, End(target))
+    assert listed(replica.registry) == ["a", "b", "later"]
+
+
+def test_a_pull_out_of_a_machine_covers_urls_from_the_upgrade_on() -> None:
+    registry = Registry()
+    by_url = instance(instance_id="a", ip=None, url="http://10.30.0.7/")
+    commands = (register(by_url), Manage((Begin(Target("server", "lab", name="10.30.0.7"), "pull-out"),), BY))
+    proposals = tuple(Proposal("n1", 1, seq, None, NO_LIMIT_MS, each) for seq, each in enumerate(commands, 1))
+    registry.apply(1, Entry(0, proposals, format=5))
+    restored = snapshot.decode(frozen_bytes(registry))
+    for each in (registry, restored):
+        assert listed(each) == ["a"]
+        each.apply(2, Entry(0, format=6))
+        assert listed(each) == []
+    assert restored == registry
+
+
+def test_a_zone_without_a_service_covers_all_services_and_those_that_register_later() -> None:
+    replica = Replica()
+    replica.register(*(instance(name, zone, zone_id=zone) for name in ("orders", "billing") for zone in "ab"))
+    manage(replica, PutLogical(instance("db", "a", zone_id="a"), None))
+    target = Target("zone", "lab", zone_id="A")
+    manage(replica, Begin(target, "pull-out"))
+    replica.register(instance("later", "a", zone_id="a"))
+    registry = again(replica)
+    assert [listed(registry, name) for name in ("orders", "billing", "later")] == [["b"], ["b"], []]
+    assert registry.service("db").routes.logical == ()
+    manage(replica, End(target))
+    assert [listed(replica.registry, name) for name in ("orders", "later")] == [["a", "b"], ["a"]]
+    assert len(replica.registry.service("db").routes.logical) == 1

@@ -1,0 +1,32 @@
+"""The machine on which an instance runs. Pull-outs depend on these rules, so they are part of log format 6."""
+
+from __future__ import annotations
+
+from ipaddress import IPv6Address
+
+from artemis.model import Instance, canonical
+
+_URL_CHARACTERS_MAX = 1_024
+"""How much of a URL is searched for its host."""
+
+
+def machine_of(instance: Instance) -> str:
+    """An instance's ``ip``, or else the host in its ``url``, as a canonical address. Empty without either."""
+    if instance.ip and not instance.ip.isspace():
+        return canonical_address(instance.ip)
+    before, slashes, after = (instance.url or "")[:_URL_CHARACTERS_MAX].partition("://")
+    authority = (after if slashes else before).partition("/")[0].partition("?")[0].partition("#")[0]
+    host = authority.rpartition("@")[2]
+    return canonical_address(host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0])
+
+
+def canonical_address(address: str) -> str:
+    """An IP address or host name in the form in which it is compared: lower case, and IPv6 in its shortest form."""
+    address = canonical(address)
+    if ":" not in address:
+        return address
+    try:
+        parsed = IPv6Address(address.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        return address
+    return str(parsed.ipv4_mapped or parsed)  # Python versions disagree on the spelling of mapped addresses
