@@ -78,6 +78,7 @@ async def availability_of(
     """The registered and logical instances of a service, once for each assumption and always in the same order."""
     management, view = registry.management, registry.whole_service(service_id)
     records, held = ((), frozenset[int]()) if view is None else (view.all_records, view.held)
+    records = tuple([record for record in records if record.source != "failover"])  # those follow their import
     logical = [
         row.instance.replace(status="up") for row in management.routing.logical.of_service(canonical(service_id))
     ]
@@ -86,7 +87,8 @@ async def availability_of(
     async for chunk in slices(members, HEAVY_BATCH_SIZE):
         for each in chunk:
             record, instance = (each, each.instance) if isinstance(each, Record) else (None, each)
-            targets = tuple(management.targets(instance, each.key))
+            key = each.key
+            targets = tuple(one for one in management.targets(instance, key) if management.applies_to(one, key))
             is_held = record is not None and record.lease_id in held
             for result, assumed in zip(results, assumptions, strict=True):
                 out = tuple(target for target in targets if assumed.get(target, management.is_out(target)))

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from artemis.api.service.availability import Availability, availability_of, count_available, describe
+from artemis.api.service.consul.model import NODES
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.shares import available_members, routed_links
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
@@ -64,7 +65,7 @@ async def measure(
     registry: Registry, filters: DiscoveryFilters | None, target: Target, *, was_out: bool, is_out: bool, dry_run: bool
 ) -> Effect:
     """Compare what clients get with ``target`` in its old and its new state, and all else as it is now."""
-    key, verb = target.canonical, "would have" if dry_run else "has"
+    key = target.canonical
     services: list[CoveredService] = []
     urgent: list[TrafficWarning] = []
     others: list[TrafficWarning] = []
@@ -78,7 +79,7 @@ async def measure(
         service = _count(registry, service_id, before, after, covered)
         services.append(service)
         if is_out and not service.available:
-            urgent.append(TrafficWarning("none-available", f"{service.service_id} {verb} no available instance."))
+            urgent.append(none_available(registry, service.service_id, dry_run=dry_run))
         elif is_out and not was_out:
             others += await _emptied_groups(registry, service, before, after)
         if not (is_out and was_out):
@@ -96,6 +97,14 @@ async def measure(
     return Effect(summary, services[:SERVICES_MAX], bounded(chain(urgent, others)), needs_confirmation)
 
 
+def none_available(registry: Registry, service_id: str, *, dry_run: bool) -> TrafficWarning:
+    """The warning for a service that is left without an available instance."""
+    text = f"{service_id} {'would have' if dry_run else 'has'} no available instance"
+    if registry.failover.policy_of(canonical(service_id)) is not None:
+        text += " in this region, so its failover policy applies"
+    return TrafficWarning("none-available", f"{text}.")
+
+
 def bounded(warnings: Iterable[TrafficWarning]) -> list[TrafficWarning]:
     """The first warnings, and a last one that says if there are more."""
     first = list(islice(warnings, WARNINGS_MAX + 1))
@@ -107,13 +116,13 @@ def bounded(warnings: Iterable[TrafficWarning]) -> list[TrafficWarning]:
 async def _services_of(registry: Registry, target: Target) -> list[str]:
     """The canonical ids of the services that a canonical target may cover, sorted."""
     if target.is_whole_zone:
-        return sorted(registry.service_ids())
+        return sorted(set(registry.service_ids()) - {NODES})
     if target.kind != "server":
         return [target.service_id]
     found = set(registry.management.routing.services_at({target.name}))
     async for chunk in slices(registry.candidates(target)):
         found.update(record.service_id for record in chunk)
-    return sorted(found)
+    return sorted(found - {NODES})
 
 
 async def _covered(

@@ -56,7 +56,7 @@ async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list
         view = (registry.whole_service(frozen.service_id) or frozen).frozen()  # with its held leases
         for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
             for record in chunk:
-                if ip := machine_of(record.instance):
+                if record.source == "own" and (ip := machine_of(record.instance)):
                     _add(machine(ip, record.place.region_id), view, record)
             await slicer.spend(total_weight(chunk))
     first: list[Cursor] = []

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from artemis.api.service.availability import Assumed, Availability, availability_of, count_available, describe
 from artemis.api.service.context import CallContext
 from artemis.api.service.edit_limits import bounded_edits
-from artemis.api.service.effects import WARNINGS_MAX, TrafficWarning, bounded
+from artemis.api.service.effects import WARNINGS_MAX, TrafficWarning, bounded, none_available
 from artemis.api.service.errors import Rejected
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -191,8 +191,7 @@ class RuleService:
         loses_all = count_available(before) > 0 == count_available(after)
         warnings = list(plan.warnings)
         if loses_all:
-            verb = "would have" if intent.dry_run else "has"
-            warnings.append(TrafficWarning("none-available", f"{service_id} {verb} no available instance."))
+            warnings.append(none_available(registry, service_id, dry_run=intent.dry_run))
         if new.rules[key].deleted:
             summary = f"callers choose among the {counted(count_available(after), 'available instance')}"
         else:
