@@ -461,6 +461,22 @@ def test_what_cannot_be_registered_is_refused_by_name(api, a, fields, message):
     assert api.get("/v1/catalog/services").json() == {"consul": []}
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "headers", "status", "message"),
+    [
+        ("POST", "agent/service/register", {}, 405, "must be one of PUT"),
+        ("PUT", "session/create", {}, 501, "is not supported"),
+        ("GET", "agent/members?filter=Name==n1", {}, 400, "filter: is not supported"),
+        ("GET", "catalog/services", {"x_consul_namespace": "team"}, 400, "X-Consul-Namespace: namespaces"),
+        ("PUT", "agent/maintenance?enable=true", {"x_consul_partition": "team"}, 400, "X-Consul-Partition: "),
+    ],
+)
+def test_what_is_not_served_is_refused_with_the_reason(api, method, path, headers, status, message):
+    response = asyncio.run(Host(api, A, **headers).sending(method, path))
+    assert response.status_code == status
+    assert message in response.json()["message"]
+
+
 def test_empty_fields_of_later_versions_are_accepted(a):
     assert a.register(Namespace="", Ports=None, Later={"Field": 0}, Locality={"Zone": "z"}).status_code == 200
     assert a.get("agent/service/web-1")["Locality"] == {"Region": "", "Zone": "z"}

@@ -9,6 +9,7 @@ from http import HTTPStatus
 import orjson
 
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.consul import selectors
@@ -70,6 +71,8 @@ class AgentRoutes:
 
     async def members(self, request: ApiRequest) -> ApiResponse:
         """The members of the cluster. There is no WAN pool."""
+        if dict(request.query).get("filter"):
+            raise bad_request("filter: is not supported for members")
         result, encoder = await self._queries.local(request), self._rows.current().encoder
         members = [] if dict(request.query).get("wan") else list(map(encoder.gossip_member, encoder.members))
         return result.response(orjson.dumps(members))

@@ -50,7 +50,7 @@ def _name_and_tags(entry: Entry) -> Iterable[object]:
 
 
 class CatalogRoutes:
-    """The handlers. They raise ``HTTPException``."""
+    """Handlers of the reads of the catalog. They raise ``HTTPException``."""
 
     def __init__(
         self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters, lists: ListCache

@@ -70,8 +70,12 @@ def path_name(request: ApiRequest, what: str) -> str:
     return name
 
 
-def reject_unsupported(query: Mapping[str, str]) -> None:
-    """Raise ``HTTPException`` (400) for parameters that ask for another part of Consul."""
+def reject_unsupported(request: ApiRequest) -> None:
+    """Raise ``HTTPException`` (400) for parameters and headers that ask for another part of Consul."""
+    query = dict(request.query)
+    for name in ("X-Consul-Namespace", "X-Consul-Partition"):
+        if request.raw_headers.get(name.lower().encode(), b"") not in (b"", b"default"):
+            raise bad_request(f"{name}: {NO_NAMESPACES}")
     for name in ("ns", "partition", "peer", "sameness-group", "segment"):
         if query.get(name, "") not in ("", "default", "_all" if name == "segment" else ""):
             raise bad_request(f"{name}: {'network segments are not supported' if name == 'segment' else NO_NAMESPACES}")
@@ -94,10 +98,9 @@ class Queries:
             raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
 
     async def local(self, request: ApiRequest) -> BlockingRead:
-        """A read that an agent would answer from its own state: it ignores the datacenter, and does not block."""
-        query = dict(request.query)
-        reject_unsupported(query)
-        read = await wait_for_read(self._deps, self._read_options(query))
+        """A read that an agent would serve from its own state: it ignores the datacenter, and does not block."""
+        reject_unsupported(request)
+        read = await wait_for_read(self._deps, self._read_options(dict(request.query)))
         await self._index.catch_up()
         return BlockingRead(read, max(read.revision, 1))
 

@@ -75,13 +75,12 @@ class WriteRoutes:
         return self._true(await self._catalog.deregister(call, node, service_id, check_id))
 
     def _caller(self, request: ApiRequest) -> tuple[CallContext, Host]:
-        reject_unsupported(dict(request.query))
+        reject_unsupported(request)
         return single_write(self._deps, request), self._hosts.of(request)
 
     def _catalog_call(self, request: ApiRequest, datacenter: str) -> CallContext:
-        query = dict(request.query)
-        reject_unsupported(query)
-        self._queries.require_datacenter(datacenter or query.get("dc"))
+        reject_unsupported(request)
+        self._queries.require_datacenter(datacenter or dict(request.query).get("dc"))
         return single_write(self._deps, request)
 
     def _true(self, revision: int) -> ApiResponse:

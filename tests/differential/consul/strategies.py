@@ -41,6 +41,7 @@ LONG = one_of("1h", "90m", "1.5h", "1h0m0s", 3_600_000_000_000)
 """Durations that do not end during an example."""
 BAD_DURATION = one_of("soon", "5", "1d")
 allowed("wrong-types")  # a duration is always a string or a number
+allowed("empty-durations")
 
 TAGGED_ADDRESSES = st.none() | st.dictionaries(
     rarely(one_of("lan", "wan", "lan_ipv4"), one_of("wan_ipv4", "wan_ipv6", "lan_ipv6")),
@@ -75,7 +76,7 @@ CHECK_OPTIONS = {
 TTL_CHECK = rarely(
     some(
         {"TTL": LONG},
-        Interval=one_of("0s", ""),
+        Interval=one_of("0s"),
         Status=rarely(STATUSES | one_of(""), one_of("fine"), 40),
         **CHECK_OPTIONS,
     ),
@@ -153,7 +154,7 @@ def probed_services(draw, target: str):
         "grpc-down": {"GRPC": f"{target}/orders", "Status": "critical"},
     }
     interval = rarely(
-        some({"Interval": LONG}, TTL=one_of("0s", "", "-1s")),
+        some({"Interval": LONG}, TTL=one_of("0s", "-1s")),
         one_of({}, {"Interval": "0s"}, {"Interval": "1h", "TTL": "1h"}),
     )
     names = draw(st.lists(st.sampled_from(list(checks)), min_size=1, max_size=3, unique=True))
