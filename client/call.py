@@ -18,7 +18,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Generic, NoReturn, TypeVar
 
-from artemis.client.actions import Action, AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
+from artemis.client.actions import Action, AttemptResult, Done, HttpResponse, SendRequest, Timeouts, TransportFailure
+from artemis.client.backpressure import AdaptiveTimeouts, RetryAfter
 from artemis.client.errors import Attempt, ClusterUnavailable
 from artemis.client.nodes import NodeSelector
 from artemis.client.policy import RetryBudget, RetryPolicy
@@ -62,6 +63,8 @@ class ClientSession:
         """The highest revision this client has seen. No session read may return an older one."""
         self.node_budget_ms_max = NODE_BUDGET_MS_MAX
         """Halved whenever a node rejects a timeout as too long. Operators may allow as little as 1 ms."""
+        self.timeouts = AdaptiveTimeouts()
+        self.retry_after = RetryAfter()
         self.outage_call: str | None = None
         """Description of the call whose failure began the current outage, or None."""
         self._outage_began = self._outage_ended = -math.inf
@@ -120,7 +123,10 @@ class Call(Generic[T_co]):
         self._rng = rng
         self._revision_at_start = session.revision
         self._deadline = 0.0
+        self._has_started = False
         self._node = ""
+        self._base_timeouts = Timeouts(0.0, 0.0)
+        """The timeouts of the last attempt, before they were stretched."""
         self._node_budget_ms = 0
         self._attempts: list[Attempt] = []
         self._token_rejections: dict[str, ArtemisError] = {}
@@ -152,7 +158,8 @@ class Call(Generic[T_co]):
                 return self._on_response(event, now)
             case TransportFailure():
                 return self._on_failure(event.reason, event.definite, now, reached=not event.definite)
-        if not self._node:
+        if not self._has_started:
+            self._has_started = True
             self.started_at = now
             self._deadline = now + self._policy.budget_s
             self._retries.deposit(now)
@@ -162,9 +169,15 @@ class Call(Generic[T_co]):
         remaining_s = self._deadline - now
         if remaining_s <= 0:
             self._fail_deadline(now)
-        self._node = self._nodes.pick(now, avoid=self._token_rejections)
+        waits_s = self._session.retry_after.waits_s(self._operation.path, now)
+        self._node = self._nodes.pick(now, avoid={*self._token_rejections, *waits_s})
+        if self._node in waits_s:
+            if (wait_s := min(waits_s.values())) >= remaining_s:
+                self._give_up(f"Retry-After asks for {wait_s:.1f} s, which is beyond the deadline", now)
+            return wait_s
         self.attempt_started_at = now
-        timeouts = self._policy.timeouts(remaining_s)
+        self._base_timeouts = self._policy.timeouts(remaining_s)
+        timeouts = self._session.timeouts.stretch(self._base_timeouts, remaining_s)
         # The node gives up a little earlier than the client. So its response arrives before the timeout, and says
         # whether the write may still happen.
         wanted_ms = self._operation.node_budget_ms or int(min(timeouts.read_s * 900, timeouts.read_s * 1000 - 50))
@@ -188,6 +201,7 @@ class Call(Generic[T_co]):
         match result:
             case Accepted():
                 self._nodes.succeeded(self._node)
+                self._session.timeouts.succeeded(self._base_timeouts, now - self.attempt_started_at)
                 provenance = result.provenance
                 # A repeated write may return its first outcome and the revision of that time.
                 is_repeated_write = self._operation.changes and bool(self._attempts)
@@ -208,6 +222,7 @@ class Call(Generic[T_co]):
                     result.definite = False
                 raise self._with_definite(result)
             case Retryable():
+                self._session.retry_after.note(self._node, self._operation.path, response.headers, now, self._rng)
                 return self._on_failure(result.reason, is_not_applied(response), now, reached=True)
 
     def _is_timeout_rejected(self, error: ArtemisError) -> bool:
@@ -233,6 +248,7 @@ class Call(Generic[T_co]):
 
     def _on_failure(self, reason: str, definite: bool, now: float, *, reached: bool) -> Action[T_co]:
         self._nodes.failed(self._node, now)
+        self._session.timeouts.failed(self._base_timeouts, now - self.attempt_started_at, reached=reached)
         self._record_attempt(reason, definite, now, reached=reached)
         failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:

@@ -4,7 +4,7 @@ The schedule of one lease, in fractions of its TTL::
 
     0          0.27-0.33          0.33+0.17          1
     |-- quiet --|-- the call, at most a sixth --| ... |  lost, unless renewed
-                 on failure: retry after 1/48-1/24, doubling up to 1/6
+                 on failure: retry after 1/48-1/24, doubling up to 1/6, in a call of up to a quarter
 
 An attempt therefore starts at least every third of the TTL. An outage shorter than 1/24 of the TTL, including its
 failed attempts, delays the next renewal to half of the TTL at most.
@@ -206,19 +206,19 @@ class HeartbeatScheduler:
         orphans = [lease for lease in self._orphans if lease.key not in self._leases]
         self._orphans = []
         if orphans:
-            return self._batch("unregister", orphans)
+            return self._batch("unregister", orphans, now)
         due = [lease for lease in self._leases.values() if lease.due_at <= now]
         if not due:
             return None
         if min(due, key=lambda lease: lease.due_at).must_register:
-            return self._batch("register", [lease for lease in due if lease.must_register])
+            return self._batch("register", [lease for lease in due if lease.must_register], now)
         due = [lease for lease in due if not lease.must_register]
         soon = [
             lease
             for lease in self._leases.values()
             if now < lease.due_at <= now + lease.ttl_s / 6 and not lease.must_register
         ]
-        return self._batch("renew", due + soon)
+        return self._batch("renew", due + soon, now)
 
     def expire(self, now: float) -> list[LeaseEvent]:
         """Mark leases lost that have had no acknowledged renewal for a whole TTL. They may still exist, because the
@@ -296,14 +296,19 @@ class HeartbeatScheduler:
                 self._retry_later(lease, str(error), now)
         return events
 
-    def _batch(self, kind: BatchKind, leases: Sequence[Lease]) -> HeartbeatBatch:
+    def _batch(self, kind: BatchKind, leases: Sequence[Lease], now: float) -> HeartbeatBatch:
         taken = tuple(leases[: self._register_max if kind == "register" else self.batch_max])
         if kind == "unregister":
             self._orphans += leases[self.batch_max :]
         else:
             for lease in taken:
                 lease.due_at = math.inf
-        return HeartbeatBatch(kind, taken, min(lease.ttl_s for lease in taken) / 6)
+        budget_s = min(lease.ttl_s for lease in taken) / 6
+        if all(lease.failures for lease in taken):
+            # An overloaded cluster needs longer attempts. They must not delay other leases, or the report of a loss.
+            next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
+            budget_s = max(budget_s, min(1.5 * budget_s, next_at - now))
+        return HeartbeatBatch(kind, taken, budget_s)
 
     def _acknowledged(self, lease: Lease, batch: HeartbeatBatch, began_at: float, jitter: float) -> list[LeaseEvent]:
         was_lost = lease.state == "lost"

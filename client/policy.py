@@ -22,9 +22,9 @@ class RetryPolicy:
     attempts_max: int = 10
     """Number of attempts, including the first."""
     connect_timeout_s: float = 1.0
-    """Connect timeout of each attempt."""
+    """Connect timeout of an attempt. Both timeouts grow while attempts time out, within ``budget_s``."""
     read_timeout_s: float = 2.5
-    """Read timeout of each attempt. At half of ``budget_s``, it leaves time for another node if one hangs."""
+    """Read timeout of an attempt. At half of ``budget_s``, it leaves time for another node if one hangs."""
     backoff_base_s: float = 0.1
     """Maximum backoff after the first failure. It doubles with each further failure."""
     backoff_max_s: float = 1.0
