@@ -32,6 +32,7 @@ from websockets.http11 import Request
 
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.request_age import CERTIFICATE, ELAPSED
+from artemis.api.service.feed import on_grid
 from artemis.consensus.transport.tls import names_of
 
 SOCKET: Final = "artemis.socket"
@@ -239,7 +240,7 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     def schedule_ping(self) -> None:
         assert self.ping_interval is not None
         delay = max(0.0, self.ping_interval * self.stretch - self.last_ping_rtt)
-        self.ping_timer = self.loop.call_later(delay, self.send_keepalive_ping)
+        self.ping_timer = self.loop.call_at(on_grid(self.loop.time() + delay), self.send_keepalive_ping)
 
     def handle_pong(self, event: Frame) -> None:
         if self._pong is None or bytes(event.data) != ROUND_TRIP:
@@ -286,6 +287,19 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             raise WebSocketDisconnect(CloseCode.ABNORMAL_CLOSURE)
         self._frame_bytes = len(frame)
         self.transport.write(frame)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a frame may be sent at once: the client reads, and is not throttled."""
+        return self.writable.is_set() and not self._account.is_throttled
+
+    def push_frame(self, frame: bytes) -> bool:
+        """Send a whole frame from outside the handler's task, if ``is_ready``. False if the socket is not open."""
+        try:
+            self._account.run(self.write_frame, frame)
+        except WebSocketDisconnect:
+            return False
+        return True
 
     async def round_trip(self) -> None:
         """Return when the client has responded to a ping, and so has received all earlier messages.

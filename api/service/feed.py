@@ -10,14 +10,16 @@ entry, and so does every batch.
 
 An index from service to idle subscriptions tells whom to wake, so a change costs nothing for subscribers of other
 services. The cursor of an idle subscription advances only when it wakes. Subscribers wake in batches: five thousand at
-once would block the event loop for longer than a heartbeat interval.
+once would block the event loop for longer than a heartbeat interval. A subscriber with a ``Sink`` is not woken at all
+for a batch that the sink takes.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from math import ceil, inf
 from operator import attrgetter
 from sys import getsizeof
 from typing import NamedTuple
@@ -80,6 +82,10 @@ WAKE_BATCH_SIZE = 128
 """Subscribers that are woken per event-loop iteration: a few milliseconds of work."""
 TIMER_SECONDS = 0.001
 """Precision of the event loop's timers."""
+GRID_SECONDS = 0.1
+"""Periodic messages of all sockets are due at multiples of this, so that they share wake-ups of the process."""
+RECENT_CHANGES_MAX = 32
+"""Up to this many new changes are filtered for each subscriber, rather than looked up by service."""
 SERVICE_BYTES = 400
 """Memory for one service in a subscription, in addition to two copies of its id."""
 BATCH_CHANGES_MAX = 250
@@ -95,6 +101,10 @@ class ChangeBatch(NamedTuple):
 
     changes: tuple[Change, ...]
     revision: int
+
+
+Sink = Callable[[ChangeBatch], bool]
+"""Delivers a batch without waiting, or returns False to leave it to the subscriber's task."""
 
 
 class Behind(NamedTuple):
@@ -120,6 +130,8 @@ class ChangeFeed:
         self._idle_of: dict[Topic, dict[Subscription, None]] = {}
         """Idle subscriptions by topic."""
         self._idle = 0
+        self._recent: tuple[int, Sequence[Change]] | None = None
+        """The last few local changes, and the revision before them. Most woken subscribers are at that revision."""
         self._idle_with_hidden: dict[Topic, dict[Subscription, None]] = {}
         """The subscriptions in ``_idle_of`` that also get hidden changes."""
         self._to_wake: deque[Subscription] = deque()
@@ -178,10 +190,12 @@ class ChangeFeed:
 
     def _wake_batch(self) -> None:
         self._advance()
-        for _ in range(min(len(self._to_wake), WAKE_BATCH_SIZE)):
-            self._to_wake.popleft()._notify()
-        # Runs after the subscribers that were just woken.
-        self._scheduled = self._loop.call_soon(self._wake_batch) if self._to_wake else None
+        try:
+            for _ in range(min(len(self._to_wake), WAKE_BATCH_SIZE)):
+                self._to_wake.popleft()._notify()
+        finally:
+            # Runs after the subscribers that were just woken.
+            self._scheduled = self._loop.call_soon(self._wake_batch) if self._to_wake else None
 
     def _advance(self) -> None:
         """Process newly applied changes, and schedule the idle subscribers that they concern."""
@@ -195,6 +209,10 @@ class ChangeFeed:
 
     def _process(self, registry: Registry, before: int, sources: Sources) -> None:
         changes = registry.changes_since(before, sources=sources)
+        if sources == LOCAL:
+            self._recent = (
+                None if isinstance(changes, Compacted) or len(changes) > RECENT_CHANGES_MAX else (before, changes)
+            )
         if isinstance(changes, Compacted):
             self._indexes.pop(sources, None)
             for idle in self._idle_of.values():
@@ -249,6 +267,8 @@ class ChangeFeed:
         self._advance()
         if position >= self._revision:
             return ()
+        if self._recent is not None and self._recent[0] == position and sources == LOCAL and not hidden:
+            return [change for change in self._recent[1] if services is None or change.service_id in services]
         registry = self._node.registry
         if services is None or position < registry.oldest_revision(sources):
             return registry.changes_since(position, hidden=hidden, sources=sources)
@@ -277,6 +297,11 @@ def _sources_of(services: Iterable[str]) -> Sources:
     return ALL_SOURCES if any("@" in service for service in services) else LOCAL
 
 
+def on_grid(time: float) -> float:
+    """Round a time of the event loop up to a multiple of ``GRID_SECONDS``."""
+    return ceil(time / GRID_SECONDS) * GRID_SECONDS
+
+
 def _size_of(services: frozenset[str] | None) -> int:
     """The memory that a subscription to ``services`` takes."""
     return sum([SERVICE_BYTES + 2 * getsizeof(service) for service in services or ()])
@@ -286,12 +311,15 @@ class Subscription:
     """A cursor in the feed, for one subscriber. Use it as a context manager to close it."""
 
     __slots__ = (
+        "_deadline",
         "_feed",
         "_idle",
         "_position",
         "_reloads",
+        "_sink",
         "_sources",
         "_timer",
+        "_wait_s",
         "_waiter",
         "client",
         "hidden",
@@ -322,6 +350,9 @@ class Subscription:
         """Whether it is in the feed's idle index. It has then seen everything up to the feed's revision."""
         self._waiter: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._sink: Sink | None = None
+        self._wait_s = self._deadline = inf
+        """The wait of the pending ``next``, and when its bookmark is due."""
 
     @property
     def revision(self) -> int:
@@ -335,24 +366,38 @@ class Subscription:
         """The topics of a subscription to all services."""
         return [(source,) for source in self._sources]
 
-    async def next(self, wait_s: float | None = None) -> ChangeBatch | Behind:
+    async def next(self, wait_s: float | None = None, sink: Sink | None = None) -> ChangeBatch | Behind:
         """Wait for changes, or return a bookmark after ``wait_s`` seconds without any (None: wait forever).
 
+        While it waits, batches are offered to ``sink`` first. The wait starts again after each one that it takes.
         Safe to cancel: the next call returns what this one would have.
         """
         loop = self._feed._loop = asyncio.get_running_loop()
-        deadline = None if wait_s is None else loop.time() + wait_s
-        while (found := self._poll()) is None:
-            if deadline is not None:
-                if self._feed.draining or deadline - loop.time() < TIMER_SECONDS:
+        self._wait_s, self._sink = inf if wait_s is None else wait_s, sink
+        self._restart_wait(loop.time())
+        try:
+            while (found := self._poll()) is None:
+                if wait_s is not None and (self._feed.draining or self._deadline - loop.time() < TIMER_SECONDS):
                     return ChangeBatch((), self.revision)
-                # Reuse an earlier timer: a new one for each change would add a tenth to its cost.
-                if self._timer is None or self._timer.when() > deadline + TIMER_SECONDS:
-                    self._wake()
-                    self._timer = loop.call_at(deadline, self._wake)
-            self._waiter = loop.create_future()
-            await self._waiter
+                self._set_timer()
+                self._waiter = loop.create_future()
+                await self._waiter
+        finally:
+            self._sink = None  # it refers to the subscriber, which refers to this subscription
         return found
+
+    def _restart_wait(self, now: float) -> None:
+        self._deadline = now + self._wait_s
+        if self._sink is not None and 10 * GRID_SECONDS <= self._wait_s < inf:
+            self._deadline = on_grid(self._deadline)
+
+    def _set_timer(self) -> None:
+        # Reuse an earlier timer: a new one for each change would add a tenth to its cost.
+        if self._timer is not None and self._timer.when() > self._deadline + TIMER_SECONDS:
+            self._timer.cancel()
+            self._timer = None
+        if self._timer is None and self._deadline < inf:
+            self._timer = self._feed._loop.call_at(self._deadline, self._wake)
 
     def seek(self, revision: int) -> None:
         """Continue after ``revision``. Call this after ``Behind``, with the revision of the state that was read."""
@@ -416,11 +461,15 @@ class Subscription:
             changes = [change for change in changes if change.type != "reload"]
         if changes:
             return self._take_batch(changes, feed._revision)
+        self._become_idle()
+        return None
+
+    def _become_idle(self) -> None:
+        feed = self._feed
         self._position = max(self._position, feed._revision)
         self._idle = True
         feed._idle += 1
         feed._add_idle(self, self.services)
-        return None
 
     def _take_batch(self, changes: Sequence[Change], revision: int) -> ChangeBatch:
         """Take one batch from the start of ``changes``, which are complete up to ``revision``.
@@ -444,9 +493,36 @@ class Subscription:
         return True
 
     def _notify(self) -> None:
-        """Wake a pending ``next``."""
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+        """Wake a pending ``next``, unless its sink takes all there is."""
+        waiter, is_delivered = self._waiter, False
+        if waiter is None or waiter.done():
+            return
+        try:
+            is_delivered = self._sink is not None and not self._feed.draining and self._deliver(self._sink)
+        finally:
+            if not is_delivered:
+                waiter.set_result(None)
+
+    def _deliver(self, sink: Sink) -> bool:
+        """Offer the next batch or a due bookmark to ``sink``. Returns True if nothing is left for the task."""
+        found, now = self._poll(), self._feed._loop.time()
+        if isinstance(found, Behind):
+            return False
+        if found is not None:
+            self._position = found.changes[0].revision - 1  # stays here if the sink declines
+            if not sink(found):
+                return False
+            self._position = found.revision
+            self._restart_wait(now)
+            if found.revision < self._feed._revision:
+                return False
+            self._become_idle()
+        elif self._deadline - now < TIMER_SECONDS:
+            if not sink(ChangeBatch((), self.revision)):
+                return False
+            self._restart_wait(now)
+        self._set_timer()
+        return True
 
     def _wake(self) -> None:
         """Cancel the timer, and wake a pending ``next``."""

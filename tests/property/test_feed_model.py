@@ -41,6 +41,14 @@ class Reader:
     copy: dict[InstanceKey, Change] = field(default_factory=dict)
     asked: asyncio.Task[ChangeBatch | Behind] | None = None
     resyncs: int = 0
+    sink_takes: bool | None = None
+    """Whether its sink takes the next batch; None without a sink."""
+    pushed: list[ChangeBatch] = field(default_factory=list)
+
+    def sink(self, batch: ChangeBatch) -> bool:
+        if self.sink_takes:
+            self.pushed.append(batch)
+        return bool(self.sink_takes)
 
     def takes(self, change: Change) -> bool:
         return self.services is None or change.instance.service_id.lower() in self.services
@@ -66,11 +74,17 @@ class World:
     async def read(self, reader: Reader) -> None:
         """One step of a reader, which may leave it waiting."""
         if reader.asked is None:
-            reader.asked = asyncio.ensure_future(reader.subscription.next())
+            sink = None if reader.sink_takes is None else reader.sink
+            reader.asked = asyncio.ensure_future(reader.subscription.next(sink=sink))
         await turns()
+        self.check_pushed(reader)
         if reader.asked.done():
             got, reader.asked = reader.asked.result(), None
             self.given(reader, got)
+
+    def check_pushed(self, reader: Reader) -> None:
+        while reader.pushed:
+            self.given(reader, reader.pushed.pop(0))
 
     def given(self, reader: Reader, got: ChangeBatch | Behind) -> None:
         if isinstance(got, Behind):
@@ -131,6 +145,7 @@ class World:
         if reader.asked is not None:
             reader.asked.cancel()
             await asyncio.wait((reader.asked,))
+            self.check_pushed(reader)
             asked, reader.asked = reader.asked, None
             if not asked.cancelled():
                 self.given(reader, asked.result())
@@ -157,6 +172,7 @@ _steps: st.SearchStrategy[Step] = st.one_of(
     st.tuples(st.just("read"), _readers, st.none()),
     st.tuples(st.just("read"), _readers, st.none()),
     st.tuples(st.just("bookmark"), _readers, st.none()),
+    st.tuples(st.just("sink"), _readers, st.booleans()),
     st.tuples(st.just("hop"), _readers, _nodes),
 )
 
@@ -177,6 +193,9 @@ async def do(world: World, step: Step) -> None:
             await world.read(world.readers[number])
         case "bookmark", int(number), _:
             await world.bookmark(world.readers[number])
+        case "sink", int(number), bool(takes):
+            world.readers[number].sink_takes = takes
+            await world.read(world.readers[number])
         case "hop", int(number), str(node_id):
             await world.hop(world.readers[number], node_id)
         case _:

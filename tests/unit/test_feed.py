@@ -433,3 +433,28 @@ def test_a_change_is_encoded_once_for_all_readers() -> None:
     assert made == 3
     assert cache.one(encode, changes[0]) == b"1"
     assert made == 4, "the oldest had to go"
+
+
+def test_a_sink_gets_changes_and_bookmarks_without_waking_the_subscriber() -> None:
+    async def story(scene: Scene) -> None:
+        pushed: asyncio.Queue[ChangeBatch] = asyncio.Queue()
+        is_open = True
+
+        def sink(batch: ChangeBatch) -> bool:
+            if is_open:
+                pushed.put_nowait(batch)
+            return is_open
+
+        with scene.feed.subscribe(services=["orders"]) as reader:
+            waiting = asyncio.ensure_future(reader.next(0.01, sink))
+            assert await pushed.get() == ChangeBatch((), 0)
+            await scene.register("orders")
+            while not (batch := await pushed.get()).changes:
+                assert batch.revision == 0
+            assert shown(batch) == [(1, "new", "orders")]
+            assert await pushed.get() == ChangeBatch((), 1)
+            assert not waiting.done()
+            is_open = False
+            assert await waiting == ChangeBatch((), 1)
+
+    play(story)

@@ -109,7 +109,7 @@ class BatchEncoder:
         """The batch as a WebSocket frame."""
         if len(batch.changes) > MESSAGE_CHANGES_MAX:
             return self._message(batch)
-        key = (batch.revision, *(change.revision for change in batch.changes))
+        key = (batch.revision, *[change.revision for change in batch.changes])
         message = self._messages.get(key)
         if message is None:
             message = self._message(batch)

@@ -36,6 +36,7 @@ from artemis.api.http.requests import query_of
 from artemis.api.http.sockets import ApiSocket, SocketHandler, text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, DialectPolicy
 from artemis.api.protocols.artemis.watch.common import (
+    MESSAGE_CHANGES_MAX,
     SERVICES_MAX,
     BatchEncoder,
     WatchParams,
@@ -43,7 +44,7 @@ from artemis.api.protocols.artemis.watch.common import (
     read_params,
     subscribe,
 )
-from artemis.api.service.feed import Behind, Subscription
+from artemis.api.service.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import shown
 from artemis.errors import Unavailable
@@ -98,9 +99,9 @@ class WatchSocket:
     async def _stream(self, socket: ApiSocket, dialect: Dialect, subscription: Subscription) -> None:
         feed, watches, since = self._deps.layer.feed, self._watches, subscription.revision
         bookmark_s = self._deps.settings.watch_bookmark_ms / 1000 * socket.connection.stretch
-        begun = False
+        sink, begun = partial(self._deliver, socket, self._encoders[dialect]), False
         while not feed.draining:
-            batch = await subscription.next(bookmark_s if begun else 0)
+            batch = await subscription.next(bookmark_s if begun else 0, sink)
             if isinstance(batch, Behind):
                 watches.counters.resyncs += begun
                 watches.counters.compacted += not begun
@@ -115,9 +116,26 @@ class WatchSocket:
                 socket.connection.write_frame(self._encoders[dialect].message(batch))
                 watches.counters.sent("socket", batch)
             elif begun:
-                await socket.send_frame(text_frame(b'{"type":"bookmark","revision":%d}' % batch.revision))
+                await socket.send_frame(_bookmark(batch))
                 watches.counters.sent("socket", batch)
             begun = True
+
+    def _deliver(self, socket: ApiSocket, encoder: BatchEncoder, batch: ChangeBatch) -> bool:
+        """Send a small batch without waking the writing task. Anything unusual is left to that task."""
+        if len(batch.changes) > MESSAGE_CHANGES_MAX or not socket.connection.is_ready:
+            return False
+        try:
+            self._watches.check_health(idle=not batch.changes)
+        except Unavailable:
+            return False
+        is_sent = socket.connection.push_frame(encoder.message(batch) if batch.changes else _bookmark(batch))
+        if is_sent:
+            self._watches.counters.sent("socket", batch)
+        return is_sent
+
+
+def _bookmark(batch: ChangeBatch) -> bytes:
+    return text_frame(b'{"type":"bookmark","revision":%d}' % batch.revision)
 
 
 async def _stop(writer: asyncio.Task[None]) -> None:
