@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.process_collector import ProcessCollector
+from prometheus_client.registry import Collector
 from starlette.routing import BaseRoute
 
 from artemis.api.config.settings import HttpSettings
@@ -18,7 +19,8 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.sockets import OpenSockets
-from artemis.api.metrics import CallbackCollector, HttpMetrics, node_metrics
+from artemis.api.metric_totals import MetricTotals
+from artemis.api.metrics import CallbackCollector, HttpMetrics, client_metrics, node_metrics
 from artemis.api.protocols import views_urls as views
 from artemis.api.protocols.admin import urls as admin
 from artemis.api.protocols.artemis import urls as artemis
@@ -33,6 +35,7 @@ from artemis.api.protocols.eureka import urls as eureka
 from artemis.api.protocols.openapi.document import openapi_routes
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import DiscoveryFilters, Filter
+from artemis.api.service.processes import Processes
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 PROTOCOLS: tuple[Callable[[Components], Iterable[BaseRoute]], ...] = (
@@ -55,7 +58,8 @@ def create_app(
     skipped: SkippedInstances | None = None,
     filters: Mapping[str, Filter] | None = None,
     authorizer: Authorizer | None = None,
-    requests: HttpMetrics | None = None,
+    process_metrics: CollectorRegistry | None = None,
+    processes: Processes | None = None,
 ) -> Application:
     """Create the application for ``node``.
 
@@ -65,11 +69,12 @@ def create_app(
     ``skipped``: counts the instances that a view cannot represent.
     ``filters``: discovery filters by name.
     ``authorizer``: checks permissions. The default has no node token and no audit log.
-    ``requests``: counts and times requests.
+    ``process_metrics``: with workers, the registry for what each process counts by itself.
+    ``processes``: reaches the other processes of a node with workers.
     """
-    metrics, requests = metrics or CollectorRegistry(), requests or HttpMetrics()
+    metrics, requests = metrics or CollectorRegistry(), HttpMetrics()
     deployment = deployment or of_http_settings(node.status().node_id, settings)
-    deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer)
+    deps = Dependencies(node, settings, now_ms, DiscoveryFilters(filters) if filters else None, authorizer, processes)
     sockets = OpenSockets(deps.resources, settings.sockets_max, partial(authorize, deps.layer.authorizer))
     components = Components(
         deps,
@@ -78,7 +83,8 @@ def create_app(
         PushSessions(node, settings.push),
         Views(deps, skipped or SkippedInstances()),
     )
-    _register_collectors(metrics, components, requests)
+    process_metrics = process_metrics or metrics
+    _register_collectors(metrics, process_metrics, components, requests)
     routes = [route for protocol in PROTOCOLS for route in protocol(components)]
     routes += openapi_routes()
     site = Console(deps, sockets.limit) if settings.console else None
@@ -86,7 +92,7 @@ def create_app(
         routes += console.routes(site)
     app = Application(
         routes,
-        operation_routes(node, metrics, settings.request_timeout_ms, deployment),
+        operation_routes(deps, _scrape_of(deps.processes, metrics, process_metrics), deployment),
         settings,
         dispatcher=Dispatcher(node, deps.layer.authorizer, deps.resources, now_ms, requests.observe),
         sockets=sockets,
@@ -101,10 +107,24 @@ def create_app(
     return app
 
 
-def _register_collectors(metrics: CollectorRegistry, components: Components, requests: HttpMetrics) -> None:
+def _scrape_of(
+    processes: Processes, metrics: CollectorRegistry, process_metrics: CollectorRegistry
+) -> Callable[[], Awaitable[Collector]]:
+    async def scrape_one_process() -> Collector:
+        return metrics
+
+    if process_metrics is metrics:
+        return scrape_one_process
+    return MetricTotals(processes, metrics, process_metrics).scrape
+
+
+def _register_collectors(
+    metrics: CollectorRegistry, process_metrics: CollectorRegistry, components: Components, requests: HttpMetrics
+) -> None:
     deps, deployment, sockets, sessions, views = components
-    metrics.register(CallbackCollector(node_metrics, deps, sessions, sockets, views))
-    ProcessCollector(registry=metrics)
+    metrics.register(CallbackCollector(node_metrics, deps, views))
+    process_metrics.register(CallbackCollector(client_metrics, deps, sessions, sockets, views))
+    ProcessCollector(registry=process_metrics)
     text = "What other machines can do because of the settings; /readyz?verbose names it."
     Gauge("artemis_weaknesses", text, registry=metrics).set_function(lambda: len(deployment.weaknesses))
-    metrics.register(requests)
+    process_metrics.register(requests)

@@ -28,12 +28,13 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
 from artemis.api.jobs.checks.job import CheckJob
-from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.server.stalls import THRESHOLD_S
-from artemis.api.service.limits import ResourceLimit
+from artemis.api.service.audit import AuditLog
+from artemis.api.service.limits import ResourceLimit, ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.watches import WatchService
 from artemis.consensus.status import UNKNOWN_MS, DurationHistogram, NodeStatus
@@ -57,8 +58,6 @@ _RUST_COUNTERS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
 """Counters that the Rust server documented, each with the operations that it sums."""
 
 Labels = tuple[str, ...]
-RequestStats = tuple[dict[Labels, int], dict[str, tuple[list[int], float]]]
-"""Request counts by operation and outcome, and duration buckets and sums by operation."""
 P = ParamSpec("P")
 
 
@@ -114,21 +113,6 @@ class HttpMetrics(Collector):
     def observe(self, operation: str, outcome: str, seconds: float) -> None:
         self._counts[operation, outcome] += 1
         self._durations[operation].observe(seconds)
-
-    def take(self) -> RequestStats:
-        """Return and reset the counts. A reader sends them to the node, which calls ``add``."""
-        taken = dict(self._counts), {name: (each.counts, each.seconds) for name, each in self._durations.items()}
-        self._counts.clear()
-        self._durations.clear()
-        return taken
-
-    def add(self, observed: RequestStats) -> None:
-        """Merge the counts of a reader process."""
-        self._counts.update(observed[0])
-        for operation, (counts, seconds) in observed[1].items():
-            own = self._durations[operation]
-            own.counts = [sum(pair) for pair in zip(own.counts, counts, strict=True)]
-            own.seconds += seconds
 
     def collect(self) -> Iterator[Metric]:
         labels = ("operation", "outcome")
@@ -225,16 +209,18 @@ def dns_metrics(process: DnsProcess) -> Iterator[Metric]:
     )
 
 
-def reader_metrics(current: int, lent: int, failures: int) -> Iterator[Metric]:
-    """State of the reader processes. Their lookups are included in the node's HTTP metrics."""
+def worker_metrics(workers: Sequence[ChildState], resources: ResourceLimits) -> Iterator[Metric]:
+    """State of the worker processes."""
+    current, failures = sum(each.problem is None for each in workers), sum(each.failures for each in workers)
+    connections = sum(each.used for each in resources.all if each.setting == "connections_max") if workers else 0
     yield from _gauges(
-        ("artemis_readers", "Reader processes that keep up with the node.", current),
-        ("artemis_reader_connections", "Client connections that readers serve.", lent),
+        ("artemis_readers", "Worker processes that keep up with the node.", current),
+        ("artemis_reader_connections", "Client connections that workers serve.", connections),
     )
-    yield from _counters(("artemis_reader_failures", "Readers that ended, fell behind or differed.", failures))
+    yield from _counters(("artemis_reader_failures", "Workers that ended, fell behind or differed.", failures))
 
 
-def child_process_metrics(children: Sequence[ChildProcess]) -> Iterator[Metric]:
+def child_process_metrics(children: Sequence[ChildState]) -> Iterator[Metric]:
     """State of the supervised child processes."""
     up = GaugeMetricFamily("artemis_child_process_up", "1 if the child process is serving.", labels=("process",))
     yield _labelled(up, [(child.name, child.problem is None) for child in children])
@@ -273,17 +259,20 @@ def backup_metrics(found: BackupSchedule | None) -> Iterator[Metric]:
 
 def certificate_metrics(found: Certificates | None) -> Iterator[Metric]:
     """State of the node's certificate. Without TLS, the metrics have no samples."""
-    ends, failures, errors = (found.current.not_after, found.failures, found.client_errors) if found else (None,) * 3
+    ends, failures = (found.current.not_after, found.failures) if found else (None, None)
     text = "Expiry of this node's certificate or its CA, as a Unix timestamp."
     yield from _gauges(("artemis_tls_not_after_seconds", text, ends))
-    yield from _counters(
-        ("artemis_tls_reload_failures", "Changed certificate files that cannot be used.", failures),
-        ("artemis_tls_client_errors", "Client connections closed because of a TLS error.", errors),
-    )
+    yield from _counters(("artemis_tls_reload_failures", "Changed certificate files that cannot be used.", failures))
 
 
-def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
-    """State of the registry, Raft and the HTTP layer."""
+def handshake_metrics(found: Certificates | None) -> Iterator[Metric]:
+    """TLS errors on the client connections of this process."""
+    errors = None if found is None else found.client_errors
+    yield from _counters(("artemis_tls_client_errors", "Client connections closed because of a TLS error.", errors))
+
+
+def node_metrics(deps: Dependencies, views: Views) -> Iterator[Metric]:
+    """State of the registry, Raft and the shared limits. With workers, the consensus process reports it."""
     build = GaugeMetricFamily(
         "artemis_build_info", "Always 1; the labels give the versions.", labels=("version", "python")
     )
@@ -291,14 +280,27 @@ def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSocket
     registry, status = deps.node.registry, deps.node.status()
     yield from _registry(registry)
     yield from _gauges(
-        (
-            "artemis_http_cache_bytes",
-            "Size of the response caches.",
-            deps.service_cache.size_bytes + views.size_bytes,
-        ),
-        ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used),
+        ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used)
     )
     yield from _resources(deps.resources.all)
+    audit = deps.layer.authorizer.audit
+    text = "Lines of the audit log that were not written."
+    yield from _counters(("artemis_audit_lost", text, audit.lost if isinstance(audit, AuditLog) else None))
+    yield from _leases(registry, status)
+    yield from _raft(status)
+    text = "Instances that a view cannot show, by view and reason. The log names them."
+    skipped = CounterMetricFamily("artemis_view_left_out_instances", text, labels=("view", "reason"))
+    yield _labelled(skipped, views.skipped.counts.items())
+
+
+def client_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSockets, views: Views) -> Iterator[Metric]:
+    """What one process counts about its clients. With workers, ``metric_totals`` adds it up."""
+    cache_bytes = deps.service_cache.size_bytes + views.size_bytes
+    yield from _gauges(("artemis_http_cache_bytes", "Size of the response caches.", cache_bytes))
+    text = "Times a node-wide or per-client (client_percent_max) limit was reached."
+    reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))
+    limits = deps.resources.all
+    yield _labelled(reached, [((each.setting, of), count) for each in limits for of, count in each.reached.items()])
     waits = "Times the scheduler throttled a client that was over its share."
     yield from _counters(("artemis_client_waits", waits, deps.resources.waits))
     shed = "New connections that were turned away because the node was overloaded."
@@ -306,19 +308,11 @@ def node_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSocket
     text = "Requests and instances denied for a missing permission, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
     yield _labelled(refused, deps.layer.authorizer.refused.items())
-    audit = deps.layer.authorizer.audit
-    text = "Lines of the audit log that were not written."
-    yield from _counters(("artemis_audit_lost", text, None if audit is None else audit.lost))
-    yield from _leases(registry, status)
-    yield from _raft(status)
     yield from _sessions(sessions)
     yield from _sockets(sockets)
     readers = "Subscriptions to the change feed: watches and pushes."
     yield from _gauges(("artemis_watch_subscriptions", readers, deps.layer.feed.subscriptions))
     yield from _watches(deps.layer.watches)
-    text = "Instances that a view cannot show, by view and reason. The log names them."
-    skipped = CounterMetricFamily("artemis_view_left_out_instances", text, labels=("view", "reason"))
-    yield _labelled(skipped, views.skipped.counts.items())
 
 
 def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
@@ -327,9 +321,6 @@ def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
     yield _labelled(used, [(budget.setting, budget.used) for budget in resources])
     most = GaugeMetricFamily("artemis_limit_max", "Maximum for all clients together, by setting.", labels=("setting",))
     yield _labelled(most, [(budget.setting, budget.capacity) for budget in resources])
-    text = "Times a node-wide or per-client (client_percent_max) limit was reached."
-    reached = CounterMetricFamily("artemis_limit_reached", text, labels=("setting", "of"))
-    yield _labelled(reached, [((each.setting, of), count) for each in resources for of, count in each.reached.items()])
 
 
 def _registry(registry: Registry) -> Iterator[Metric]:

@@ -31,28 +31,29 @@ from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.metrics import (
     CallbackCollector,
     EventLoopMetrics,
-    HttpMetrics,
     backup_metrics,
     certificate_metrics,
     check_metrics,
     child_process_metrics,
     dns_metrics,
+    handshake_metrics,
     link_metrics,
     log_metrics,
+    worker_metrics,
 )
 from artemis.api.protocols.artemis.status.probes import summary
 from artemis.api.protocols.artemis.status.protection_log import ProtectionLog
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
-from artemis.api.readers.lending import LendingProtocol, Readers
 from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
 from artemis.api.server import logs, systemd
-from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.interpreter import tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSocket, Parts, StartError, serve
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.auth import Authorizer, own_token
 from artemis.api.service.filters import DiscoveryFilters, Filter, installed
+from artemis.api.workers.pool import WorkerPool
+from artemis.auth.tokens import Token
 from artemis.consensus.node import Node, NodeConfig
 from artemis.consensus.settings import StartPolicy, Timing
 from artemis.consensus.tls.certificates import Certificates
@@ -172,12 +173,11 @@ def _open_audit_log(config: Config) -> AuditLog | None:
         raise StartError(f"audit_file = {config.audit.file}: {exc.strerror}") from exc
 
 
-def _authorizer(config: Config, node: Node, audit: AuditLog | None) -> Authorizer:
+def _own_token(config: Config) -> Token:
     try:
-        own = own_token(config.data_dir, config.node_id)
+        return own_token(config.data_dir, config.node_id)
     except OSError as exc:
         raise _start_error(config, exc) from exc
-    return Authorizer(node, config.http.access, _now_ms, own=own, audit=audit)
 
 
 def _dns(
@@ -206,6 +206,15 @@ def _start_background_jobs(
     yield asyncio.ensure_future(checks.run())
 
 
+async def _start_node(config: Config, node_config: NodeConfig, on_fatal: Callable[[str], None]) -> Node:
+    try:
+        return await Node.start(node_config, on_fatal=on_fatal)
+    except InvalidInput as exc:
+        raise config_error(config, exc) from exc
+    except OSError as exc:
+        raise _start_error(config, exc) from exc
+
+
 def _parts(
     config: Config,
     listeners: Sequence[ListeningSocket],
@@ -215,27 +224,19 @@ def _parts(
     reloader: Reloader,
 ) -> Parts[Node]:
     """Return the callbacks with which ``serve`` starts the node and builds the application."""
-    loop_metrics = EventLoopMetrics()
-    metrics = CollectorRegistry()
-    metrics.register(loop_metrics)
+    workers = WorkerPool(config, listeners, reloader.deployment, audit) if config.readers else None
+    loop_metrics, metrics = EventLoopMetrics(), CollectorRegistry()
+    process_metrics = CollectorRegistry() if workers else metrics
+    process_metrics.register(loop_metrics)
+    process_metrics.register(CallbackCollector(handshake_metrics, listeners[0].certificates))
     # The loop holds only weak references to tasks. It cancels them when it closes.
     tasks: list[asyncio.Future[None]] = []
-    readers, requests = Readers(config), HttpMetrics()
-
-    async def start_node(on_fatal: Callable[[str], None]) -> Node:
-        try:
-            return await Node.start(node_config, on_fatal=on_fatal)
-        except InvalidInput as exc:
-            raise config_error(config, exc) from exc
-        except OSError as exc:
-            raise _start_error(config, exc) from exc
 
     def make_app(node: Node) -> ASGIApp:
         logger.info("node %s has loaded its data and serves %s", config.node_id, config.advertise)
         tasks.extend(_start_background_jobs(config, node, reloader, listeners[0].certificates, metrics))
         ProtectionLog(node)
-        skipped, filters = SkippedInstances(), installed()
-        reloader.deployment.children.extend(readers.children)
+        skipped, filters, token = SkippedInstances(), installed(), _own_token(config)
         if dns_sockets is not None:
             dns = _dns(config, node, dns_sockets, skipped, filters)
             reloader.deployment.children.append(dns.child)
@@ -249,13 +250,14 @@ def _parts(
             deployment=reloader.deployment,
             skipped=skipped,
             filters=filters,
-            authorizer=_authorizer(config, node, audit),
-            requests=requests,
+            authorizer=Authorizer(node, config.http.access, _now_ms, own=token, audit=audit),
+            process_metrics=process_metrics,
+            processes=workers,
         )
-        metrics.register(CallbackCollector(readers.metrics))
-        if config.readers:
-            tasks.extend(readers.begin(node, app, requests))
-        reloader.attach(node, app, readers)
+        metrics.register(CallbackCollector(worker_metrics, workers.children if workers else (), app.resources))
+        if workers is not None:
+            workers.start(node, token, skipped)
+        reloader.attach(node, app, workers)
         return app
 
     def on_stall(seconds: float) -> None:
@@ -263,8 +265,8 @@ def _parts(
         logger.warning("the event loop stalled for %d ms", int(seconds * 1000))
 
     return Parts(
-        listeners=listeners,
-        start_node=start_node,
+        listeners=() if workers else listeners,
+        start_node=partial(_start_node, config, node_config),
         make_app=make_app,
         on_stall=on_stall,
         on_lag=loop_metrics.observe_lag,
@@ -274,7 +276,7 @@ def _parts(
         in_terminal=sys.stderr.isatty(),
         reload=reloader.on_hangup,
         report=partial(_while_serving, reloader, config.http.request_timeout_ms),
-        plain_protocol=partial(LendingProtocol, readers) if config.readers else HttpProtocol,
+        drain=workers.stop if workers else None,
     )
 
 

@@ -15,9 +15,9 @@ from artemis.api.config.tls import read_check_cas, tls_policy
 from artemis.api.http.application import Application
 from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.protocols.artemis.status.deployment import of_config
-from artemis.api.readers.lending import Readers
 from artemis.api.server import logs
 from artemis.api.service.audit import AuditLog
+from artemis.api.workers.pool import WorkerPool
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
 from artemis.consensus.node import Node
@@ -50,11 +50,11 @@ class Reloader:
         self._attached = asyncio.Event()
         self._lock = asyncio.Lock()
 
-    def attach(self, node: Node, app: Application, readers: Readers) -> None:
+    def attach(self, node: Node, app: Application, workers: WorkerPool | None) -> None:
         """Provide the components to reconfigure, once they exist. Earlier reloads wait for this."""
         self._node = node
         self._app = app
-        self._readers = readers
+        self._workers = workers
         self._attached.set()
 
     async def reload(self) -> ReloadResult:
@@ -74,6 +74,7 @@ class Reloader:
                 result = result._replace(certificates=replaced, error=certificates.error)
             if result.changed:
                 self._apply(config, before, result.changed)
+            await self._update_workers()
             try:
                 await asyncio.to_thread(record_legacy_access, self._live)
             except OSError as exc:
@@ -102,6 +103,11 @@ class Reloader:
             await asyncio.sleep(CERTIFICATE_POLL_SECONDS)
             async with self._lock:
                 await _log_failure(asyncio.to_thread(self._reload_certificates, self._live.config))
+                await self._update_workers()
+
+    async def _update_workers(self) -> None:
+        if self._workers is not None:
+            await self._workers.use(self._live.config)
 
     def _reload_files(self, config: Config) -> None:
         """Read the certificate files that ``config`` names. Raises ``ConfigError``."""
@@ -134,7 +140,6 @@ class Reloader:
             member_info(config), [each for each in cluster_settings(config) if each not in previous]
         )
         self._app.use(config.http)
-        self._readers.use(config)
         previous_weaknesses = set(self.deployment.weaknesses)
         self.deployment.become(of_config(config))
         for weakness in self.deployment.weaknesses:

@@ -38,7 +38,9 @@ OLDEST_LOG_FORMAT = 1
 COMMANDS = tuple(command for part in PARTS for command in part.commands)
 
 if TYPE_CHECKING:
-    from artemis.part import Command as AnyCommand
+    from artemis.part import Command
+
+    AnyCommand = Command
 else:
     AnyCommand = Union[COMMANDS]  # noqa: UP007 (msgspec needs the concrete classes to decode their tags)
 

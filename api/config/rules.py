@@ -66,8 +66,7 @@ def _address_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Itera
         yield "plain_listen", not _overlap(plain, listen), f"must differ from listen ({listen})"
         yield "plain_listen", raft is None or not _overlap(plain, raft), f"must differ from raft_listen ({raft})"
     if config.readers:
-        yield "readers", tls.cert_file is None or plain is not None, "needs plain_listen: readers do not serve TLS"
-        yield "readers", os.access("/dev/shm", os.W_OK), "needs Linux, and the right to write in /dev/shm"
+        yield "readers", hasattr(os, "memfd_create"), "requires Linux"
     host = config.advertise.address.host
     yield "advertise", not config.advertise.address.is_unspecified, f"clients cannot connect to {host}"
     probes = config.http.probe_listen

@@ -360,8 +360,8 @@ class Config(Struct, frozen=True, kw_only=True):
     readers: Annotated[
         int,
         Meta(ge=0, le=16),
-        "Further processes that answer look-ups on connections without TLS. Each needs a core, and memory for a copy"
-        " of the registry.",
+        "Worker processes that serve all clients; with 0 the node has one process. Each needs a core, and memory for a"
+        " copy of the registry.",
     ] = 0
     http: HttpSettings = HttpSettings()
     tls: TlsSettings = TlsSettings()

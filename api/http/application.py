@@ -7,7 +7,7 @@ that no middleware would touch, so switching it off changes nothing but speed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from http import HTTPStatus
 from typing import NoReturn
 
@@ -59,6 +59,8 @@ class Application(Starlette):
         self.resources = resources
         self.on_reload: list[Callable[[HttpSettings], None]] = [origins.use]
         self.on_drain: list[Callable[[], None]] = []
+        self.before_request: Callable[[], Awaitable[None] | None] | None = None
+        """May return something that the request has to wait for."""
 
         declared = list(walk(tree))
         self.api_routes = {path: route for path, route in declared if isinstance(route, ApiRoute) and "{" not in path}
@@ -79,6 +81,8 @@ class Application(Starlette):
         if scope["type"] == "lifespan":
             await self.router(scope, receive, send)  # our middleware handles only requests and WebSockets
             return
+        if self.before_request is not None and (waiting := self.before_request()) is not None:
+            await waiting
         route = self._fast_routes.get(scope["path"])
         if route is not None and scope.get("method") in route.methods:
             request = route.new_request(scope, receive, self.resources)

@@ -12,6 +12,7 @@ from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.limits import ResourceLimits
+from artemis.api.service.processes import Processes
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
 
@@ -25,16 +26,20 @@ class Dependencies:
         now_ms: Callable[[], int],
         filters: DiscoveryFilters | None = None,
         authorizer: Authorizer | None = None,
+        processes: Processes | None = None,
     ) -> None:
         """``now_ms``: the wall clock."""
         percent = settings.client_percent_max
         self.node = node
         """For reading the applied state and the status. Anything that waits or writes goes through ``layer``."""
         self.settings = settings
-        self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt)
+        self.processes = processes = processes or Processes()
+        self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
         self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory, filters)
         self.options = OptionReader(settings)
-        self.limits = RateLimits(settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent)
+        self.limits = RateLimits(
+            settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent, processes=processes
+        )
         self.filters = filters
         self.service_cache = EncodedServices(settings.cache_bytes_max, filters)
         self.change_cache = EncodedChanges(settings.change_cache_bytes_max)

@@ -23,7 +23,7 @@ from artemis.api.http.errors import ValidationError, error_body
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
-from artemis.api.service.audit import AuditLog
+from artemis.api.service.audit import Audit
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.limits import LimitReached, ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -55,7 +55,7 @@ class Dispatcher:
     async def serve(self, route: ApiRoute, request: ApiRequest, send: Send) -> None:
         """Serve one request. An unexpected exception gets HTTP 500 and is raised again, so that the server logs it."""
         started, scope = perf_counter(), request.scope
-        audit: AuditLog | None = None
+        audit: Audit | None = None
         outcome, revision, headers = INTERNAL_ERROR, None, UNKNOWN
         try:
             self.authorize(scope, route.permission)
@@ -137,7 +137,7 @@ def _aborted(cause: BaseException) -> HTTPException:
     return HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the log of the node")
 
 
-def _check_audit(audit: AuditLog) -> None:
+def _check_audit(audit: Audit) -> None:
     try:
         audit.check()
     except Unavailable as exc:

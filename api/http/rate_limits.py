@@ -12,6 +12,7 @@ from collections.abc import Mapping
 
 from artemis.api.config.rate_limits import DEFAULT_LIMITS, WINDOW_S
 from artemis.api.service.limits import Client
+from artemis.api.service.processes import Processes, Usage
 
 CLIENTS_MAX = 10_000
 """Clients tracked for one operation. Further ones are subject only to the shared limit."""
@@ -21,40 +22,36 @@ LIMITED = "Request is rate limited."
 class RateLimit:
     """The limit of one operation. A sliding window of ten one-second buckets."""
 
-    __slots__ = ("_buckets", "_by_client", "_limit", "_second", "_shared_limit", "_total")
+    __slots__ = ("_buckets", "_limit", "_second", "_shared_limit", "_usage")
 
-    def __init__(self, limit: int, client_percent: int = 100) -> None:
+    def __init__(self, limit: int, client_percent: int = 100, usage: Usage | None = None) -> None:
         """``limit`` is for one client. It is ``client_percent`` of the shared limit."""
         self._limit = limit
         self._shared_limit = limit * 100 // client_percent
         self._buckets: list[Counter[Client]] = [Counter() for _ in range(WINDOW_S)]
-        self._by_client: Counter[Client] = Counter()
-        """Sums of the buckets."""
-        self._total = 0
+        self._usage = usage or Usage()
+        """Sums of the buckets, of all processes."""
         self._second = 0
 
     def admits(self, now_s: float, client: Client = b"") -> bool:
         """Count one more request if it is within the limits. ``now_s``: seconds of a monotonic clock."""
-        second = int(now_s)
+        second, usage = int(now_s), self._usage
         if second != self._second:
-            self._advance(second)
-        if self._total >= self._shared_limit or (client is not None and self._by_client[client] >= self._limit):
+            self.advance(second)
+        if usage.total() >= self._shared_limit or (client is not None and usage.of(client) >= self._limit):
             return False
-        if len(self._by_client) >= CLIENTS_MAX and client not in self._by_client:
+        if len(usage.local) >= CLIENTS_MAX and client not in usage.local:
             client = None
-        self._total += 1
-        self._by_client[client] += 1
+        usage.add(client, 1)
         self._buckets[second % WINDOW_S][client] += 1
         return True
 
-    def _advance(self, second: int) -> None:
+    def advance(self, second: int) -> None:
+        """Forget the requests that have left the window at ``second``."""
         for passed in range(max(self._second + 1, second - WINDOW_S + 1), second + 1):
             bucket = self._buckets[passed % WINDOW_S]
             for client, count in bucket.items():
-                self._total -= count
-                self._by_client[client] -= count
-                if not self._by_client[client]:
-                    del self._by_client[client]
+                self._usage.add(client, -count)
             bucket.clear()
         self._second = second
 
@@ -62,10 +59,18 @@ class RateLimit:
 class RateLimits:
     """The rate limits of one node by operation. Heartbeats over WebSocket count too."""
 
-    def __init__(self, limits: Mapping[str, int], *, enabled: bool, client_percent: int = 100) -> None:
+    def __init__(self, limits: Mapping[str, int], *, enabled: bool, client_percent: int, processes: Processes) -> None:
         """``limits`` replace the defaults of the operations they name."""
         chosen = {**DEFAULT_LIMITS, **limits} if enabled else {}
-        self._by_operation = {operation: RateLimit(limit, client_percent) for operation, limit in chosen.items()}
+        self._by_operation = {
+            operation: RateLimit(limit, client_percent, processes.usage(f"rate of {operation}"))
+            for operation, limit in sorted(chosen.items())
+        }
+
+    def expire(self, now_s: float) -> None:
+        """Forget old requests without waiting for a new one."""
+        for limit in self._by_operation.values():
+            limit.advance(int(now_s))
 
     def of(self, operation: str | None) -> RateLimit | None:
         """The limit of ``operation``; None if it has none."""

@@ -1,14 +1,16 @@
-"""Runs a node's child processes (the DNS server and the readers) and restarts them with exponential backoff."""
+"""Runs a node's child processes (workers, DNS server and prober) and restarts them with exponential backoff."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NoReturn
 
 logger = logging.getLogger(__name__)
@@ -21,21 +23,30 @@ NODE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that only the node handles, although a terminal or a service manager sends them to the whole group."""
 
 
-class ChildProcess:
+@dataclass(eq=False)
+class ChildState:
+    """What probes report about a child process."""
+
+    name: str
+    required: bool
+    """The node is not ready while this process is down."""
+    problem: str | None
+    """Why the process is not serving, or None if it is."""
+    failures: int = 0
+
+
+class ChildProcess(ChildState):
     """One supervised child process, across its restarts."""
 
     def __init__(self, name: str, module: str, *, required: bool) -> None:
-        """``required``: the node is not ready while this process is down."""
-        self.name = name
-        self.required = required
-        self.failures = 0
-        self.problem: str | None = "it is starting"
-        """Why the process is not serving, or None if it is."""
+        super().__init__(name, required, "it is starting")
         self._module = module
         self._process: subprocess.Popen[bytes] | None = None
         self._up_since: float | None = None
 
-    def spawn(self, arguments: Sequence[str], pass_fds: Sequence[int]) -> subprocess.Popen[bytes]:
+    def spawn(
+        self, arguments: Sequence[str], pass_fds: Sequence[int], environment: Mapping[str, str] | None = None
+    ) -> subprocess.Popen[bytes]:
         """Start the process. Only the ``session`` of ``supervise`` may call this. Raises ``OSError``."""
         # -P keeps the working directory off sys.path, so a stray dns.py there is never imported. -I would also ignore
         # PYTHONPATH and the user's site-packages, where this package or a discovery filter may be installed.
@@ -43,7 +54,9 @@ class ChildProcess:
         # The child inherits the signal mask and keeps it, which protects it from its first instruction on.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, NODE_SIGNALS)
         try:
-            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=pass_fds)
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, pass_fds=pass_fds, env={**os.environ, **(environment or {})}
+            )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         logger.info("%s started as process %d", self.name, self._process.pid)

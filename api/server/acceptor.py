@@ -87,7 +87,9 @@ class Acceptor:
                 self._shed(queue.popleft().socket)
 
     def _listen(self) -> None:
+        self._pause = None
         self._loop.add_reader(self._listener.fileno(), self._accept)
+        self._accept()
 
     def _accept(self) -> None:
         tracker = self._config.age_tracker
@@ -128,6 +130,8 @@ class Acceptor:
                 self._shed(queue.popleft().socket)
         is_waiting = self._new or self._urgent or self._overdue
         self._next_iteration = self._loop.call_soon(self._admit) if is_waiting else None
+        if not is_waiting and self._pause is None and self in self._config.age_tracker.backlogged:
+            self._accept()  # another worker may have emptied the backlog, and the poll would not report that
 
     def _is_urgent(self, connection: socket.socket) -> bool:
         if self._tls:

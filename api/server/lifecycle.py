@@ -22,7 +22,7 @@ import signal
 import socket
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -101,8 +101,12 @@ class Parts(Generic[N]):
     """Called on SIGHUP unless ``in_terminal``."""
     report: Callable[[N], Coroutine[None, None, None]]
     """Runs while clients can connect, and is cancelled when the node begins to stop."""
-    plain_protocol: Callable[..., HttpProtocol] = HttpProtocol
-    """Creates the protocol of a connection without TLS."""
+    stopping: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when the node begins to stop. Setting it stops the node as a signal does."""
+    drain: Callable[[], Awaitable[None]] | None = None
+    """Completes the requests of other processes, before the node is closed."""
+    backlog_empty_at: Callable[[], float] | None = None
+    """For sockets that listened before this process began: when their backlog was last empty, on ``CLOCK``."""
 
 
 class _Server(uvicorn.Server):
@@ -113,11 +117,13 @@ class _Server(uvicorn.Server):
         self._config = config
         self._acceptors: list[Acceptor] = []
         self._listeners = parts.listeners
-        self._plain_protocol = parts.plain_protocol
+        self._backlog_empty_at = parts.backlog_empty_at
         self._asked_to_stop = asked_to_stop
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
+        if self._backlog_empty_at is not None:
+            self._config.age_tracker.rewind(self._backlog_empty_at())
         handshakes = Handshakes()
         for listener in self._listeners:
             connect = partial(self._connect, listener.certificates, handshakes)
@@ -128,8 +134,7 @@ class _Server(uvicorn.Server):
     def _connect(
         self, certificates: Certificates | None, handshakes: Handshakes, made_after: float
     ) -> asyncio.Protocol:
-        protocol = self._plain_protocol if certificates is None else HttpProtocol
-        http = protocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
+        http = HttpProtocol(config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
         if certificates is None:
             http.made_after = made_after  # with TLS, a client cannot send its request before the handshake
             return http
@@ -174,8 +179,8 @@ class _Server(uvicorn.Server):
 class _Stop:
     """The reason to stop. The first SIGTERM or SIGINT stops the node, the second one kills the process."""
 
-    def __init__(self, *, in_terminal: bool, reload: Callable[[], None]) -> None:
-        self.asked = asyncio.Event()
+    def __init__(self, asked: asyncio.Event, *, in_terminal: bool, reload: Callable[[], None]) -> None:
+        self.asked = asked
         self.fatal: str | None = None
         self._in_terminal = in_terminal
         self._reload = reload
@@ -215,7 +220,7 @@ class _Stop:
 async def serve(parts: Parts[N]) -> int:
     """Run until a signal or a fatal error. Returns the exit code. Raises ``StartError``."""
     loop = asyncio.get_running_loop()
-    stop = _Stop(in_terminal=parts.in_terminal, reload=parts.reload)
+    stop = _Stop(parts.stopping, in_terminal=parts.in_terminal, reload=parts.reload)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.on_signal, number)
     # Not add_signal_handler: removing such a handler restores the default action, which would kill the process.
@@ -301,6 +306,8 @@ async def _serve_http(parts: Parts[N], node: N, age_tracker: RequestAgeTracker, 
     slow.stop()
     if stop.exit_code == EXIT_FATAL:
         server.abort()
+    elif parts.drain is not None:
+        await parts.drain()
     await serving
 
 

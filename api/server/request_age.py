@@ -73,6 +73,10 @@ class RequestAgeTracker:
             self._read_to, self._marked_at = self._marked_at, None
         call_soon(self._mark)
 
+    def rewind(self, since: float) -> None:
+        """Count what is accepted next as sent at ``since``, because it may have waited for this process to start."""
+        self._read_to, self.accepted_to = min(self._read_to, since), min(self.accepted_to, since)
+
     def _mark(self) -> None:
         self._marked_at = self._clock()
 
@@ -104,20 +108,3 @@ class RequestAgeTracker:
 
     def _since(self, sent_at: float) -> float:
         return self._clock() - sent_at
-
-
-class DelayedAgeTracker(RequestAgeTracker):
-    """The tracker of one connection that this process did not read between ``since`` and now."""
-
-    def __init__(self, tracker: RequestAgeTracker, since: float) -> None:
-        super().__init__(clock=tracker.now)
-        self._age_tracker = tracker
-        self._until = tracker.now()
-        self._delay = self._until - since
-
-    def start(self, opened_at: float, made_after: float = float("inf")) -> float:
-        has_waited = self._delay > GAP_SECONDS and self._age_tracker.read_to <= self._until
-        return self._age_tracker.start(opened_at, made_after) - (self._delay if has_waited else 0.0)
-
-    def elapsed(self, token: float) -> Callable[[], float]:
-        return self._age_tracker.elapsed(token)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from io import FileIO
 from queue import SimpleQueue
-from typing import Final
+from typing import Final, Protocol
 
 import orjson
 
@@ -31,6 +31,20 @@ STDOUT: Final = "-"
 RETRY_SECONDS: Final = 0.2
 CLOSE_SECONDS: Final = 2.0
 _REOPEN: Final = b""
+
+
+class Audit(Protocol):
+    """The audit log as requests use it."""
+
+    def check(self) -> None: ...
+
+    def write(self, operation: str, outcome: str, fields: Mapping[str, object]) -> None: ...
+
+
+def refusal() -> Unavailable:
+    """The error for a change that could not be audited."""
+    text = "the audit log of this node cannot be written, and audit_full = refuse; nothing was changed"
+    return Unavailable(text, definite=True)
 
 
 class AuditLog:
@@ -61,18 +75,26 @@ class AuditLog:
     def _backlog_bytes(self) -> int:
         return self._queued_bytes - self._dequeued_bytes
 
+    @property
+    def is_full(self) -> bool:
+        """Whether changes must be rejected because they could not be audited."""
+        return self._refuse_when_full and (self._failing or self._backlog_bytes > BACKLOG_BYTES_MAX)
+
     def check(self) -> None:
-        """Raise ``Unavailable`` if a change must be rejected because it could not be audited."""
-        was_refusing = self._refusing
-        self._refusing = self._refuse_when_full and (self._failing or self._backlog_bytes > BACKLOG_BYTES_MAX)
-        if self._refusing:
-            if not was_refusing:  # once per outage, or retrying clients would fill the backlog
-                self.write("audit", "changes-refused", {})
-            text = "the audit log of this node cannot be written, and audit_full = refuse; nothing was changed"
-            raise Unavailable(text, definite=True)
+        """Raise ``Unavailable`` while the log ``is_full``."""
+        if self.is_full:
+            self.note_refusal()
+            raise refusal()
+
+    def note_refusal(self) -> None:
+        """Record that changes are rejected: once per outage, or retrying clients would fill the backlog."""
+        if not self._refusing:
+            self._refusing = True
+            self.write("audit", "changes-refused", {})
 
     def write(self, operation: str, outcome: str, fields: Mapping[str, object]) -> None:
         """Queue a line. Fields whose value is None are omitted."""
+        self._refusing = self._refusing and self.is_full
         # With "refuse", changes that passed check() just before the backlog filled up still need room.
         if self._backlog_bytes > BACKLOG_BYTES_MAX * (2 if self._refuse_when_full else 1):
             self._overflowed_lines += 1

@@ -28,7 +28,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from artemis.api.config.settings import AccessSettings
-from artemis.api.service.audit import AuditLog
+from artemis.api.service.audit import Audit
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.limits import address_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -95,7 +95,7 @@ class Authorizer:
         now_ms: Callable[[], int],
         *,
         own: Token | None = None,
-        audit: AuditLog | None = None,
+        audit: Audit | None = None,
     ) -> None:
         """``now_ms``: the wall clock. ``own``: a token that is valid on this node only."""
         self.audit = audit

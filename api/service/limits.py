@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 
 from artemis.api.config.settings import HELD_BYTES_MAX
+from artemis.api.service.processes import Processes, Usage
 
 Client = bytes | None
 """The part of the address that identifies a client; None for one that is exempt or has no address."""
@@ -33,37 +34,34 @@ class LimitReached(Exception):
 class ResourceLimit:
     """A counted resource that clients acquire and release: connections, or bytes of memory."""
 
-    def __init__(self, setting: str, capacity: int, client_percent: int = 100) -> None:
+    def __init__(self, setting: str, capacity: int, client_percent: int = 100, usage: Usage | None = None) -> None:
         """``setting`` is the name of the setting that gives ``capacity``. One client may use ``client_percent``."""
         self.setting = setting
         self.capacity = capacity
         self.client_capacity = percent_of(capacity, client_percent)
-        self.used = 0
         self.reached = {"node": 0, "client": 0}
         """How often the limit of the node, or that of one client, was exceeded."""
-        self._used_by: dict[Client, int] = {}
+        self._usage = usage or Usage()
+
+    @property
+    def used(self) -> int:
+        return self._usage.total()
 
     def acquire(self, client: Client, amount: int = 1) -> None:
         """Acquire ``amount``, or raise ``LimitReached`` and acquire nothing."""
-        of_client = self._used_by.get(client, 0) + amount
-        if client is not None and of_client > self.client_capacity < self.capacity:
+        usage = self._usage
+        if client is not None and usage.of(client) + amount > self.client_capacity < self.capacity:
             self.reached["client"] += 1
             part = f"{self.client_capacity} of {self.setting} = {self.capacity}"
             raise LimitReached(f"this client has reached its limit: {part}; see client_percent_max", by_client=True)
-        if self.used + amount > self.capacity:
+        if usage.total() + amount > self.capacity:
             self.reached["node"] += 1
             raise LimitReached(f"this node has reached its limit: {self.setting} = {self.capacity}", by_client=False)
-        self.used += amount
-        self._used_by[client] = of_client
+        usage.add(client, amount)
 
     def release(self, client: Client, amount: int = 1) -> None:
         """Release what ``client`` has acquired."""
-        self.used -= amount
-        left = self._used_by.get(client, 0) - amount
-        if left:
-            self._used_by[client] = left
-        else:
-            self._used_by.pop(client, None)
+        self._usage.add(client, -amount)
 
 
 def percent_of(capacity: int, percent: int) -> int:
@@ -74,9 +72,16 @@ def percent_of(capacity: int, percent: int) -> int:
 class ResourceLimits:
     """All resource limits of a node, and the mapping from addresses to clients."""
 
-    def __init__(self, bytes_max: int = HELD_BYTES_MAX, client_percent: int = 100, exempt: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        bytes_max: int = HELD_BYTES_MAX,
+        client_percent: int = 100,
+        exempt: Iterable[str] = (),
+        processes: Processes | None = None,
+    ) -> None:
         """``exempt``: addresses and networks that many clients share."""
         self.client_percent = client_percent
+        self._processes = processes or Processes()
         self.all: list[ResourceLimit] = []
         self.memory = self.add("held_bytes_max", bytes_max)
         self.waits = 0
@@ -88,7 +93,7 @@ class ResourceLimits:
 
     def add(self, setting: str, capacity: int) -> ResourceLimit:
         """Create a limit and include it in the metrics."""
-        limit = ResourceLimit(setting, capacity, self.client_percent)
+        limit = ResourceLimit(setting, capacity, self.client_percent, self._processes.usage(setting))
         self.all.append(limit)
         return limit
 

@@ -71,8 +71,8 @@ class Certificates:
         """Raises ``InvalidInput``, whose field is the name of the setting to fix."""
         self._files = files
         self.policy = policy or TlsPolicy()
-        self._contents = _read(files)
-        self.current = _load(files, self._contents, self.policy.clients)
+        self.contents = _read(files)
+        self.current = _load(files, self.contents, self.policy.clients)
         self.error: str | None = None
         """Why the last reload was rejected, or None if it succeeded."""
         self.failures = 0
@@ -94,13 +94,13 @@ class Certificates:
         policy = policy or self.policy
         try:
             contents = _read(self._files)
-            if (contents, policy) != (self._contents, self.policy):
+            if (contents, policy) != (self.contents, self.policy):
                 candidate = _load(self._files, contents, policy.clients)
-                self._validate(candidate, policy, files_changed=contents != self._contents)
-                if (contents, policy.clients) != (self._contents, self.policy.clients):
+                self._validate(candidate, policy, files_changed=contents != self.contents)
+                if (contents, policy.clients) != (self.contents, self.policy.clients):
                     self.current = candidate
                     logger.info("new connections use the changed certificate files")
-                self._contents, self.policy = contents, policy
+                self.contents, self.policy = contents, policy
         except InvalidInput as exc:
             self.reject(str(exc))
         else:

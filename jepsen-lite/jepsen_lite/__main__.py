@@ -26,6 +26,8 @@ from jepsen_lite.commands import (
     strangers_command,
     watch_command,
     with_mounts,
+    worker_flags,
+    workers_option,
 )
 from jepsen_lite.history import load
 from jepsen_lite.images import ImageError
@@ -64,6 +66,7 @@ def main() -> None:
 @click.option("--faults", default="kill,pause", show_default=True, help=f"all, or some of {','.join(NEMESES)}.")
 @click.option("--upgrade-from", metavar="COMMIT", help="The older version. It must read today's log format.")
 @secure_option
+@workers_option
 @click.option("--keep", is_flag=True, help="Keep the data directories too, unless they are images for disk faults.")
 @store_option
 def run_command(
@@ -74,6 +77,7 @@ def run_command(
     faults: str,
     upgrade_from: str | None,
     secure: bool,
+    workers: int,
     keep: bool,
     store: Path,
 ) -> None:
@@ -91,7 +95,8 @@ def run_command(
     make: Callable[..., Cluster] = ProxiedCluster if "cut" in names else Cluster
     if "disk" in names:
         make = functools.partial(_FragileCluster, image_bytes=IMAGE_BYTES)
-    cluster = make(directory, size=nodes, secure=secure, older=_install(upgrade_from) if upgrade_from else None)
+    older = _install(upgrade_from) if upgrade_from else None
+    cluster = make(directory, size=nodes, secure=secure, arguments=worker_flags(workers), older=older)
     try:
         with cluster:
             verdict = run(cluster, settings, directory / HISTORY)

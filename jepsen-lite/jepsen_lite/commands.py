@@ -37,6 +37,9 @@ store_option = click.option(
 )
 nodes_option = click.option("--nodes", type=click.IntRange(3, 7), default=3, show_default=True, help="Cluster size.")
 secure_option = click.option("--secure", is_flag=True, help="TLS for clients and between members, and tokens.")
+workers_option = click.option(
+    "--workers", type=click.IntRange(0, 16), default=0, show_default=True, help="Worker processes of each node."
+)
 namespaces_option = click.option(
     "--namespaces", is_flag=True, help="Lose packets in network namespaces instead of holding bytes in proxies (root)."
 )
@@ -124,6 +127,7 @@ def strangers_command(seconds: float, seed: int | None, nodes: int, secure: bool
 )
 @nodes_option
 @secure_option
+@workers_option
 @namespaces_option
 @store_option
 def leases_command(
@@ -134,6 +138,7 @@ def leases_command(
     kills: int | None,
     nodes: int,
     secure: bool,
+    workers: int,
     namespaces: bool,
     store: Path,
 ) -> None:
@@ -153,7 +158,9 @@ def leases_command(
             least=Least(ended=owners, leaderships=kills),
         )
     judge(
-        directory, lambda: _severable(directory, nodes, secure, namespaces), lambda cluster: leases(cluster, settings)
+        directory,
+        lambda: _severable(directory, nodes, secure, namespaces, worker_flags(workers)),
+        lambda cluster: leases(cluster, settings),
     )
 
 
@@ -162,9 +169,12 @@ def leases_command(
 @click.option("--seed", type=int, default=None, help="Repeats the plan of faults.  [default: drawn]")
 @nodes_option
 @secure_option
+@workers_option
 @namespaces_option
 @store_option
-def watch_command(seconds: float, seed: int | None, nodes: int, secure: bool, namespaces: bool, store: Path) -> None:
+def watch_command(
+    seconds: float, seed: int | None, nodes: int, secure: bool, workers: int, namespaces: bool, store: Path
+) -> None:
     """Watchers go from node to node under faults: does what they are told add up to what linearizable reads give?"""
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     print(f"seed {seed}", flush=True)
@@ -172,9 +182,14 @@ def watch_command(seconds: float, seed: int | None, nodes: int, secure: bool, na
     settings = WatchSettings(seed=seed, plan=nemesis.plan(seed, seconds, nemesis.ALL_FAULTS), seconds=seconds)
     judge(
         directory,
-        lambda: _severable(directory, nodes, secure, namespaces, SOON_A_BOOKMARK),
+        lambda: _severable(directory, nodes, secure, namespaces, [*SOON_A_BOOKMARK, *worker_flags(workers)]),
         lambda cluster: hopping(cluster, settings),
     )
+
+
+def worker_flags(workers: int) -> list[str]:
+    """The flags of a node with so many workers. None for 0, because version 0.1.0 does not know the setting."""
+    return [f"--readers={workers}"] if workers else []
 
 
 def _severable(

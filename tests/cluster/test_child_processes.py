@@ -1,4 +1,4 @@
-"""A real node supervises its DNS process and its readers, and reports their state."""
+"""A real node supervises its DNS process, and reports its state."""
 
 import os
 import re
@@ -32,25 +32,24 @@ def test_children_are_isolated_restarted_and_reported(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     interpreter, port = tmp_path / "python", free_ports(1)[0]
     command = [sys.executable, "-P", "-c", NODE, str(interpreter)]
-    cluster = Cluster(tmp_path, size=1, command=command, arguments=[f"--dns-listen={HOST}:{port}", "--readers=1"])
+    cluster = Cluster(tmp_path, size=1, command=command, arguments=[f"--dns-listen={HOST}:{port}"])
     node = cluster.nodes["n1"]
 
     def get(path):
         return httpx.get(cluster.addresses["n1"].url + path, timeout=READY_S)
 
     def wait_until_serving():
-        until(lambda: get("/readyz?verbose").text.count("process is running") == 2)
+        until(lambda: get("/readyz?verbose").text.count("process is running") == 1)
         assert get("/readyz").status_code == 200
         assert 'artemis_child_process_up{process="dns"} 1.0' in get("/metrics").text
         assert dns.query.udp(dns.message.make_query("ns.artemis.", "A"), HOST, READY_S, port).answer
 
     try:
         cluster.restart("n1")
-        until(lambda: "the reader-1 process is restarted" in node.log_path.read_text(), seconds=READY_S)
+        until(lambda: "the dns process is restarted" in node.log_path.read_text(), seconds=READY_S)
         response = get("/readyz?verbose")
         assert response.status_code == 503
         assert "[-]the dns process is down, because it cannot run" in response.text
-        assert "[!]the reader-1 process is down, because it cannot run" in response.text
         assert 'artemis_child_process_up{process="dns"} 0.0' in get("/metrics").text
 
         (tmp_path / "script").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')

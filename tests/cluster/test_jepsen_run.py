@@ -19,10 +19,11 @@ SECONDS = 12.0
 SMALL_LOG_NODE = [sys.executable, "-P", str(Path(__file__).parents[1] / "support" / "small_log_node.py")]
 
 
-def test_a_short_run_is_valid(tmp_path: Path) -> None:
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_short_run_is_valid(tmp_path: Path, workers: int) -> None:
     """Nodes that were away come back by a snapshot; without one installed the run has not shown it."""
     history = tmp_path / "history.jsonl"
-    cluster = Cluster(tmp_path, command=SMALL_LOG_NODE)
+    cluster = Cluster(tmp_path, command=SMALL_LOG_NODE, arguments=[f"--readers={workers}"])
     with cluster:
         verdict = run(cluster, Settings(seed=SEED, seconds=SECONDS), history)
     assert verdict.result == "valid", f"seed {SEED}, {history}\n{summary(load(history), verdict)}"

@@ -63,9 +63,9 @@ def test_the_clients_of_a_limit_take_bounded_memory() -> None:
     limit = RateLimit(10**6, client_percent=50)
     for number in range(2 * CLIENTS_MAX):
         assert limit.admits(1.0, number.to_bytes(4))
-    assert len(limit._by_client) == CLIENTS_MAX + 1
+    assert len(limit._usage.local) == CLIENTS_MAX + 1
     limit.admits(11.0, None)
-    assert len(limit._by_client) == 1
+    assert len(limit._usage.local) == 1
 
 
 def test_requests_beyond_the_limit_are_refused_and_change_nothing() -> None:

@@ -92,9 +92,9 @@ LAYERS = {
         "cli",
         "process",
         "reload",
-        "readers",
+        "workers",
         "app",
-        "metrics console",
+        "metrics metric_totals console",
         "protocols.openapi",
         "protocols",
         "http jobs",
@@ -113,7 +113,6 @@ LONGER_FUNCTIONS: dict[str, int] = {}
 
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
-    "api/readers/borrowed.py:_answer": "the boundary of a request: it is logged, and the node answers it",
     "api/service/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
     "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "client/keepalive.py:_run_heartbeats": "no lease may end because something failed once, such as a new thread",

@@ -44,7 +44,7 @@ class Member:
         self.live = LiveSettings(lambda: read(self.flags, {}))
         self.certificates = load_certificates(self.live.config)
         self.reloader = Reloader(self.live, self.certificates, None)
-        self.reloader.attach(Mock(), Mock(), Mock())
+        self.reloader.attach(Mock(), Mock(), None)
 
     def install(self, issued, cas=(CA,)):
         self.files["cert"].write_bytes(issued.certificate)

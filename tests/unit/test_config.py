@@ -162,7 +162,6 @@ def test_a_node_with_a_certificate_announces_https() -> None:
         ),
         ({"tls_members": "require", "tls_ca_file": "ca"}, ["--tls-members = require", "requires tls_cert_file"]),
         ({**TLS, "tls_crl_file": "crl"}, ["--tls-crl-file = crl", "requires tls_cert_file and tls_ca_file"]),
-        ({**TLS, "readers": "2"}, ["--readers = 2", "needs plain_listen"]),
         ({"plain_listen": "127.0.0.1:1"}, ["--plain-listen = 127.0.0.1:1", "requires tls_cert_file"]),
         ({**TLS, "plain_listen": "127.0.0.1:8080"}, ["--plain-listen = 127.0.0.1:8080", "must differ from listen"]),
         ({**TLS, "plain_listen": "0.0.0.0:1"}, ["--plain-listen = 0.0.0.0:1", "access = warn"]),

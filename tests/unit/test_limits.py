@@ -66,4 +66,4 @@ def test_what_is_given_back_is_free_and_forgotten(
             assert sum(each for owner, each in taken if owner == one) <= budget.client_capacity
     for client, amount in taken:
         budget.release(client, amount)
-    assert (budget.used, budget._used_by) == (0, {})
+    assert (budget.used, budget._usage.local) == (0, {})

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from http import HTTPStatus
-from weakref import ref
+from weakref import finalize
 
 from starlette.exceptions import HTTPException
 
@@ -22,8 +21,7 @@ class BackupRoute:
     def __init__(self, deps: Dependencies, cluster: str) -> None:
         self._deps = deps
         self._cluster = cluster
-        self._sent: Callable[[], object] = lambda: None
-        """A weak reference to the backup that is being streamed."""
+        self._streams = deps.processes.usage("backups")
 
     async def get(self, request: ApiRequest) -> ApiResponse:
         """Stream the whole state, including the token hashes. Raises ``HTTPException`` (503)."""
@@ -34,12 +32,13 @@ class BackupRoute:
             )
         except Unavailable as exc:
             raise _unavailable(exc.message) from exc
-        if self._sent() is not None:
+        if self._streams.total():
             # Each backup pins a copy of everything that changes while it is sent.
             raise _unavailable("this node is sending a backup to another client; try again later, or ask another node")
         label = label_of(node, self._cluster, self._deps.layer.clock.now_ms())
         stream = backup.encode(label, node.registry.freeze())
-        self._sent = ref(stream)  # cleared when the response is freed, however it ends
+        self._streams.add(None, 1)
+        finalize(stream, self._streams.add, None, -1)  # when the response is freed, however it ends
         return ApiResponse(
             b"",
             "success",

@@ -20,6 +20,7 @@ from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.check_results import ProbeResult
+from artemis.api.service.check_targets import CheckTarget
 from artemis.api.service.check_text import reason_text, status_text
 from artemis.api.service.checks import NOTE_BYTES_MAX, ROWS_MAX, CheckQuery, CheckView
 from artemis.api.service.errors import NotFound
@@ -28,6 +29,8 @@ from artemis.errors import Unavailable
 from artemis.health.commands import TtlVerdict
 from artemis.model import CheckStatus, Verdict, canonical, identity
 
+PROBE_SECONDS = 120.0
+"""Longer than the timeout of any check."""
 _VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
 
 
@@ -59,6 +62,12 @@ class CheckRoutes:
         self._deps = deps
         self._deployment = deployment
         self._checks = deps.layer.checks
+        self._probe_from_node = deps.processes.in_consensus("probe", self._probe, PROBE_SECONDS)
+
+    async def _probe(self, target: CheckTarget) -> ProbeResult:
+        if self._deployment.probe is None:
+            raise Unavailable("this node does not probe", definite=True)
+        return await self._deployment.probe(target)
 
     async def checks(self, request: DialectRequest) -> ApiResponse:
         """List checks with their verdicts and the members that probe them."""
@@ -101,9 +110,7 @@ class CheckRoutes:
         records = [] if view is None else [each for each in view.all_records if each.instance_id == instance_id]
         if not records:
             raise Refusal("data-not-found", f"{shown(body.service_id)} has no instance {shown(body.instance_id)}")
-        if self._deployment.probe is None:
-            raise Unavailable("this node does not probe", definite=True)
-        results = await self._checks.run(records, self._deployment.probe)
+        results = await self._checks.run(records, self._probe_from_node)
         fields = {"nodeId": read.status.node_id, "results": [to_fields(_probed(*each)) for each in results]}
         return respond(deps.node, request, fields, read.level)
 

@@ -18,7 +18,7 @@ from artemis.api.protocols.artemis.dialects import DialectPolicy
 from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import SNAKE
 from artemis.api.protocols.artemis.status.routes import StatusRoutes
-from artemis.api.protocols.artemis.watch.watchers import listeners
+from artemis.api.protocols.artemis.watch.watchers import WatcherList
 from artemis.api.protocols.common.routing import BARE, Operation, api_mounts
 from artemis.api.protocols.components import Components
 
@@ -59,7 +59,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
 
     status = StatusRoutes(deps, components.deployment, components.sockets)
     status_operations = (
-        operation(GET, "/listeners", partial(listeners, deps), "read", "status", "cluster-status"),
+        operation(GET, "/listeners", WatcherList(deps).get, "read", "status", "cluster-status"),
         operation(GET, "/report", status.report, "read", "status", "cluster-status"),
         operation(GET, "/debug", status.debug, "operate", "status", "debug"),
         operation(POST, "/reload", status.reload, "admin", "reload", "reload"),

@@ -152,7 +152,11 @@ class SkippedInstances:
                 self._seen.put(key, None)
                 new.append(instance)
         if new:
-            self.counts[view, reason] += len(new)
-            names = [f"{shown(each.service_id)} {shown(each.instance_id)}" for each in new[: self.NAMED_MAX]]
-            more = f" and {len(new) - len(names)} more" if len(new) > len(names) else ""
-            logger.warning("%s does not show %s%s: %s", view, ", ".join(names), more, reason)
+            self.report(view, reason, new)
+
+    def report(self, view: str, reason: SkipReason, instances: list[Instance]) -> None:
+        """Count and log instances that were not reported before."""
+        self.counts[view, reason] += len(instances)
+        names = [f"{shown(each.service_id)} {shown(each.instance_id)}" for each in instances[: self.NAMED_MAX]]
+        more = f" and {len(instances) - len(names)} more" if len(instances) > len(names) else ""
+        logger.warning("%s does not show %s%s: %s", view, ", ".join(names), more, reason)

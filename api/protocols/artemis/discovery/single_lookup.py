@@ -6,7 +6,6 @@ has a ``success`` flag instead of a status object, and is HTTP 404 if there is n
 
 from __future__ import annotations
 
-import itertools
 import random
 from collections.abc import Hashable, Sequence, Set
 from http import HTTPStatus
@@ -54,7 +53,7 @@ class SingleLookup:
 
     def __init__(self, deps: Dependencies) -> None:
         self._deps = deps
-        self._counter = itertools.count()
+        self._picks = deps.processes.usage("round-robin")
         self._available: BoundedCache[str, tuple[Hashable, Sequence[Record]]] = BoundedCache(
             UP_BYTES_MAX, lambda _, entry: 8 * len(entry[1]) + ENTRY_OVERHEAD_BYTES
         )
@@ -72,7 +71,11 @@ class SingleLookup:
         if not up:
             text = f"No instances found for service: {canonical(body.service_id)}"
             raise Refusal("data-not-found", text, consistency=read.level)
-        picked = up[next(self._counter) % len(up)] if body.strategy == ROUND_ROBIN else random.choice(up)
+        if body.strategy == ROUND_ROBIN:
+            picked = up[self._picks.total() % len(up)]
+            self._picks.add(None, 1)
+        else:
+            picked = random.choice(up)
         return read_response(read, dialect.picked(picked, held))
 
     async def _available_in(self, service: ServiceView) -> Sequence[Record]:

@@ -12,7 +12,7 @@ from artemis.api.config.rules import weaknesses
 from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import flatten, format_value
-from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.jobs.supervisor import ChildState
 from artemis.api.service.check_results import ProbeResult
 from artemis.api.service.check_targets import CheckTarget
 
@@ -33,7 +33,7 @@ class Deployment:
     """Every setting by name, as a string. Secrets are hidden."""
     weaknesses: Sequence[str] = ()
     """Warnings about insecure settings."""
-    children: list[ChildProcess] = field(default_factory=list)
+    children: list[ChildState] = field(default_factory=list)
 
     reload: Callable[[], Awaitable[ReloadResult]] | None = None
     """Reads the settings again. Raises ``ConfigError``."""

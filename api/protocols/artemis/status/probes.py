@@ -1,7 +1,7 @@
 """The probes ``/health``, ``/livez`` and ``/readyz``, and ``/metrics``.
 
-``/health`` and ``/livez`` report that the process responds. They ignore the cluster, because restarting a node does not
-restore a lost quorum. ``/readyz`` reports whether the node should receive requests (``is_ready``).
+``/health`` and ``/livez`` report that the consensus process responds. They ignore the cluster, because restarting a
+node does not restore a lost quorum. ``/readyz`` reports whether the node should receive requests (``is_ready``).
 
 An election does not make a node unready. It affects all nodes at once, so load balancers would drop every one of them,
 whereas requests can simply wait for the new leader.
@@ -10,20 +10,21 @@ whereas requests can simply wait for the new leader.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from copy import copy
 
-from prometheus_client import CollectorRegistry, Metric, generate_latest
+from prometheus_client import Metric, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.routing import ProtectedRoute
-from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.artemis.status.deployment import Deployment
-from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
+from artemis.errors import Unavailable
 from artemis.state import RegistryState
 
 QUOTA_WARNING = 0.8
@@ -32,11 +33,17 @@ SAMPLE_BATCH_SIZE = 500
 
 
 def operation_routes(
-    node: ReplicatedRegistry, registry: CollectorRegistry, request_timeout_ms: int, deployment: Deployment
+    deps: Dependencies, scrape: Callable[[], Awaitable[Collector]], deployment: Deployment
 ) -> list[ProtectedRoute]:
-    """Return the probe and metrics routes. ``request_timeout_ms`` is how long requests wait for a leader."""
+    """Return the probe and metrics routes."""
+    node, request_timeout_ms = deps.node, deps.settings.request_timeout_ms
+    check_liveness = deps.processes.in_consensus("liveness", _do_nothing)
 
     async def health(_request: Request) -> Response:
+        try:
+            await check_liveness()
+        except Unavailable as exc:
+            return PlainTextResponse(exc.message, 503)
         return PlainTextResponse("OK")
 
     async def readyz(request: Request) -> Response:
@@ -49,7 +56,11 @@ def operation_routes(
         return PlainTextResponse(text, 200 if ready else 503)
 
     async def metrics(_request: Request) -> Response:
-        return Response(await render_metrics(registry), headers={"content-type": CONTENT_TYPE_LATEST})
+        try:
+            collector = await scrape()
+        except Unavailable as exc:
+            return PlainTextResponse(exc.message, 503)
+        return Response(await render_metrics(collector), headers={"content-type": CONTENT_TYPE_LATEST})
 
     return [
         ProtectedRoute("/health", health, permission=None),
@@ -59,7 +70,11 @@ def operation_routes(
     ]
 
 
-async def render_metrics(registry: CollectorRegistry) -> bytes:
+async def _do_nothing() -> None:
+    """Shows that a process responds."""
+
+
+async def render_metrics(registry: Collector) -> bytes:
     """Encode all metrics in Prometheus's text format, yielding to the event loop between batches."""
     parts, pieces = _BatchedCollector(registry.collect()), list[bytes]()
     while piece := generate_latest(parts):
@@ -91,7 +106,7 @@ class _BatchedCollector(Collector):
             yield family
 
 
-def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildProcess] = ()) -> bool:
+def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildState] = ()) -> bool:
     """Whether the node can serve requests, or will be able to before they time out.
 
     The faults come from ``consensus/readiness.py``. Without a leader, the age of the state shows how long ago there was
@@ -104,7 +119,7 @@ def is_ready(status: NodeStatus, request_timeout_ms: int, children: Sequence[Chi
     return status.known_leader or status.apply_lag_ms <= request_timeout_ms
 
 
-def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildProcess] = ()) -> str:
+def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[ChildState] = ()) -> str:
     """Return the readiness and its reasons in one line, for systemd."""
     state = "ready" if is_ready(status, request_timeout_ms, children) else "not ready"
     place = f"{status.role} in term {status.term}, leader {_leader(status)}"
@@ -112,7 +127,7 @@ def summary(status: NodeStatus, request_timeout_ms: int, children: Sequence[Chil
     return f"{state}: {'; '.join(problems) or place}"
 
 
-def _child_state(child: ChildProcess) -> str:
+def _child_state(child: ChildState) -> str:
     return f"the {child.name} process is " + (f"down, because {child.problem}" if child.problem else "running")
 
 
@@ -142,7 +157,7 @@ def _report(status: NodeStatus, ready: bool, registry: RegistryState, deployment
     return [*lines, "readyz check passed\n" if ready else "readyz check failed\n"]
 
 
-def _child_mark(child: ChildProcess) -> str:
+def _child_mark(child: ChildState) -> str:
     if child.problem is None:
         return "+"
     return "-" if child.required else "!"

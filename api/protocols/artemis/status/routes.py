@@ -7,11 +7,12 @@ The Rust server had these routes in camelCase only, so that is the default spell
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from importlib.metadata import version
-from itertools import islice
+from itertools import chain, islice
 from pathlib import PurePath
 from types import FrameType
 from typing import Any
@@ -19,6 +20,7 @@ from typing import Any
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import ConfigError
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -36,7 +38,7 @@ from artemis.api.protocols.artemis.status.lease_report import report
 from artemis.api.protocols.artemis.status.probes import is_ready, nearly_full
 from artemis.api.protocols.artemis.status.up_nodes import node_fields
 from artemis.api.protocols.common.responses import respond
-from artemis.api.server.logs import recent
+from artemis.api.server.logs import RECENT_LINES, recent
 from artemis.api.service.cluster import MemberHealth, health_of
 from artemis.consensus.status import UNKNOWN_MS, NodeStatus
 from artemis.model import Member
@@ -45,6 +47,7 @@ from artemis.registry import Registry
 TASKS_MAX = 2_000
 """Maximum number of tasks that the debug report inspects, which takes a few milliseconds."""
 DEPTH_MAX = 20
+RELOAD_SECONDS = 60.0
 
 
 class StatusRoutes:
@@ -58,6 +61,9 @@ class StatusRoutes:
         self._version = version("artemis-registry")
         # One listing at a time: 100,000 leases take some 20 MB.
         self._listing = asyncio.Lock()
+        self._reload_node = deps.processes.in_consensus("reload", self._reload, RELOAD_SECONDS)
+        self._debug_all = deps.processes.in_all("debug", _log_and_stacks)
+        self._count_all = deps.processes.in_all("open sockets", self._count_sockets)
 
     async def node(self, request: DialectRequest) -> ApiResponse:
         """Report the health of this node."""
@@ -103,7 +109,11 @@ class StatusRoutes:
 
     async def debug(self, request: DialectRequest) -> ApiResponse:
         """Report the latest log lines of this node and the stacks of its tasks."""
-        return respond(self._deps.node, request, {"log": list(recent), "tasks": tasks()}, "stale")
+        logs, stacks = zip(*await self._debug_all(), strict=True)
+        log = list(heapq.merge(*logs))[-RECENT_LINES:]  # every line begins with its time
+        counted = Counter(chain.from_iterable(stacks)).most_common()
+        tasks = [{"count": count, "stack": list(stack)} for stack, count in counted]
+        return respond(self._deps.node, request, {"log": log, "tasks": tasks}, "stale")
 
     async def config(self, request: DialectRequest) -> ApiResponse:
         """List every setting, with secrets hidden."""
@@ -128,19 +138,25 @@ class StatusRoutes:
 
     async def reload(self, request: DialectRequest) -> ApiResponse:
         """Reread the settings and apply those that need no restart."""
-        if self._deployment.reload is None:
-            raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to reload")
         try:
-            reloaded = await self._deployment.reload()
+            reloaded = await self._reload_node()
         except ConfigError as exc:
             raise bad_request(f"the settings are unchanged: {exc}") from exc
         request.audit_fields = reloaded._asdict
         return respond(self._deps.node, request, reloaded._asdict(), "stale")
 
+    async def _reload(self) -> ReloadResult:
+        if self._deployment.reload is None:
+            raise HTTPException(HTTPStatus.NOT_IMPLEMENTED, "this registry has no settings to reload")
+        return await self._deployment.reload()
+
+    def _count_sockets(self) -> dict[str, int]:
+        return self._sockets.open
+
     async def connections(self, _request: DialectRequest) -> ApiResponse:
         """Count the open WebSockets of Java clients. As on the Java server, the counts are strings and have no
         status."""
-        count = self._sockets.open
+        count = sum(map(Counter, await self._count_all()), Counter[str]())
         counts = {"registry": str(count["java-heartbeat"]), "discovery": str(count["java-changes"])}
         status = self._deps.node.status()
         return ApiResponse(orjson.dumps(counts), "success", status, self._deps.node.registry.revision)
@@ -211,10 +227,9 @@ def _node_status(
     }
 
 
-def tasks() -> list[dict[str, object]]:
-    """The stacks of all tasks with their number, the most frequent first."""
-    stacks = Counter(tuple(_stack(task.get_coro())) for task in islice(asyncio.all_tasks(), TASKS_MAX))
-    return [{"count": count, "stack": list(stack)} for stack, count in stacks.most_common()]
+def _log_and_stacks() -> tuple[list[str], list[tuple[str, ...]]]:
+    """The latest log lines of this process, and the stack of each of its tasks."""
+    return list(recent), [tuple(_stack(task.get_coro())) for task in islice(asyncio.all_tasks(), TASKS_MAX)]
 
 
 def _stack(awaited: Any) -> Iterator[str]:

@@ -19,25 +19,37 @@ ROWS_MAX = 1_000
 SERVICES_SHOWN = 20
 
 
-async def listeners(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
-    wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
-    revision, count, rows = deps.node.registry.revision, 0, []
-    for watcher in deps.layer.feed.subscribers:
-        if watcher.services is not None and (wanted not in watcher.services if wanted else not watcher.services):
-            continue
-        count += 1
-        if count <= ROWS_MAX:
-            services = None if watcher.services is None else sorted(islice(watcher.services, SERVICES_SHOWN))
-            rows.append(
-                Listener(
-                    address=_address(watcher.client),
-                    services=services,
-                    service_count=None if watcher.services is None else len(watcher.services),
-                    behind=max(0, revision - watcher.revision),
+class WatcherList:
+    """Lists the watchers of all processes of a node."""
+
+    def __init__(self, deps: Dependencies) -> None:
+        self._deps = deps
+        self._list_all = deps.processes.in_all("watchers", self._list)
+
+    async def get(self, request: DialectRequest) -> ApiResponse:
+        """List the first watchers of ``service``, or of any. Raises ``HTTPException`` for unknown parameters."""
+        wanted = canonical(read_parameters(request.query, ("service", "consistency")).get("service"))
+        found = await self._list_all(wanted)
+        count, rows = sum(count for count, _ in found), [row for _, rows in found for row in rows][:ROWS_MAX]
+        return respond(self._deps.node, request, to_fields(Listeners(count, rows, truncated=count > len(rows))))
+
+    def _list(self, wanted: str) -> tuple[int, list[Listener]]:
+        revision, count, rows = self._deps.node.registry.revision, 0, []
+        for watcher in self._deps.layer.feed.subscribers:
+            if watcher.services is not None and (wanted not in watcher.services if wanted else not watcher.services):
+                continue
+            count += 1
+            if count <= ROWS_MAX:
+                services = None if watcher.services is None else sorted(islice(watcher.services, SERVICES_SHOWN))
+                rows.append(
+                    Listener(
+                        address=_address(watcher.client),
+                        services=services,
+                        service_count=None if watcher.services is None else len(watcher.services),
+                        behind=max(0, revision - watcher.revision),
+                    )
                 )
-            )
-    return respond(deps.node, request, to_fields(Listeners(count, rows, truncated=count > len(rows))))
+        return count, rows
 
 
 def _address(client: Client) -> str | None:

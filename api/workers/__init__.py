@@ -1,0 +1,6 @@
+"""Worker processes, which serve all clients of a node on further cores (the setting ``readers``).
+
+The consensus process starts the workers and sends them its state and every applied entry (``pool``). Each worker
+accepts connections on the node's sockets and runs the whole application (``worker``) on its copy of the state
+(``replica``). Calls go over a ``channel`` in both directions. Limits are counted in ``shared_memory``.
+"""

@@ -1,0 +1,59 @@
+"""What the consensus process tells its workers, apart from the replicated state."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from artemis.api.config.settings import HttpSettings
+from artemis.api.jobs.supervisor import ChildState
+from artemis.auth.tokens import Token
+from artemis.consensus.status import MemberList, NodeStatus
+from artemis.consensus.tls.certificates import TlsPolicy
+
+
+class Setup(Struct, frozen=True):
+    """What stays the same while the node runs."""
+
+    http: HttpSettings
+    connections_max: int
+    keep_alive_s: int
+    shutdown_timeout_s: int
+    uses_tls: list[bool]
+    """For each listening socket."""
+    own_token: Token
+    is_audited: bool
+
+
+class Settings(Struct, frozen=True):
+    """What a reload may change. Workers read no files, because those may hold what the node has rejected."""
+
+    http: HttpSettings
+    log_level: str
+    log_format: str
+    place: dict[str, str | int | None]
+    properties: dict[str, str]
+    weaknesses: list[str]
+    tls: tuple[list[bytes], TlsPolicy] | None
+    """The contents of the ``TlsFiles``."""
+
+
+class Tick(Struct, frozen=True, array_like=True):
+    """What may be a moment old in a worker, and is therefore sent only periodically."""
+
+    number: int
+    members: MemberList
+    children: list[ChildState]
+    audit_is_full: bool
+
+
+class Position(Struct, frozen=True, array_like=True):
+    """Ends every frame, and describes the consensus process after the entries in it."""
+
+    sequence: int
+    """See ``shared_memory.SEQUENCE``."""
+    revision: int
+    digest: int
+    at: float
+    """On ``request_age.CLOCK``, which all processes share."""
+    status: NodeStatus
+    tick: Tick | None

@@ -1,0 +1,297 @@
+"""The consensus process's side: starts and replaces the workers, sends them the state, and serves their calls."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import select
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from artemis import snapshot
+from artemis.api.config.settings import Config
+from artemis.api.jobs.supervisor import ChildProcess, ChildState
+from artemis.api.protocols.artemis.status.deployment import Deployment
+from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
+from artemis.api.server.lifecycle import ListeningSocket
+from artemis.api.server.request_age import CLOCK
+from artemis.api.service.audit import AuditLog
+from artemis.api.service.processes import CALL_SECONDS, Args, Processes, T, Usage
+from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
+from artemis.api.workers.messages import Position, Settings, Setup, Tick
+from artemis.api.workers.shared_memory import ALIVE_MS, BACKLOG_EMPTY_MS, REACHED_TICK, SEQUENCE, SharedMemory
+from artemis.auth.tokens import Token
+from artemis.commands import AnyCommand
+from artemis.consensus.members import ConfigChange
+from artemis.consensus.node import RegistryNode
+from artemis.consensus.status import MemberList
+from artemis.errors import Unavailable
+from artemis.model import Instance
+from artemis.outcomes import Outcome
+from artemis.sessions import RequestId
+
+TICK_SECONDS = 0.05
+"""How often workers get the status at least. Their delay is counted in ticks, so a stalled node does not blame them."""
+BEHIND_TICKS_MAX = 100
+LOADING_TICKS_MAX = 2400
+"""Replaces ``BEHIND_TICKS_MAX`` while a worker starts or loads a snapshot."""
+COLLECT_SECONDS = 2.0
+"""A worker that takes longer is left out of a report."""
+EXIT_SECONDS = 2.0
+"""How long after ``shutdown_timeout_s`` a worker is killed."""
+
+
+class NodeCalls:
+    """The procedures behind a ``Replica``. Deadlines are on ``CLOCK``."""
+
+    def __init__(self, node: RegistryNode) -> None:
+        self._node = node
+
+    def propose(
+        self, command: AnyCommand, request: RequestId | None, address: str | None, linger_ms: int, deadline: float
+    ) -> Awaitable[Outcome]:
+        return self._node.propose(
+            command, request=request, timeout_ms=_remaining_ms(deadline), address=address, linger_ms=linger_ms
+        )
+
+    def barrier(self, deadline: float) -> Awaitable[None]:
+        return self._node.barrier(timeout_ms=_remaining_ms(deadline))
+
+    def applied(self, revision: int, deadline: float) -> Awaitable[None]:
+        return self._node.applied(revision, timeout_ms=_remaining_ms(deadline))
+
+    async def change_members(self, change: ConfigChange, deadline: float) -> MemberList:
+        await self._node.change_members(change, timeout_ms=_remaining_ms(deadline))
+        return self._node.members()
+
+
+def _remaining_ms(deadline: float) -> int:
+    remaining_ms = math.ceil((deadline - CLOCK()) * 1000)
+    if remaining_ms <= 0:
+        raise Unavailable("the deadline passed before the consensus process got the request", definite=True)
+    return remaining_ms
+
+
+class WorkerPool(Processes):
+    """All workers of a node."""
+
+    def __init__(
+        self, config: Config, listeners: Sequence[ListeningSocket], deployment: Deployment, audit: AuditLog | None
+    ) -> None:
+        super().__init__()
+        self._config = config
+        self._listeners = listeners
+        self._deployment = deployment
+        self._audit = audit
+        self.memory = SharedMemory.create(config.readers)
+        self.sockets = [listener.socket for listener in listeners]
+        self.environment = {"PYTHONHASHSEED": str(1 + secrets.randbelow(2**32 - 1))}
+        self.procedures: dict[str, Procedure] = {}
+        self.copying = asyncio.Lock()
+        self.ticks = 0
+        self.workers = [Worker(self, row) for row in range(1, config.readers + 1)]
+        self.children = [worker.child for worker in self.workers]
+        deployment.children.extend(self.children)
+
+    def usage(self, name: str) -> Usage:
+        return self.memory.usage(name)
+
+    def in_consensus(
+        self, name: str, function: Callable[[*Args], Awaitable[T]], timeout_s: float = CALL_SECONDS
+    ) -> Callable[[*Args], Awaitable[T]]:
+        self.procedures[name] = Procedure(function)
+        return function
+
+    def in_all(self, name: str, function: Callable[[*Args], T]) -> Callable[[*Args], Awaitable[list[T]]]:
+        procedure = self.procedures[name] = Procedure(function)
+        result = decoder(procedure.result_type)
+
+        async def collect(*args: *Args) -> list[T]:
+            return [function(*args), *await self._call_all(name, args, result)]
+
+        procedure.function = collect
+        return collect
+
+    async def _call_all(self, name: str, args: tuple[object, ...], result: Any) -> list[Any]:
+        channels = [worker.channel for worker in self.workers if worker.channel and not worker.child.problem]
+        calls = [channel.call(name, args, result, COLLECT_SECONDS) for channel in channels]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        return [each for each in results if not isinstance(each, BaseException)]
+
+    def start(self, node: RegistryNode, own_token: Token, skipped: SkippedInstances) -> None:
+        """Start the workers. Call it once the application of this process is built."""
+        config, audit, calls = self._config, self._audit, NodeCalls(node)
+        self.node = node
+        self.setup = Setup(
+            http=config.http,
+            connections_max=config.connections_max,
+            keep_alive_s=config.keep_alive_s,
+            shutdown_timeout_s=config.shutdown_timeout_s,
+            uses_tls=[listener.certificates is not None for listener in self._listeners],
+            own_token=own_token,
+            is_audited=audit is not None,
+        )
+        self.settings = self._settings_of(config)
+
+        def skip(view: str, reason: SkipReason, instances: list[Instance]) -> None:
+            skipped.add(view, reason, instances)
+
+        functions: list[Callable[..., Any]] = [calls.propose, calls.barrier, calls.applied, calls.change_members, skip]
+        if audit is not None:
+            functions += [audit.write, audit.note_refusal]
+        self.procedures |= {function.__name__: Procedure(function) for function in functions}
+        node.on_entry(self._on_entry)
+        self._ticking = asyncio.create_task(self._keep_ticking())
+        for worker in self.workers:
+            worker.task = asyncio.create_task(worker.child.supervise(worker.session))
+
+    async def use(self, config: Config) -> None:
+        """Pass on reloaded settings and certificates, and wait until the workers have them."""
+        self.settings = self._settings_of(config)
+        self.memory.own[SEQUENCE] += 1
+        for worker in self.workers:
+            worker.notify("configure", self.settings)
+        await self._call_all("ping", (), decoder(None))
+
+    async def stop(self) -> None:
+        """Refuse new connections, and wait until the workers have completed their requests."""
+        for each in self.sockets:
+            each.close()
+        await asyncio.gather(*(worker.stop(self._config.shutdown_timeout_s + EXIT_SECONDS) for worker in self.workers))
+        self._ticking.cancel()
+
+    def position(self, *, with_tick: bool) -> Position:
+        node, tick = self.node, None
+        if with_tick:
+            children = [ChildState(each.name, each.required, each.problem) for each in self._deployment.children]
+            tick = Tick(self.ticks, node.members(), children, self._audit is not None and self._audit.is_full)
+        # The time is read before the status: a pause between them must make the state older, not younger.
+        at = CLOCK()
+        return Position(
+            self.memory.own[SEQUENCE], node.registry.revision, node.registry.digest, at, node.status(), tick
+        )
+
+    def _settings_of(self, config: Config) -> Settings:
+        deployment, certificates = self._deployment, self._listeners[0].certificates
+        return Settings(
+            http=config.http,
+            log_level=config.log_level,
+            log_format=config.log_format,
+            place=dict(deployment.place),
+            properties=dict(deployment.properties),
+            weaknesses=list(deployment.weaknesses),
+            tls=None if certificates is None else (certificates.contents, certificates.policy),
+        )
+
+    def _on_entry(self, index: int, payload: bytes | None) -> None:
+        self.memory.own[SEQUENCE] += 1
+        for worker in self.workers:
+            if payload is None:
+                worker.needs_state = True
+            else:
+                worker.notify("on_entry", index, payload)
+
+    async def _keep_ticking(self) -> None:
+        backlogs = select.poll()
+        for each in self.sockets:
+            backlogs.register(each, select.POLLIN)
+        while True:
+            self.ticks += 1
+            now_ms = self.memory.own[ALIVE_MS] = int(CLOCK() * 1000)
+            if not any(event & select.POLLIN for _, event in backlogs.poll(0)):
+                self.memory.own[BACKLOG_EMPTY_MS] = now_ms
+            none_serves = all(child.problem for child in self.children)
+            for worker in self.workers:
+                worker.child.required = none_serves
+                worker.on_tick()
+            await asyncio.sleep(TICK_SECONDS)
+
+
+class Worker:
+    """One worker process, across its restarts."""
+
+    task: asyncio.Task[None]
+
+    def __init__(self, pool: WorkerPool, row: int) -> None:
+        self._pool = pool
+        self._row = row
+        self._cells = pool.memory.row(row)
+        self.child = ChildProcess(f"reader-{row}", "artemis.api.workers.worker", required=True)
+        self.channel: Channel | None = None
+        self.needs_state = True
+        self._sent_tick = self._snapshot_tick = 0
+        self._ticks_max = LOADING_TICKS_MAX
+        self._failure: str | None = None
+
+    def notify(self, name: str, *args: object) -> None:
+        if self.channel is not None:
+            self.channel.notify(name, *args)
+
+    def on_tick(self) -> None:
+        if self.channel is None:
+            return
+        self.channel.due.set()
+        reached = self._cells[REACHED_TICK]
+        behind = self._pool.ticks - max(reached, self._snapshot_tick)
+        if reached > self._snapshot_tick and behind < BEHIND_TICKS_MAX // 2 and not self.child.problem:
+            self._ticks_max = BEHIND_TICKS_MAX
+        elif behind > self._ticks_max:
+            self._failure = f"it is {self._ticks_max * TICK_SECONDS:g} s behind"
+            self.channel.close()
+
+    async def session(self) -> str | None:
+        """Run the process once. Returns what went wrong."""
+        pool = self._pool
+        self._failure = "it has exited"
+        near, far = socket.socketpair()
+        with near:
+            with far:
+                files = (far.fileno(), pool.memory.file)
+                process = self.child.spawn([*map(str, files), str(self._row)], files, pool.environment)
+            # The sockets follow after the slow imports. During those, the worker would not notice the end of the
+            # node, and would keep its successor from binding the addresses.
+            near.setblocking(False)
+            async with asyncio.timeout(LOADING_TICKS_MAX * TICK_SECONDS):
+                if not await asyncio.get_running_loop().sock_recv(near, 1):
+                    return self._failure
+            socket.send_fds(near, [b"."], [each.fileno() for each in pool.sockets])
+            streams = await asyncio.open_unix_connection(sock=near.dup(), limit=READ_BUFFER_BYTES)
+        channel = self.channel = Channel(*streams, pool.procedures | {"up": Procedure(self.child.mark_up)}, "a worker")
+        self.needs_state = True
+        self._sent_tick, self._snapshot_tick, self._ticks_max = -1, pool.ticks, LOADING_TICKS_MAX
+        channel.notify("set_up", pool.setup, pool.settings)
+        try:
+            await channel.run(partial(self._flush, channel))
+        finally:
+            self.channel = None
+            process.kill()
+            await asyncio.to_thread(process.wait)
+            pool.memory.clear(self._row)
+        return self._failure
+
+    async def stop(self, timeout_s: float) -> None:
+        if self.channel is not None:
+            self._failure = None
+            self.channel.notify("stop")
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.channel.closed.wait(), timeout_s)
+        self.task.cancel()
+        await asyncio.wait([self.task])
+
+    async def _flush(self, channel: Channel) -> None:
+        pool = self._pool
+        while self.needs_state:
+            async with pool.copying:  # each copy of the state gets an event-loop iteration of its own
+                await asyncio.sleep(0)
+            self.needs_state, self._snapshot_tick, self._ticks_max = False, pool.ticks, LOADING_TICKS_MAX
+            for chunk in snapshot.encode(pool.node.registry.freeze()):
+                await channel.notify_first("on_chunk", chunk)
+                await asyncio.sleep(0)
+            await channel.notify_first("on_chunk", b"")
+        channel.notify("on_position", pool.position(with_tick=self._sent_tick != pool.ticks))
+        self._sent_tick = pool.ticks
+        await channel.flush()

@@ -1,0 +1,171 @@
+"""A worker's ``ReplicatedRegistry``: a copy of the state, and calls to the consensus process for everything else.
+
+A reply comes after all entries that the consensus process had applied by then. So a write or a barrier returns only
+when this copy has what it waited for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from msgspec.msgpack import Decoder
+from msgspec.structs import replace
+
+from artemis import snapshot
+from artemis.api.server.request_age import CLOCK
+from artemis.api.workers.channel import Channel, decoder
+from artemis.api.workers.messages import Position, Tick
+from artemis.api.workers.shared_memory import ALIVE_MS, REACHED_TICK, SEQUENCE, SharedMemory
+from artemis.commands import decode_entry
+from artemis.consensus.applied_state import AppliedState
+from artemis.consensus.members import ConfigChange
+from artemis.consensus.readiness import STATUS_SECONDS
+from artemis.consensus.status import BEHIND_SECONDS, UNKNOWN_MS, MemberList, NodeStatus
+from artemis.errors import Unavailable
+from artemis.outcomes import Outcome
+from artemis.part import Command
+from artemis.registry import Registry
+from artemis.sessions import RequestId
+
+REPLY_SECONDS = 0.25
+"""How long after a deadline a worker still waits. The consensus process knows better whether a write was sent."""
+SILENT_SECONDS = 1.0
+"""After this long without a sign of the consensus process, its leader is no longer known to be alive."""
+SILENT = "the consensus process of this node does not respond"
+
+_OUTCOME, _MEMBERS, _NOTHING = decoder(Outcome), decoder(MemberList), decoder(None)
+
+
+class Replica:
+    """Usable once ``updated`` has been set for the first time."""
+
+    def __init__(self, channel: Channel, memory: SharedMemory) -> None:
+        self._channel = channel
+        self._memory = memory
+        self._state = AppliedState(Registry(), 0.0)
+        self._chunks: list[bytes] = []
+        self._status_until = 0.0
+        self._barriers: dict[int, list[asyncio.Future[None]]] = {}
+        """The callers of this event-loop iteration, by their timeout."""
+        self._listeners: list[Callable[[int], None]] = []
+        self.updated = asyncio.Event()
+
+    # Called by the consensus process
+
+    async def on_chunk(self, chunk: bytes) -> None:
+        """Collect a snapshot. An empty chunk ends it."""
+        self._chunks.append(chunk)
+        if not chunk:
+            data, self._chunks = b"".join(self._chunks), []
+            self._state.replace(await asyncio.to_thread(snapshot.decode, data), 0.0)
+            self._notify(self.registry.applied_index)
+
+    def on_entry(self, index: int, payload: bytes) -> None:
+        if index > self.registry.applied_index:  # otherwise a snapshot has overtaken it
+            self._state.free_replaced()
+            self.registry.apply(index, decode_entry(payload))
+            self._notify(index)
+
+    def on_position(self, position: Position) -> None:
+        if (position.revision, position.digest) != (self.registry.revision, self.registry.digest):
+            raise RuntimeError("the state of this worker differs from that of the consensus process")
+        self._position, self._status_until = position, 0.0
+        if position.tick is not None:
+            self.tick: Tick = position.tick
+            self._memory.own[REACHED_TICK] = position.tick.number
+        self.updated.set()
+
+    def _notify(self, index: int) -> None:
+        for listener in self._listeners:
+            listener(index)
+
+    # Called by the application
+
+    def catch_up(self) -> Awaitable[None] | None:
+        """Before a request: wait for all that any process of this node may have shown. None if there is no need."""
+        sequence = self._memory.cells[SEQUENCE]
+        return None if self._position.sequence >= sequence else self._reach(sequence)
+
+    async def _reach(self, sequence: int) -> None:
+        # A worker that has lost the consensus process is not ready, and serves no state.
+        while self._position.sequence < sequence and self._silent_s() <= BEHIND_SECONDS:
+            self.updated.clear()
+            await self.updated.wait()
+
+    def _silent_s(self) -> float:
+        return float("inf") if self._channel.closed.is_set() else CLOCK() - self._memory.cells[ALIVE_MS] / 1000
+
+    @property
+    def registry(self) -> Registry:
+        return self._state.registry
+
+    def status(self) -> NodeStatus:
+        """The last status of the consensus process. The staleness bound includes the time since."""
+        now = CLOCK()
+        if now >= self._status_until:
+            self._status_until = now + STATUS_SECONDS
+            status, silent_s = self._position.status, self._silent_s()
+            lag_ms = status.apply_lag_ms + int((self._status_until - self._position.at) * 1000) + 1
+            self._status = replace(status, apply_lag_ms=min(lag_ms, UNKNOWN_MS))
+            if silent_s > SILENT_SECONDS:
+                ready = status.ready and silent_s <= BEHIND_SECONDS
+                self._status = replace(self._status, known_leader=False, ready=ready, reasons=(SILENT,))
+        return self._status
+
+    def propose(
+        self,
+        command: Command,
+        *,
+        request: RequestId | None = None,
+        timeout_ms: int,
+        address: str | None = None,
+        linger_ms: int = 0,
+    ) -> Awaitable[Outcome]:
+        return self._call("propose", (command, request, address, linger_ms), _OUTCOME, timeout_ms, writes=True)
+
+    def barrier(self, *, timeout_ms: int) -> Awaitable[None]:
+        loop = asyncio.get_running_loop()
+        if not self._barriers:
+            loop.call_soon(self._send_barriers)
+        self._barriers.setdefault(timeout_ms, []).append(waiter := loop.create_future())
+        return waiter
+
+    def _send_barriers(self) -> None:
+        barriers, self._barriers = self._barriers, {}
+        for timeout_ms, waiters in barriers.items():
+            self._call("barrier", (), _NOTHING, timeout_ms).add_done_callback(partial(_release, waiters))
+
+    async def applied(self, revision: int, *, timeout_ms: int) -> None:
+        if self.registry.revision < revision:
+            await self._call("applied", (revision,), _NOTHING, timeout_ms)
+
+    def members(self) -> MemberList:
+        return self.tick.members
+
+    async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
+        members = await self._call("change_members", (change,), _MEMBERS, timeout_ms, writes=True)
+        self.tick = replace(self.tick, members=members)
+
+    def on_applied(self, listener: Callable[[int], None]) -> None:
+        self._listeners.append(listener)
+
+    def _call(
+        self, name: str, args: tuple[object, ...], result: Decoder[Any], timeout_ms: int, *, writes: bool = False
+    ) -> asyncio.Future[Any]:
+        """The call carries a deadline, because it may wait in the channel while either process is stopped."""
+        timeout_s = timeout_ms / 1000
+        return self._channel.call(name, (*args, CLOCK() + timeout_s), result, timeout_s + REPLY_SECONDS, writes=writes)
+
+
+def _release(waiters: list[asyncio.Future[None]], barrier: asyncio.Future[None]) -> None:
+    error = barrier.exception()
+    for waiter in waiters:
+        if waiter.cancelled():
+            continue
+        if error is None:
+            waiter.set_result(None)
+        else:
+            waiter.set_exception(Unavailable(str(error), definite=True))
