@@ -31,6 +31,7 @@ from artemis.client.exits import exit_on_sigterm
 from artemis.client.policy import RetryPolicy
 from artemis.client.results import (
     Consistency,
+    ImportStatus,
     InstanceVersion,
     Reply,
     Service,
@@ -66,6 +67,7 @@ __all__ = [
     "Event",
     "Group",
     "History",
+    "ImportStatus",
     "Instance",
     "InstanceVersion",
     "InvalidInput",

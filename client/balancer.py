@@ -31,6 +31,17 @@ def weight_of(instance: Instance) -> int:
     return weight if weight <= WEIGHT_MAX else 1
 
 
+def _zone_of(instance: Instance) -> str:
+    """Return the zone in which ``prefer_zone`` finds an instance.
+
+    One that stands in from another region (``db-1@eu`` in ``orders``) has none: a zone of the same name there is not
+    near the caller.
+    """
+    suffix = f"@{canonical(instance.region_id)}"
+    is_remote = canonical(instance.instance_id).endswith(suffix) and not canonical(instance.service_id).endswith(suffix)
+    return "" if is_remote else canonical(instance.zone_id)
+
+
 class _Failure(NamedTuple):
     at: float
     avoid_s: float
@@ -104,7 +115,7 @@ class Balancer:
 
     def __init__(self, instances: Mapping[InstanceKey, Instance]) -> None:
         self.by_key = instances
-        self._zones = {canonical(instance.zone_id) for instance in instances.values()}
+        self._zones = set(map(_zone_of, instances.values()))
         self._rotations: dict[tuple[bool, str], WeightedRoundRobin] = {}
 
     def pick(
@@ -149,7 +160,7 @@ class Balancer:
             found = (
                 instance
                 for instance in self.by_key.values()
-                if (any_status or is_available(instance)) and (not zone or canonical(instance.zone_id) == zone)
+                if (any_status or is_available(instance)) and (not zone or _zone_of(instance) == zone)
             )
             rotation = self._rotations.setdefault((any_status, zone), WeightedRoundRobin(found))
         return rotation

@@ -176,9 +176,9 @@ class ClientCore:
             raise InvalidInput("service_id", f"must be a non-blank string, not {service_id!r}")
         body = wire.encode_lookup((service_id,), self._region_id, self._zone_id)
 
-        def accept(response: wire.ServicesResponse, provenance: Provenance, _: object) -> Service:
-            found = response.services or ()
-            return responses.decode_service(found[0] if found else wire.WireService(service_id), provenance)
+        def accept(response: wire.ServicesResponse, provenance: Provenance, raw: HttpResponse) -> Service:
+            found = response.services[0] if response.services else wire.WireService(service_id)
+            return responses.decode_service(found, provenance, responses.decode_imports(raw))
 
         headers = self._consistency_headers(consistency, max_stale_ms)
         if versions:

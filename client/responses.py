@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
@@ -13,6 +13,7 @@ from artemis.client import wire
 from artemis.client.actions import HttpResponse
 from artemis.client.errors import ConditionFailed, Refused
 from artemis.client.results import (
+    ImportStatus,
     InstanceVersion,
     Provenance,
     Reply,
@@ -235,28 +236,48 @@ def _failed_key(failed: WireFailedInstance) -> InstanceKey | None:
 
 def _parse_provenance(raw: HttpResponse, node: str) -> Provenance:
     headers = raw.headers
-    revision = headers.get("x-artemis-revision", "")
-    age_ms = _parse_float(headers.get("x-artemis-apply-lag-ms", ""))
     return Provenance(
         node=headers.get("x-artemis-node") or node,
-        revision=int(revision) if revision.isascii() and revision.isdecimal() else None,
+        revision=_parse_revision(headers.get("x-artemis-revision", "")),
         consistency=headers.get("x-artemis-consistency"),
-        age_ms=age_ms if age_ms is not None and age_ms < AGE_UNKNOWN_MS else None,
+        age_ms=_parse_age(headers.get("x-artemis-apply-lag-ms", "")),
     )
 
 
-def _parse_float(text: str) -> float | None:
+def decode_imports(raw: HttpResponse) -> dict[str, ImportStatus]:
+    """Parse the headers ``x-artemis-import: eu;state=current;age-ms=840;revision=4711``, which arrive joined by commas.
+
+    Unknown parameters are ignored.
+    """
+    imports: dict[str, ImportStatus] = {}
+    for value in filter(None, raw.headers.get("x-artemis-import", "").split(",")):
+        region, *parameters = (part.strip() for part in value.split(";"))
+        given = dict(parameter.partition("=")[::2] for parameter in parameters)
+        age_ms, revision = _parse_age(given.get("age-ms", "")), _parse_revision(given.get("revision", ""))
+        imports[region] = ImportStatus(given.get("state", ""), age_ms, revision)
+    return imports
+
+
+def _parse_revision(text: str) -> int | None:
+    return int(text) if text.isascii() and text.isdecimal() else None
+
+
+def _parse_age(text: str) -> float | None:
     try:
-        return float(text)
+        age_ms = float(text)
     except ValueError:
         return None
+    return age_ms if age_ms < AGE_UNKNOWN_MS else None
 
 
 def _fields(provenance: Provenance) -> dict[str, Any]:
     return {name: getattr(provenance, name) for name in Provenance.__slots__}
 
 
-def decode_service(found: wire.WireService, provenance: Provenance) -> Service:
+def decode_service(
+    found: wire.WireService, provenance: Provenance, imports: Mapping[str, ImportStatus] = {}
+) -> Service:
+    """Convert a service. ``imports`` are those of the whole response, which may have other services too."""
     versions = [
         InstanceVersion(instance.revision, instance.lease_epoch)
         for instance in found.instances or ()
@@ -274,14 +295,22 @@ def decode_service(found: wire.WireService, provenance: Provenance) -> Service:
             for rule in found.route_rules or ()
         },
         held=frozenset(key_of(from_wire(instance)) for instance in found.instances or () if instance.held),
+        imports=_imports_of(found, imports) if imports else {},
         **_fields(provenance),
     )
 
 
-def _accept_services(response: wire.ServicesResponse, provenance: Provenance, _: HttpResponse) -> Services:
-    return Services(
-        services=tuple(decode_service(found, provenance) for found in response.services or ()), **_fields(provenance)
-    )
+def _imports_of(service: wire.WireService, imports: Mapping[str, ImportStatus]) -> dict[str, ImportStatus]:
+    """Select the regions that the id of the service or of one of its instances ends with."""
+    ids = (service.service_id, *(instance.instance_id or "" for instance in service.instances or ()))
+    regions = {canonical(each.rpartition("@")[2]) for each in ids if "@" in each}
+    return {region: status for region, status in imports.items() if region in regions}
+
+
+def _accept_services(response: wire.ServicesResponse, provenance: Provenance, raw: HttpResponse) -> Services:
+    imports = decode_imports(raw)
+    services = tuple(decode_service(found, provenance, imports) for found in response.services or ())
+    return Services(services=services, **_fields(provenance))
 
 
 def _accept_reply(_: wire.SnakeResponse, provenance: Provenance, raw: HttpResponse) -> Reply:

@@ -57,6 +57,18 @@ class RoutedGroup:
     """IDs of further instances that belong to the group."""
 
 
+@dataclass(frozen=True, slots=True)
+class ImportStatus:
+    """The state of the registry's copy of another region."""
+
+    state: str
+    """``current``, ``stale`` (the link is cut) or ``syncing`` (the copy is being compared with its source)."""
+    age_ms: float | None
+    """The copy has every write that the region acknowledged longer ago than this. None if it was never confirmed."""
+    revision: int | None
+    """The other region's revision that the copy reflects."""
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Service(Provenance):
     """One service with its instances. A service without registrations has none."""
@@ -69,7 +81,9 @@ class Service(Provenance):
     """The groups of each route rule, by the name of the rule in lower case."""
     held: frozenset[InstanceKey] = frozenset()
     """Instances that have stopped renewing and may be gone. Self-preservation keeps them for some minutes, because too
-    many stopped at once."""
+    many stopped at once. Imported instances are held while their link is stale."""
+    imports: Mapping[str, ImportStatus] = field(default_factory=dict, hash=False)
+    """By region: the one that the service id names (``orders@eu``), or those to which the service has failed over."""
 
     def is_held(self, instance: Instance) -> bool:
         """Whether ``instance`` is among ``held``."""
