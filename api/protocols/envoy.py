@@ -1,11 +1,15 @@
 """Envoy's endpoint discovery service (EDS) over REST: ``POST /v3/discovery:endpoints``.
 
 Envoy rejects the whole response if one host is not an IP address, or if a requested service is missing.
+
+What a service lists has priority 0. The other current regions of its failover policy follow with lower priorities, so
+that Envoy can fail over when its own outlier detection has ejected the local endpoints.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 
 import msgspec
 import orjson
@@ -42,7 +46,7 @@ def line(target: DiscoveryTarget) -> bytes:
     instance, weight = target.instance, target.weight
     if not weight:
         return b""
-    locality = {"region": instance.region_id or "", "zone": instance.zone_id or ""}
+    locality = {"region": target.record.imported_from or instance.region_id or "", "zone": instance.zone_id or ""}
     address = {"socket_address": {"address": target.host, "port_value": target.port}}
     endpoint = {"endpoint": {"address": address}, "health_status": "HEALTHY", "load_balancing_weight": weight}
     return b"%d\t%b\t%b\n" % (weight, orjson.dumps(locality), orjson.dumps(endpoint))
@@ -60,22 +64,36 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
         raise bad_request(f"body: must be a discovery request: {exc}") from exc
     if len(names) > NAMES_MAX:
         raise bad_request(f"resource_names: must be at most {NAMES_MAX}, not {len(names)}")
-    read = await wait_for_read(deps, view_options(deps, request))
-    registry = deps.node.registry
-    versions = [service.revision for service in map(registry.service, names) if service is not None]
-    batches = views.lines(VIEW, Selection(names, None, healthy=True))
+    options = view_options(deps, request)
+    read = await wait_for_read(deps, options)
+    registry, imports = deps.node.registry, deps.layer.imports
+    imports.of_services(names, options.max_stale_ms)  # only the regions that the request names are bounded
+    tiers = {name: [name, *(f"{name}@{region}" for region in imports.standby_regions(name))] for name in names}
+    service_ids = [service_id for tier in tiers.values() for service_id in tier]
+    read = read.with_imports(imports.of_services(service_ids))
+    versions = [service.revision for service in map(registry.service, service_ids) if service is not None]
+    batches = views.lines(VIEW, Selection(service_ids, None, healthy=True))
     lines: defaultdict[str, list[bytes]] = defaultdict(list)
     async for batch in batches:
         for name, part in batch:
             lines[canonical(name)].append(part)
     slicer = Slicer(MEDIUM_BATCH_SIZE)
-    resources = [await _assignment(name, lines[canonical(name)], slicer) for name in names]
+    resources = [await _assignment(name, [lines[canonical(each)] for each in tiers[name]], slicer) for name in names]
     body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
     return read_response(read, body)
 
 
-async def _assignment(name: str, parts: list[bytes], slicer: Slicer) -> dict[str, object]:
-    """Group the endpoints of a service by locality."""
+async def _assignment(name: str, tiers: Iterable[list[bytes]], slicer: Slicer) -> dict[str, object]:
+    """Encode a cluster from the lines of each tier. Empty tiers get no priority, because Envoy allows no gaps."""
+    endpoints: list[dict[str, object]] = []
+    for priority, parts in enumerate(filter(any, tiers)):
+        localities = await _localities(parts, slicer)
+        endpoints += [{**each, "priority": priority} for each in localities] if priority else localities
+    return {"@type": TYPE, "cluster_name": name, "endpoints": endpoints}
+
+
+async def _localities(parts: list[bytes], slicer: Slicer) -> list[dict[str, object]]:
+    """Group endpoints by locality."""
     localities: defaultdict[bytes, list[orjson.Fragment]] = defaultdict(list)
     weights: defaultdict[bytes, int] = defaultdict(int)
     for lines in parts:
@@ -84,8 +102,7 @@ async def _assignment(name: str, parts: list[bytes], slicer: Slicer) -> dict[str
             localities[locality].append(orjson.Fragment(endpoint))
             weights[locality] += int(weight)
         await slicer.spend(lines.count(b"\n"))
-    endpoints = [
+    return [
         {"locality": orjson.Fragment(locality), "load_balancing_weight": weights[locality], "lb_endpoints": found}
         for locality, found in localities.items()
     ]
-    return {"@type": TYPE, "cluster_name": name, "endpoints": endpoints}

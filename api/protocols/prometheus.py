@@ -35,6 +35,7 @@ def line(target: DiscoveryTarget) -> bytes:
         status=target.status,
         protocol=instance.protocol,
         url=instance.url,
+        imported_from=target.record.imported_from,
     )
     for key, value in sorted(metadata.items()):
         labels.setdefault(f"{_META}metadata_{_NO_LABEL.sub('_', key)}", value)

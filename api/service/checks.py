@@ -118,6 +118,7 @@ class CheckService:
         keep_listed: bool = True,
     ) -> int:
         self._authorize(call, key)
+        self._validator.require_writable(key.service_id, key.instance_id)
         for _ in range(EDIT_ATTEMPTS):
             # An edit is computed from the record, and may be refused because of it, so the record must be current.
             await self._consistency.wait(ReadOptions("linearizable", 0, None, call.deadline.remaining_ms()))

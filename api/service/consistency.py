@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from artemis.api.config.settings import Consistency
+from artemis.api.service.imports import ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.consensus.status import UNKNOWN_MS, NodeStatus
 from artemis.errors import Unavailable
@@ -49,6 +50,11 @@ class ReadResult(Struct, frozen=True, gc=False):
     level: Consistency
     """The level that the read got, which is lower than the requested one after a fallback."""
     revision: int
+    imports: ImportStatuses = ()
+    """The imported regions that the result depends on."""
+
+    def with_imports(self, imports: ImportStatuses) -> ReadResult:
+        return ReadResult(self.status, self.level, self.revision, imports) if imports else self
 
 
 def is_current(status: NodeStatus) -> bool:

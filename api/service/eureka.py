@@ -100,6 +100,8 @@ class EurekaService:
         return await self._registration.renew_one(call, key, POLICY)
 
     async def unregister(self, call: CallContext, app: str, instance_id: str) -> int:
+        self._validator.require_writable(app, instance_id)
+
         async def find() -> Record | None:
             return self._registration.locate(app, instance_id)[1]
 
@@ -220,6 +222,7 @@ class EurekaService:
         return await change(call, _target_of(key), self._traffic.author(call), operation=PULL_OUT)
 
     def _require(self, app: str, instance_id: str) -> Record:
+        self._validator.require_writable(app, instance_id)
         key, record = self._registration.locate(app, instance_id)
         if record is None:
             raise not_registered(key.service_id, key.instance_id)

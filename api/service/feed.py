@@ -30,6 +30,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
 from artemis.model import Source
+from artemis.region_ids import suffix_of
 from artemis.registry import Registry
 
 _by_revision = attrgetter("revision")
@@ -163,16 +164,20 @@ class ChangeFeed:
         reloads: bool = True,
         hidden: bool = False,
         sources: Sources = LOCAL,
+        regions: Sequence[str] = (),
     ) -> Subscription:
         """Subscribe to the changes of ``services`` (canonical ids; None: all) after revision ``since`` (None: now).
 
         ``since`` may be ahead of this node. ``reloads``: include changes of routes. ``hidden``: include changes that
-        lookups do not see. ``sources``: what "all" means; named services may be local or imported. Raises
-        ``LimitReached`` if there is no memory for the service ids.
+        lookups do not see. ``sources``: what "all" means; named services may be local or imported. ``regions``: "all"
+        means the imports from these instead. Raises ``LimitReached`` if there is no memory for the service ids.
         """
         position = self.revision if since is None else since
         selected = None if services is None else frozenset(services)
-        subscription = Subscription(self, position, selected, client, reloads=reloads, hidden=hidden, sources=sources)
+        sources = IMPORTED if regions else sources
+        subscription = Subscription(
+            self, position, selected, client, reloads=reloads, hidden=hidden, sources=sources, regions=regions
+        )
         self.subscribers[subscription] = None
         return subscription
 
@@ -323,6 +328,7 @@ class Subscription:
         "_waiter",
         "client",
         "hidden",
+        "regions",
         "services",
     )
 
@@ -336,6 +342,7 @@ class Subscription:
         reloads: bool,
         hidden: bool,
         sources: Sources,
+        regions: Sequence[str],
     ) -> None:
         feed._memory.acquire(client, _size_of(services))
         self.client = client
@@ -343,6 +350,8 @@ class Subscription:
         self._position = position
         self._reloads = reloads
         self.hidden = hidden
+        self.regions = regions
+        """If there are any, only the changes of their imports are delivered."""
         self.services = services
         """Canonical service ids; None for all services. Change them with ``add`` and ``remove``."""
         self._sources = sources if services is None else _sources_of(services)
@@ -457,6 +466,8 @@ class Subscription:
         changes = feed._read(self._position, self.services, self._sources, hidden=self.hidden)
         if isinstance(changes, Compacted):
             return Behind(changes.oldest)
+        if self.regions:
+            changes = [change for change in changes if suffix_of(change.service_id) in self.regions]
         if not self._reloads:
             changes = [change for change in changes if change.type != "reload"]
         if changes:

@@ -14,6 +14,7 @@ from artemis.api.service.discovery import DiscoveryService
 from artemis.api.service.eureka import EurekaService
 from artemis.api.service.feed import ChangeFeed
 from artemis.api.service.filters import DiscoveryFilters
+from artemis.api.service.imports import ImportReads
 from artemis.api.service.inventory import InventoryService
 from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.placement import Placement
@@ -44,10 +45,11 @@ class ServiceLayer:
         self.authorizer = authorizer or Authorizer(node, settings.access, now_ms)
         self.consistency = ReadConsistency(node)
         self.feed = ChangeFeed(node, memory)
-        self._validator = validator = WriteValidator(settings, placement, self.authorizer)
+        self.validator = validator = WriteValidator(node, settings, placement, self.authorizer)
         self.registration = RegistrationService(node, settings, validator, self.consistency)
         self.checks = CheckService(node, validator, self.consistency)
-        self.discovery = DiscoveryService(node, self.consistency, placement)
+        self.imports = ImportReads(node, self.clock)
+        self.discovery = DiscoveryService(node, self.consistency, placement, self.imports)
         self.watches = WatchService(node, self.feed)
         self.traffic = TrafficService(node, self.clock, filters)
         self.rules = RuleService(node, self.traffic, filters, settings.region_id)
@@ -59,4 +61,4 @@ class ServiceLayer:
     def use(self, settings: HttpSettings) -> None:
         """Apply the settings that can change while the node runs."""
         self.authorizer.use(settings.access)
-        self._validator.checks.use(settings)
+        self.validator.checks.use(settings)

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
-from artemis.api.service.errors import StateConflict
+from artemis.api.service.errors import PermissionDenied, StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.auth.tokens import TOKENS_MAX, PutToken
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
@@ -62,6 +62,8 @@ def _error_for(outcome: object, command: Command, registry: Registry) -> Artemis
             return Unavailable("the deadline passed before the write was proposed", definite=True)
         case "instance-size", _:
             return InvalidInput("instance", f"must not exceed quota_instance_bytes = {quota.instance_bytes}")
+        case "reserved", _:
+            return PermissionDenied("an id is reserved: those that end in @ and an imported region are read-only")
         case "check-quota", _:
             limits = f"{CLUSTER_CHECKS_MAX} checks or {CLUSTER_PROBES_PER_SECOND_MAX} probes per second"
             return InvalidInput("checks", f"the quota is reached: the cluster would exceed {limits}")

@@ -122,7 +122,7 @@ class RegistrationService:
     ) -> WriteResult:
         """Renew the leases of instances. ``not-found`` always comes from the log, never from this node's state."""
         timeout_ms = call.deadline.remaining_ms()
-        accepted, failures = self._validator.partition(items, policy, call.principal)
+        accepted, failures = self._validator.partition(items, policy, call.principal, renewal=True)
         if not accepted:
             return self._nothing_accepted(failures)
         keys = [identity(item.region_id, item.service_id, item.instance_id) for item in accepted]

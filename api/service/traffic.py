@@ -23,6 +23,7 @@ from artemis.api.service.errors import Rejected
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.text import shown
 from artemis.errors import InvalidInput, Unavailable
 from artemis.machines import canonical_address
 from artemis.management.edits import Begin, Edit, End, Manage, PutGroup
@@ -164,9 +165,19 @@ class TrafficService:
         found = self._node.registry.management.out_of_traffic()
         return [each for each in found if not service_id or canonical(each.target.service_id) in ("", service_id)]
 
+    def _reject_failover_target(self, target: Target) -> None:
+        """Raise ``InvalidInput`` for the pull-out of a failover record, which would have no effect."""
+        region_of = self._node.registry.reserved.region_of
+        if target.kind == "instance" and (region := region_of(target.name)) and not region_of(target.service_id):
+            source = shown(f"{target.service_id}@{region}")
+            raise InvalidInput("instance", f"{shown(target.name)} is imported; pull it out of the service {source}")
+
     async def _commit(self, call: CallContext, command: Manage, request: object) -> int:
         node, timeout_ms = self._node, call.deadline.remaining_ms()
         deadline = monotonic() + timeout_ms / 1000
+        for edit in command.edits if node.registry.imports.by_name else ():
+            if isinstance(edit, Begin):
+                self._reject_failover_target(edit.target.canonical)
         await propose(node, command, Managed, timeout_ms, call.address, idempotency_key(call.request_id, request))
         # A change that covers many instances reaches them over several log entries (``artemis.management.sweep``).
         queued = node.registry.sweep.queued

@@ -15,12 +15,14 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.service.auth import Authorizer, Principal
 from artemis.api.service.check_specs import CheckRules, CheckSpec
 from artemis.api.service.endpoints import PORT_MAX
+from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.placement import Placement
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.errors import InvalidInput
 from artemis.health.commands import CheckedRegistration
 from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
-from artemis.model import Instance, NativeRegistration
+from artemis.model import Instance, NativeRegistration, canonical
 from artemis.outcomes import Conflict
 
 INT32_MIN = -(2**31)
@@ -135,31 +137,41 @@ class WritePolicy(Struct, frozen=True, kw_only=True):
 class WriteValidator:
     """Applies the rules for writes with the settings of one node."""
 
-    def __init__(self, settings: HttpSettings, placement: Placement, authorizer: Authorizer) -> None:
+    def __init__(
+        self, node: ReplicatedRegistry, settings: HttpSettings, placement: Placement, authorizer: Authorizer
+    ) -> None:
+        self._node = node
         self._settings = settings
         self._placement = placement
         self._authorizer = authorizer
         self.checks = CheckRules(settings)
 
     def partition(
-        self, items: Sequence[Item], policy: WritePolicy, principal: Principal | None
+        self, items: Sequence[Item], policy: WritePolicy, principal: Principal | None, *, renewal: bool = False
     ) -> tuple[list[Item], list[ItemFailure]]:
-        """Split ``items`` into those that may be written and those that may not."""
+        """Split ``items`` into those that may be written and those that may not.
+
+        ``renewal``: accept the ids of imports. Like any id without a lease, they are not found.
+        """
         accepted: list[Item] = []
         failures: list[ItemFailure] = []
         for item in items:
-            failure = self.check(item, policy, principal)
+            failure = self.check(item, policy, principal, renewal)
             if failure is None:
                 accepted.append(item)
             else:
                 failures.append(failure)
         return accepted, failures
 
-    def check(self, item: WriteItem, policy: WritePolicy, principal: Principal | None) -> ItemFailure | None:
+    def check(
+        self, item: WriteItem, policy: WritePolicy, principal: Principal | None, renewal: bool = False
+    ) -> ItemFailure | None:
         """The first rule that ``item`` breaks, in the order of ``java-http.md`` 4.2, or None."""
         denial = self._misplaced(item, policy) if self._placement.is_restricted else None
         if denial is None and principal is not None:
             denial = self.denial(principal, item.service_id, item.metadata if isinstance(item, InstanceSpec) else None)
+        if denial is None and not renewal and self._node.registry.reserved.regions:
+            denial = self.reservation(item.service_id, item.instance_id)
         if denial is not None:
             return ItemFailure(item, "forbidden", denial)
         problem = _invalid_field(item, policy) if isinstance(item, InstanceSpec) else None
@@ -174,6 +186,18 @@ class WriteValidator:
         """
         denials = [self._authorizer.service_denial(principal, name) for name in (service_id, *aliases(metadata))]
         return next(filter(None, denials), None)
+
+    def reservation(self, *ids: str | None) -> str | None:
+        """Why these service ids or instance ids cannot be written, or None if none belongs to an imported region."""
+        for identifier in ids:
+            if (region := self._node.registry.reserved.region_of(canonical(identifier))) is not None:
+                return f"{shown(identifier)} is reserved: ids that end in @{region} are imported, and read-only"
+        return None
+
+    def require_writable(self, *ids: str | None) -> None:
+        """Raise ``PermissionDenied`` if one of these service ids or instance ids belongs to an imported region."""
+        if denial := self.reservation(*ids):
+            raise PermissionDenied(denial)
 
     def ttl_ms(self, spec: InstanceSpec, policy: WritePolicy) -> int | ItemFailure:
         """The lease TTL of a registration.

@@ -7,7 +7,7 @@ changes of one log entry together. If this node has not reached that revision, i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal
 
@@ -66,10 +66,10 @@ class WatchService:
 
     @contextmanager
     def subscribe(
-        self, since: int, services: frozenset[str] | None, client: Client, *, reloads: bool
+        self, since: int, services: frozenset[str] | None, client: Client, *, reloads: bool, regions: Sequence[str] = ()
     ) -> Iterator[Subscription]:
         """Open a watch. The arguments and errors are those of ``ChangeFeed.subscribe``."""
-        with self._feed.subscribe(since, services, client, reloads=reloads) as subscription:
+        with self._feed.subscribe(since, services, client, reloads=reloads, regions=regions) as subscription:
             self._open.add(subscription)
             try:
                 yield subscription

@@ -36,6 +36,7 @@ from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.members import Announce
 from artemis.model import Instance, Member
+from tests.support.linked_node import at, in_failover
 from tests.support.loopback import LoopbackCluster
 
 HOST = "127.0.0.1"
@@ -352,3 +353,35 @@ def test_a_new_process_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subprocess, "Popen", start)
     monkeypatch.setattr("artemis.api.jobs.supervisor.BACKOFF_SECONDS_MIN", 0.01)
     asyncio.run(run())
+
+
+def test_a_region_is_named_after_service_and_failover_needs_no_name() -> None:
+    linked = in_failover()
+    linked.add(at("eu", "orders", 2, metadata={"tags": "blue,v1.2"}), at("eu", "pay.api", 3))
+    both = ["10.2.0.1", "10.2.0.2"]
+    cases: dict[tuple[str, str], list[str] | None] = {
+        ("orders.service", "A"): ["10.1.0.1", *both],
+        ("orders.service.lab", "A"): ["10.1.0.1", *both],
+        ("Orders.service.EU", "A"): both,
+        ("orders.service.ap", "A"): ["10.3.0.1"],
+        ("blue.orders.service.eu", "A"): ["10.2.0.2"],
+        ("v1.2.orders.service.eu", "A"): ["10.2.0.2"],
+        ("_stock._tcp.service.eu", "SRV"): ["1 1 80 0a020002.addr.lab.artemis."],
+        ("_orders._blue.service.eu", "SRV"): ["1 1 80 0a020002.addr.lab.artemis."],
+        **{
+            (name, "A"): [] for name in ("eu", "service.eu", "_tcp.service.eu", "api.service.eu", "2.orders.service.eu")
+        },
+        **{
+            (name, "A"): None for name in ("us", "service.us", "orders.service.us", "stock.service", "stock.service.ap")
+        },
+        **{(name, "A"): None for name in ("api.service", "api.service.ap", "2.orders.service.ap", "node.eu")},
+    }
+
+    async def ask_all() -> None:
+        async with name_server(linked.node) as server:
+            for (name, rdtype), expected in cases.items():
+                response = await server.ask(f"{name}.artemis.", rdtype)
+                found = sorted(str(data) for records in response.answer for data in records)
+                assert (None if response.rcode() == dns.rcode.NXDOMAIN else found) == expected, name
+
+    asyncio.run(ask_all())

@@ -209,7 +209,7 @@ def test_a_node_that_is_not_believed_any_more_tells_no_changes() -> None:
         ("since=1&wait=x", "wait: must be 0 to"),
         ("since=1&services=", "services: must be service ids"),
         ("since=1&services=a,,b", "services: must be service ids"),
-        ("since=1&service=a", "'service': is unknown; the parameters are since, services, wait"),
+        ("since=1&service=a", "'service': is unknown; the parameters are since, services, from, wait"),
         ("since=1&naming=kebab", "naming: must be snake or camel"),
         ("since=1&timeout-ms=0", "x-artemis-timeout-ms"),
         ("since=1&services=" + ",".join(map(str, range(1_001))), "services: must name 1 to 1000 services, not 1001"),

@@ -13,15 +13,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from functools import partial
+from math import ceil
 from typing import NamedTuple
 
 from artemis.api.http.compression import GZIP_HEADERS, GzipStream, accepts_gzip, decompress_in_slices
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import Headers
+from artemis.api.http.responses import ApiResponse, Headers
+from artemis.api.protocols.common.responses import import_headers
 from artemis.api.protocols.common.targets import SEPARATOR
 from artemis.api.service.bounded_cache import BoundedCache
+from artemis.api.service.consistency import ReadResult
 from artemis.api.service.filters import DiscoveryFilters
+from artemis.api.service.imports import ImportReads, ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.changes import ALL_SOURCES, LOCAL
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024
 LARGE_REGISTRY = 5_000
@@ -81,6 +86,25 @@ class EncodedList(NamedTuple):
     rest: Sequence[bytes]
     headers: Headers
     revision: int
+    imports: ImportStatuses | None = None
+    """For an outdated list, the imports as they are in it. Their copies may have advanced since."""
+
+    def response(self, read: ReadResult, media_type: bytes = b"application/json") -> ApiResponse:
+        """The response to ``read`` with this list."""
+        headers = [*self.headers, *import_headers(read.imports if self.imports is None else self.imports)]
+        return ApiResponse(
+            self.body, "success", read.status, self.revision, read.level, headers, media_type=media_type, rest=self.rest
+        )
+
+
+class ListKey(NamedTuple):
+    """Identifies a cached list."""
+
+    name: Hashable
+    regions: tuple[str, ...] = ()
+    """The regions whose imports it lists."""
+    has_local: bool = True
+    """Whether it lists the local services."""
 
 
 class _CacheEntry(NamedTuple):
@@ -88,6 +112,10 @@ class _CacheEntry(NamedTuple):
     revision: int
     until: float
     """Event-loop time until which reads that accept any age may get this list."""
+    began: float
+    """Event-loop time at which the state was captured."""
+    imports: ImportStatuses
+    """The imports in the list, with their age at that time."""
 
 
 class _Inflight(NamedTuple):
@@ -99,8 +127,9 @@ class _Inflight(NamedTuple):
 class ListCache:
     """The cached lists of one node. Concurrent requests for a list share one build."""
 
-    def __init__(self, node: ReplicatedRegistry, filters: DiscoveryFilters | None = None) -> None:
+    def __init__(self, node: ReplicatedRegistry, imports: ImportReads, filters: DiscoveryFilters | None = None) -> None:
         self._filters = filters
+        self._imports = imports
         self._node = node
         self._entries: BoundedCache[Hashable, _CacheEntry] = BoundedCache(
             CACHE_BYTES_MAX, lambda _, entry: len(entry.compressed) + 500
@@ -114,7 +143,7 @@ class ListCache:
     async def find(
         self,
         request: ApiRequest,
-        name: Hashable,
+        key: ListKey | None,
         make: Callable[[], AsyncIterator[Piece]],
         *,
         any_age: bool = False,
@@ -122,40 +151,55 @@ class ListCache:
     ) -> EncodedList:
         """Return a cached list, or build it with ``make``, which must capture the state before its first await.
 
-        ``name``: the cache key, or None for a rarely requested list that is not cached. ``seconds``: cache it for this
-        long for reads that accept any age, instead of until the next change.
+        ``key`` is None for a rarely requested list that is not cached. ``seconds``: cache it for this long
+        for reads that accept any age, instead of until the next change.
         """
-        if name is None:
+        if key is None:
             revision = self._node.registry.revision
             return EncodedList(b"", [bytes(piece) async for piece in make()], [], revision)
-        entry = await self._get_or_build(self._key(name), make, any_age=any_age, seconds=seconds)
+        at_least = 0 if any_age else self._node.registry.revision
+        entry = await self._get_or_build(key, make, any_age=any_age, seconds=seconds)
+        revision, imports = self._node.registry.revision, None
+        if not self._is_current(key, entry.revision):
+            revision, imports = max(entry.revision, at_least), _aged_imports(entry)
         if accepts_gzip(request.raw_headers.get(b"accept-encoding", b"")):
-            return EncodedList(entry.compressed, (), GZIP_HEADERS, entry.revision)
-        return EncodedList(b"", [piece async for piece in decompress_in_slices(entry.compressed)], [], entry.revision)
+            return EncodedList(entry.compressed, (), GZIP_HEADERS, revision, imports)
+        pieces = [piece async for piece in decompress_in_slices(entry.compressed)]
+        return EncodedList(b"", pieces, [], revision, imports)
 
-    async def wait_until_expired(self, name: Hashable) -> None:
+    async def wait_until_expired(self, key: ListKey) -> None:
         """Wait until a cached list expires. Blocking queries call this: in a large registry, every change would
         otherwise rebuild the list."""
-        entry = self._entries.get(self._key(name))
-        if entry is not None and self._node.registry.instance_count > LARGE_REGISTRY:
+        entry = self._entries.get(self._name(key))
+        if entry is not None and self._is_large(key):
             await asyncio.sleep(entry.until - asyncio.get_running_loop().time())
 
-    def _key(self, name: Hashable) -> Hashable:
-        return name if self._filters is None else (name, self._filters.generation)
+    def _name(self, key: ListKey) -> Hashable:
+        return key if self._filters is None else (key, self._filters.generation)
+
+    def _is_current(self, key: ListKey, revision: int) -> bool:
+        """Whether a list of this revision is still right. Changes in other regions do not outdate a local one."""
+        registry = self._node.registry
+        return registry.newest_revision(ALL_SOURCES if key.regions else LOCAL) <= revision <= registry.revision
+
+    def _is_large(self, key: ListKey) -> bool:
+        registry = self._node.registry
+        imported = [registry.imports.instance_count(each) for each in key.regions if each in registry.imports.by_name]
+        return registry.instance_count + sum(imported) > LARGE_REGISTRY
 
     async def _get_or_build(
-        self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], *, any_age: bool, seconds: float | None
+        self, key: ListKey, make: Callable[[], AsyncIterator[Piece]], *, any_age: bool, seconds: float | None
     ) -> _CacheEntry:
-        registry = self._node.registry
-        shared = any_age and (seconds is not None or registry.instance_count > LARGE_REGISTRY)
+        registry, name = self._node.registry, self._name(key)
+        shared = any_age and (seconds is not None or self._is_large(key))
         entry = self._entries.get(name)
         if entry is not None:
-            is_current = seconds is None and entry.revision == registry.revision
+            is_current = seconds is None and self._is_current(key, entry.revision)
             if is_current or (shared and asyncio.get_running_loop().time() < entry.until):
                 return entry
         inflight = self._inflight.get(name)
-        if inflight is None or not (shared or inflight.revision == registry.revision):
-            inflight = _Inflight(asyncio.ensure_future(self._build(name, make, seconds)), registry.revision)
+        if inflight is None or not (shared or self._is_current(key, inflight.revision)):
+            inflight = _Inflight(asyncio.ensure_future(self._build(key, name, make, seconds)), registry.revision)
             self._inflight[name] = inflight
             inflight.task.add_done_callback(partial(self._on_built, name))
         return await asyncio.shield(inflight.task)
@@ -166,16 +210,21 @@ class ListCache:
             del self._inflight[name]
 
     async def _build(
-        self, name: Hashable, make: Callable[[], AsyncIterator[Piece]], seconds: float | None
+        self, key: ListKey, name: Hashable, make: Callable[[], AsyncIterator[Piece]], seconds: float | None
     ) -> _CacheEntry:
         clock = asyncio.get_running_loop().time
         began, revision = clock(), self._node.registry.revision
+        imports = self._imports.of_regions(key.regions, unnamed=self._imports.in_failover() if key.has_local else ())
         stream = GzipStream()
         async for piece in make():
             await stream.add(piece)
         ended = clock()
-        entry = _CacheEntry(
-            stream.end(), revision, ended + (MAX_AGE_FACTOR * (ended - began) if seconds is None else seconds)
-        )
+        until = ended + (MAX_AGE_FACTOR * (ended - began) if seconds is None else seconds)
+        entry = _CacheEntry(stream.end(), revision, until, began, imports)
         self._entries.put(name, entry)
         return entry
+
+
+def _aged_imports(entry: _CacheEntry) -> ImportStatuses:
+    elapsed_ms = ceil((asyncio.get_running_loop().time() - entry.began) * 1000)
+    return tuple([status.after(elapsed_ms) for status in entry.imports])

@@ -12,13 +12,14 @@ from artemis.api.config.settings import Consistency
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import error_body
 from artemis.api.http.requests import ApiRequest
-from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Refusal, write_failed
+from artemis.api.http.responses import NOT_APPLIED, UNKNOWN, ApiResponse, Code, Headers, Refusal, write_failed
 from artemis.api.protocols.artemis.dialects import WRITES, ResponseKind
 from artemis.api.protocols.artemis.dialects.java import Java
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.cluster import health_of
 from artemis.api.service.consistency import ReadResult
 from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict
+from artemis.api.service.imports import ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
 from artemis.errors import ArtemisError, RequestIdReused, Unavailable
@@ -44,7 +45,15 @@ def read_response(
     read: ReadResult, body: bytes, *rest: bytes, headers: Sequence[tuple[bytes, bytes]] = ()
 ) -> ApiResponse:
     """A success whose body, given in one or more pieces, was computed from the state that ``read`` describes."""
+    if read.imports:
+        headers = [*headers, *import_headers(read.imports)]
     return ApiResponse(body, "success", read.status, read.revision, read.level, headers, rest=rest)
+
+
+def import_headers(imports: ImportStatuses) -> Headers:
+    """One ``x-artemis-import`` header for each region."""
+    values = [f"{each.region};state={each.state};age-ms={each.age_ms};revision={each.revision}" for each in imports]
+    return [(b"x-artemis-import", value.encode()) for value in values]
 
 
 def error_response(

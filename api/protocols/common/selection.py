@@ -1,14 +1,15 @@
 """Parses the query of a view, and encodes the selected services.
 
 ``services``, ``region``, ``zone`` (comma-separated) and ``metadata`` (``key:value``; all must match) select instances.
-``all=true`` includes unavailable ones. An unknown parameter is HTTP 400, because a misspelled filter would otherwise
-select everything.
+``all=true`` includes unavailable ones. ``from`` names regions whose imports are listed instead of the local services.
+An unknown parameter is HTTP 400, because a misspelled filter would otherwise select everything.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from http import HTTPStatus
 from itertools import groupby
 from typing import NamedTuple
@@ -27,10 +28,11 @@ from artemis.api.service.discovery import instance_filter
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.api.service.text import shown
 from artemis.catalog.services import ServiceView
-from artemis.errors import Unavailable
+from artemis.errors import InvalidInput, Unavailable
 from artemis.model import canonical
 
-_PARAMETERS = ("services", "region", "zone", "metadata", "all")
+_PARAMETERS = ("services", "region", "zone", "metadata", "all", "from")
+FROM_WITH_SERVICES = "from: cannot be combined with services; name an imported service with its region, as in orders@eu"
 
 
 async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
@@ -43,6 +45,17 @@ async def wait_for_read(deps: Dependencies, options: ReadOptions) -> ReadResult:
         return await deps.layer.consistency.wait(options)
     except Unavailable as exc:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, refusal_for(deps, exc).message) from exc
+
+
+@contextmanager
+def as_http_errors() -> Iterator[None]:
+    """Turn the errors of ``ImportReads`` into HTTP 400 and 503. A view must not report them with HTTP 200."""
+    try:
+        yield
+    except InvalidInput as exc:
+        raise bad_request(exc.message) from exc
+    except Unavailable as exc:
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
 
 
 def view_options(deps: Dependencies, request: ApiRequest) -> ReadOptions:
@@ -60,6 +73,8 @@ class Selection(NamedTuple):
     """None selects every instance of those services."""
     healthy: bool | None
     """True selects the available instances, False the others, and None both."""
+    regions: Sequence[str] = ()
+    """Without ``services``: select the services that are imported from these regions instead of the local ones."""
 
 
 def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
@@ -80,12 +95,14 @@ def read_selection(query: Iterable[tuple[str, str]]) -> Selection:
     for value in given["all"]:
         if value not in ("true", "false"):
             raise bad_request(f"all: must be true or false, not {shown(value)}")
+    if given["from"] and given["services"]:
+        raise bad_request(FROM_WITH_SERVICES)
     services: dict[str, str] = {}
     for name in given["services"]:
         services.setdefault(canonical(name), name)
     wanted = instance_filter(given["region"], given["zone"], [(key, value) for key, _, value in pairs])
     healthy = None if "true" in given["all"] else True
-    return Selection(tuple(services.values()) or None, wanted, healthy)
+    return Selection(tuple(services.values()) or None, wanted, healthy, given["from"])
 
 
 async def encode_lines(

@@ -19,7 +19,8 @@ from artemis.api.service.consul.model import LEASED, WEIGHT_MAX
 from artemis.api.service.endpoints import Scheme, address_of, endpoint_of
 from artemis.api.service.text import is_blank, shown, whole_number
 from artemis.api.service.validation import EUREKA_FIELDS
-from artemis.model import Instance, InstanceKey, Record, canonical, is_available, key_of
+from artemis.model import Instance, InstanceKey, Record, canonical, encode_instance, is_available, key_of
+from artemis.region_ids import plain_id
 
 logger = logging.getLogger(__name__)
 
@@ -103,6 +104,17 @@ def target_of(record: Record, *, pulled_out: bool = False) -> DiscoveryTarget | 
     instance = record.instance
     endpoint = endpoint_of(instance)
     return None if endpoint is None else DiscoveryTarget(record, instance, *endpoint, pulled_out)
+
+
+def without_region(record: Record, *, in_instance_id: bool) -> Record:
+    """An imported record under the plain id of its service, for protocols that name the region in another way.
+
+    ``in_instance_id``: remove the region from the instance id too. The result is only good for encoding.
+    """
+    instance = record.instance
+    instance_id = plain_id(instance.instance_id) if in_instance_id else instance.instance_id
+    plain = instance.replace(service_id=plain_id(instance.service_id), instance_id=instance_id)
+    return msgspec.structs.replace(record, encoded=encode_instance(plain))
 
 
 class SkippedInstances:

@@ -10,6 +10,7 @@ from starlette.exceptions import HTTPException
 
 from artemis.api.http.cache import EncodedServices, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols import prometheus, traefik
@@ -17,13 +18,21 @@ from artemis.api.protocols.common.list_cache import (
     EncodedList,
     LineBatch,
     ListCache,
+    ListKey,
     Piece,
     ServiceFrame,
     join_list,
     no_frame,
 )
 from artemis.api.protocols.common.responses import read_response
-from artemis.api.protocols.common.selection import Selection, encode_lines, read_selection, view_options, wait_for_read
+from artemis.api.protocols.common.selection import (
+    Selection,
+    as_http_errors,
+    encode_lines,
+    read_selection,
+    view_options,
+    wait_for_read,
+)
 from artemis.api.protocols.common.targets import NO_PORT, DiscoveryTarget, SkippedInstances, SkipReason
 from artemis.model import Record, canonical
 
@@ -46,11 +55,21 @@ class View(NamedTuple):
     after: bytes = b"]"
     empty: bytes | None = None
     """``before``, ``frame``, ``after`` and ``empty`` are the arguments of ``join_list``."""
+    names_imports: bool = True
+    """Whether the format can represent the id of an imported service."""
 
 
 LISTS = (
     View("prometheus", prometheus.line),
-    View("traefik", traefik.line, before=b'{"http":{"services":{', frame=traefik.frame, after=b"}}}", empty=b"{}"),
+    View(
+        "traefik",
+        traefik.line,
+        before=b'{"http":{"services":{',
+        frame=traefik.frame,
+        after=b"}}}",
+        empty=b"{}",
+        names_imports=False,
+    ),
 )
 
 
@@ -59,7 +78,7 @@ class Views:
 
     def __init__(self, deps: Dependencies, skipped: SkippedInstances) -> None:
         self.skipped = skipped
-        self.lists = ListCache(deps.node, deps.filters)
+        self.lists = ListCache(deps.node, deps.layer.imports, deps.filters)
         self.line_cache = EncodedServices(LINES_BYTES_MAX, deps.filters)
         self._discovery = deps.layer.discovery
         self._encoders: dict[tuple[View, bool | None], ServiceEncoder] = {}
@@ -75,9 +94,8 @@ class Views:
         """
         encoder = self._encoder(view, selection.healthy)
         if selection.services is None:
-            async for batch in encode_lines(
-                self.line_cache, encoder, await self._discovery.services_with_pulled_out(), selection.wanted
-            ):
+            services = await self._discovery.services_with_pulled_out(selection.regions)
+            async for batch in encode_lines(self.line_cache, encoder, services, selection.wanted):
                 yield [each for each in batch if each[1]]
             return
         requested = {canonical(name): name for name in selection.services}
@@ -100,8 +118,9 @@ class Views:
         def make() -> AsyncIterator[Piece]:
             return join_list(view.before, self.lines(view, selection), view.frame, view.after, empty=view.empty)
 
-        name = (view, selection.healthy) if selection.services is None and selection.wanted is None else None
-        return await self.lists.find(request, name, make, any_age=any_age)
+        is_cached = selection.services is None and selection.wanted is None
+        key = ListKey((view, selection.healthy), tuple(selection.regions), has_local=not selection.regions)
+        return await self.lists.find(request, key if is_cached else None, make, any_age=any_age)
 
     def _encoder(self, view: View, healthy: bool | None) -> ServiceEncoder:
         """The encoder of a view. It is created once, because its identity is part of the cache key."""
@@ -121,8 +140,17 @@ async def serve_list(deps: Dependencies, views: Views, view: View, request: ApiR
     selection = read_selection(request.query)
     options = view_options(deps, request)
     read = await wait_for_read(deps, options)
+    imports = deps.layer.imports
+    if not view.names_imports and (selection.regions or any(map(imports.region_named_by, selection.services or ()))):
+        raise bad_request(f"{view.name} cannot name an imported service; set a failover policy for its ordinary name")
+    with as_http_errors():
+        if selection.services is None:
+            selection = selection._replace(regions=imports.require("from", selection.regions))
+            read = read.with_imports(imports.of_list(selection.regions, options.max_stale_ms))
+        else:
+            read = read.with_imports(imports.of_services(selection.services, options.max_stale_ms))
     found = await views.find(request, view, selection, any_age=options.accepts_any_age(read.level))
-    return ApiResponse(found.body, "success", read.status, found.revision, read.level, found.headers, rest=found.rest)
+    return found.response(read)
 
 
 async def serve_members(deps: Dependencies, request: ApiRequest) -> ApiResponse:

@@ -13,12 +13,12 @@ from artemis.api.config.addresses import Url
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
-from artemis.api.protocols.common.list_cache import EncodedList, ListCache, Piece
+from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey, Piece
 from artemis.api.protocols.consul import selectors
 from artemis.api.protocols.consul.encoding import Entry, Json
 from artemis.api.protocols.consul.fields import boolean_of
 from artemis.api.protocols.consul.filtering import Filters, Predicate, RowFilter
-from artemis.api.protocols.consul.queries import Queries, path_name
+from artemis.api.protocols.consul.queries import BlockingRead, Queries, path_name
 from artemis.api.protocols.consul.rows import Lines, Rows, RowSource, Shape
 from artemis.api.service.consul.catalog import node_name_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, slices
@@ -27,6 +27,10 @@ from artemis.model import canonical
 
 def _health(entry: Entry) -> Iterable[object]:
     return [entry.health()]
+
+
+def _health_on_own_node(entry: Entry) -> Iterable[object]:
+    return [] if entry.is_failover else [entry.health()]
 
 
 def _passing(entry: Entry) -> Iterable[object]:
@@ -56,6 +60,7 @@ class CatalogRoutes:
         self, deps: Dependencies, queries: Queries, rows: RowSource, filters: Filters, lists: ListCache
     ) -> None:
         self._node = deps.node
+        self._imports = deps.layer.imports
         self._queries = queries
         self._rows = rows
         self._filters = filters
@@ -85,14 +90,14 @@ class CatalogRoutes:
     async def _of_service(self, request: ApiRequest, shape: Shape, wanted: RowFilter) -> ApiResponse:
         name = path_name(request, "a service name")
         result = await self._queries.blocking(request, name)
-        lines = _selected(self._rows.current().of_instances(shape, name), wanted)
+        lines = _selected(self._rows.current(result.region).of_instances(shape, result.service_id), wanted)
         return result.response(await self._lists.find(request, None, lambda: _joined(lines)))
 
     async def health_checks(self, request: ApiRequest) -> ApiResponse:
         """The checks of a service."""
         name, wanted = path_name(request, "a service name"), await self._filters.of(request, selectors.CHECK)
         result = await self._queries.blocking(request, name)
-        lines = _selected(_service_checks(request, self._rows.current(), name), wanted)
+        lines = _selected(_service_checks(request, self._rows.current(result.region), result.service_id), wanted)
         return result.response(await self._lists.find(request, None, lambda: _joined(lines)))
 
     # The whole catalog
@@ -147,11 +152,14 @@ class CatalogRoutes:
         """Serve a list of the whole catalog. It is cached under ``name``, unless the request filters it."""
         is_cached = name is not None and not any(key in ("filter", "node-meta") for key, _ in request.query)
 
-        def key() -> Hashable:
-            return ("consul", name, self._rows.current().version) if is_cached else None
+        def key(region: str | None) -> ListKey | None:
+            versioned = "consul", name, self._rows.current(region).version
+            return ListKey(versioned, (region,) if region else (), has_local=not region) if is_cached else None
 
-        result = await self._queries.blocking(request, listed=key())
-        return result.response(await self._lists.find(request, key(), lambda: make(self._rows.current())))
+        dc = canonical(dict(request.query).get("dc"))
+        result = await self._queries.blocking(request, listed=key(dc if dc in self._imports.regions else None))
+        region = result.region
+        return result.response(await self._lists.find(request, key(region), lambda: make(self._rows.current(region))))
 
     # One node
 
@@ -159,7 +167,7 @@ class CatalogRoutes:
         """A node and its services by id; null if there is no such node."""
         wanted = await self._filters.of(request, selectors.SERVICE)
         name, result = path_name(request, "a node name"), await self._queries.blocking(request)
-        node, _, services = await self._on_node(name)
+        node, _, services = await self._on_node(name, result)
         if node is None:
             return result.response(b"null")
         lines = _encoded(services, wanted, lambda each: b"%b:%b" % (orjson.dumps(each["ID"]), orjson.dumps(each)))
@@ -169,7 +177,7 @@ class CatalogRoutes:
         """A node and the list of its services."""
         wanted = await self._filters.of(request, selectors.SERVICE)
         name, result = path_name(request, "a node name"), await self._queries.blocking(request)
-        node, _, services = await self._on_node(name)
+        node, _, services = await self._on_node(name, result)
         before = b'{"Node":%b,"Services":[' % orjson.dumps(node)
         return result.response(await self._body(request, _encoded(services, wanted, orjson.dumps), before, b"]}"))
 
@@ -177,16 +185,18 @@ class CatalogRoutes:
         """The checks of a node and of its services."""
         wanted = await self._filters.of(request, selectors.CHECK)
         name, result = path_name(request, "a node name"), await self._queries.blocking(request)
-        _, checks, _ = await self._on_node(name)
+        _, checks, _ = await self._on_node(name, result)
         return result.response(await self._body(request, _encoded(checks, wanted, orjson.dumps), b"[", b"]"))
 
-    async def _on_node(self, name: str) -> tuple[Json | None, list[Json], list[Json]]:
+    async def _on_node(self, name: str, result: BlockingRead) -> tuple[Json | None, list[Json], list[Json]]:
         """A node, all its checks, and its services."""
-        rows, name = self._rows.current(), canonical(name)
+        rows, name = self._rows.current(result.region), canonical(name)
         node, node_checks = rows.encoder.registered_node(name) or (None, [])
         members = [each for each in rows.encoder.member_entries() if canonical(each.node["Node"]) == name]
         services, checks = [each.service for each in members], list[Json]()
-        on_node = rows.of_instances(_health, wanted=lambda each: canonical(node_name_of(each)) == name, members=False)
+        on_node = rows.of_instances(
+            _health_on_own_node, wanted=lambda each: canonical(node_name_of(each)) == name, members=False
+        )
         async for lines in on_node:
             for row in map(orjson.loads, lines):
                 if node is None:
@@ -201,8 +211,8 @@ class CatalogRoutes:
     # The cluster
 
     async def datacenters(self, request: ApiRequest) -> ApiResponse:
-        """The region of this node."""
-        return (await self._queries.local(request)).response(orjson.dumps([self._queries.datacenter]))
+        """The region of this node, and the imported ones."""
+        return (await self._queries.local(request)).response(orjson.dumps(self._queries.datacenters()))
 
     async def leader(self, request: ApiRequest) -> ApiResponse:
         """The address of the leader; empty if none is known."""

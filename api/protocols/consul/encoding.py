@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from uuid import NAMESPACE_DNS, uuid5
 
 from artemis.api.config.addresses import Url
-from artemis.api.protocols.common.targets import PULLED_OUT, UP, target_of
+from artemis.api.protocols.common.targets import PULLED_OUT, UP, target_of, without_region
 from artemis.api.service.consul.model import (
     CHECK_PREFIX,
     STATUS_OF,
@@ -67,6 +67,8 @@ class Entry(NamedTuple):
     service: Json
     service_checks: list[Json]
     node_checks: list[Json]
+    is_failover: bool = False
+    """The instance stands in from another datacenter, so its node is not one of this catalog."""
 
     @property
     def checks(self) -> list[Json]:
@@ -105,10 +107,11 @@ class Encoder:
 
     def entry(self, record: Record, *, hidden: bool) -> Entry | None:
         """Encode an instance of a service. ``hidden``: lookups do not list it. None if it has no usable host."""
-        registration = decode(record.native) or describe(record)
+        region = record.imported_from
+        registration = (decode(record.native) or describe(record)) if region is None else self._describe_import(record)
         if registration is None or registration.service is None:
             return None
-        node, node_checks = self.node(registration.node)
+        node, node_checks = self.node(registration.node, region=region)
         service = registration.service
         checks = list(_checks(record, registration, CHECK_PREFIX + service.id))
         pulled_out = hidden if record.health is None else record.health.pulled_out
@@ -116,7 +119,10 @@ class Encoder:
         if pulled_out and (registration.maintenance is not None or not node_explains_it):
             checks.append(_maintenance("Service", f"_service_maintenance:{service.id}", registration.maintenance))
         rows = [_check(node["Node"], check, service, record.revision) for check in checks]
-        return Entry(node, _service(service, record.revision), rows, node_checks)
+        return Entry(node, _service(service, record.revision), rows, node_checks, record.source == "failover")
+
+    def _describe_import(self, record: Record) -> Registration | None:
+        return describe(record)
 
     def member_entries(self) -> Iterator[Entry]:
         """The members as instances of the service ``consul``."""
@@ -126,10 +132,13 @@ class Encoder:
             node, checks = self.node(member_node(member), is_alive=is_alive)
             yield Entry(node, _service(service, 1), [], checks)
 
-    def node(self, node: Node, *, is_alive: bool = True) -> tuple[Json, list[Json]]:
-        """Encode a node and its own checks. An entry in the catalog takes precedence over ``node``."""
+    def node(self, node: Node, *, is_alive: bool = True, region: str | None = None) -> tuple[Json, list[Json]]:
+        """Encode a node and its own checks. An entry in the catalog takes precedence over ``node``.
+
+        ``region``: the node is in that imported region, so an entry with its name describes another machine.
+        """
         checks = [_serf_health(is_alive=is_alive)] if node.is_agent else []
-        record = self.node_records.get(canonical(node.name))
+        record = None if region else self.node_records.get(canonical(node.name))
         registration = None if record is None else decode(record.native)
         if record is not None and registration is not None:
             node = registration.node
@@ -142,7 +151,7 @@ class Encoder:
             "ID": node_id(node),
             "Node": node.name,
             "Address": node.address,
-            "Datacenter": self.datacenter,
+            "Datacenter": region or self.datacenter,
             "TaggedAddresses": addresses if node.is_agent else node.tagged_addresses,
             "Meta": NODE_META if node.is_agent else node.meta,
             **_indexes(revision),
@@ -182,6 +191,16 @@ class Encoder:
             "DelegateMax": 5,
             "DelegateCur": 4,
         }
+
+
+class RemoteEncoder(Encoder):
+    """Encodes imports as their own datacenter shows them: ``?dc=eu`` has named the region, so the ids do not."""
+
+    def __init__(self) -> None:
+        super().__init__("", {}, {})
+
+    def _describe_import(self, record: Record) -> Registration | None:
+        return describe(without_region(record, in_instance_id=True))
 
 
 def _service(service: Service, revision: int) -> Json:

@@ -1,12 +1,12 @@
 """The parameters that Consul's reads share: datacenter, consistency and blocking.
 
 ``?index=N`` waits until the result has changed since that index. An error is never an empty result, so that clients
-keep what they had.
+keep what they had. ``?dc=`` names this cluster's region, or an imported one, which is read from the local copy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -18,7 +18,8 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.watch.poll import next_changes
-from artemis.api.protocols.common.list_cache import EncodedList, ListCache
+from artemis.api.protocols.common.list_cache import EncodedList, ListCache, ListKey
+from artemis.api.protocols.common.responses import import_headers
 from artemis.api.protocols.common.selection import wait_for_read
 from artemis.api.protocols.common.targets import REGION
 from artemis.api.protocols.consul.decoding import NO_CONNECT, NO_NAMESPACES
@@ -26,7 +27,9 @@ from artemis.api.protocols.consul.fields import nanoseconds_of
 from artemis.api.service.consistency import ReadOptions, ReadResult
 from artemis.api.service.consul.index import RegistrationIndex
 from artemis.api.service.consul.model import NODES
+from artemis.api.service.errors import PermissionDenied
 from artemis.api.service.text import shown, whole_number
+from artemis.changes import IMPORTED, LOCAL
 from artemis.model import canonical
 
 WAIT_MS = 300_000
@@ -39,6 +42,10 @@ class BlockingRead(NamedTuple):
     read: ReadResult
     consul_index: int
     """The value of ``X-Consul-Index``."""
+    region: str | None = None
+    """The imported region that ``dc`` names."""
+    service_id: str | None = None
+    """The id in the registry of the service that the request names: ``orders@eu`` for ``orders?dc=eu``."""
 
     def response(
         self, body: bytes | EncodedList, status_code: int = HTTPStatus.OK, *extra: tuple[bytes, bytes]
@@ -51,6 +58,7 @@ class BlockingRead(NamedTuple):
             (b"x-consul-knownleader", b"true" if self.read.status.known_leader else b"false"),
             (b"x-consul-lastcontact", b"%d" % self.read.status.apply_lag_ms),
             (b"x-consul-effective-consistency", level),
+            *import_headers(self.read.imports),
             *found.headers,
             *extra,
         ]
@@ -91,7 +99,24 @@ class Queries:
         self._deps = deps
         self._index = index
         self._lists = lists
+        self._imports = deps.layer.imports
         self.datacenter = deps.settings.region_id or REGION
+
+    def datacenters(self) -> list[str]:
+        """This cluster's region, and then the imported ones by name."""
+        return [self.datacenter, *sorted(self._imports.regions)]
+
+    def region_of(self, name: str | None) -> str | None:
+        """The imported region with this name, or None for this datacenter."""
+        if canonical(name) in self._imports.regions:
+            return canonical(name)
+        self.require_datacenter(name)
+        return None
+
+    def require_writable(self, name: str | None) -> None:
+        """Require that a write names this datacenter. Raises ``PermissionDenied`` for an imported one."""
+        if (region := self.region_of(name)) is not None:
+            raise PermissionDenied(f"the datacenter {region} is imported, and read-only; write to its own cluster")
 
     def require_datacenter(self, name: str | None) -> None:
         if canonical(name) not in ("", canonical(self.datacenter)):
@@ -102,10 +127,10 @@ class Queries:
         reject_unsupported(request)
         read = await wait_for_read(self._deps, self._read_options(dict(request.query)))
         await self._index.catch_up()
-        return BlockingRead(read, max(read.revision, 1))
+        return BlockingRead(read, self._consul_index(None, None))
 
     async def blocking(
-        self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: Hashable = None
+        self, request: ApiRequest, service: str | None = None, *, changes: bool = True, listed: ListKey | None = None
     ) -> BlockingRead:
         """A read of the catalog. If the request names the current index, it waits for a change first.
 
@@ -117,25 +142,43 @@ class Queries:
         if known is None:
             raise bad_request(f"index: must be a whole number, not {shown(query['index'])}")
         read = (await self.local(request)).read
-        self.require_datacenter(query.get("dc"))
-        index = self._consul_index(service) if changes else 1
+        region = self.region_of(query.get("dc"))
+        if service is not None and region is not None:
+            service = f"{service}@{region}"
+        named = region or self._imports.region_named_by(service)
+        if named is not None and "consistent" in query:
+            message = f"consistent: is not possible for the datacenter {named}, which is read from a local copy"
+            raise HTTPException(HTTPStatus.INTERNAL_SERVER_ERROR, message)
+        index = self._consul_index(service, named) if changes else 1
         # An index from the future belongs to another cluster, and its client needs the current state.
         if index <= known <= max(self._deps.node.registry.revision, 1):
-            watched = None if service is None else [canonical(service), NODES]
-            await self.wait_for_change(request, watched if changes else [], wait_ms)
-            await self._lists.wait_until_expired(listed)
+            watched = None if service is None else [canonical(service), *(() if named else (NODES,))]
+            await self.wait_for_change(request, watched if changes else [], wait_ms, region)
+            if listed is not None:
+                await self._lists.wait_until_expired(listed)
             read = await self.read_again(request)
-            index = self._consul_index(service) if changes else 1
-        return BlockingRead(read, index)
+            self.region_of(query.get("dc"))  # the import may have been removed during the wait
+            index = self._consul_index(service, named) if changes else 1
+        if named is not None:
+            imports = self._imports.of_regions([named], self._deps.options.read(request).max_stale_ms)
+        else:
+            imports = self._imports.of_list(()) if service is None else self._imports.of_services([service])
+        return BlockingRead(read.with_imports(imports), index, region, service)
 
     def wait_ms(self, query: Mapping[str, str]) -> int:
         asked_ns = nanoseconds_of("wait", query.get("wait") or "0")
         return min(asked_ns // 1_000_000 if asked_ns > 0 else WAIT_MS, self._deps.settings.watch_wait_ms_max)
 
-    async def wait_for_change(self, request: ApiRequest, services: Sequence[str] | None, wait_ms: int) -> bool:
-        """Wait for a change of these services or of any, also one that lookups hide. False if none came."""
+    async def wait_for_change(
+        self, request: ApiRequest, services: Sequence[str] | None, wait_ms: int, region: str | None = None
+    ) -> bool:
+        """Wait for a change of these services, or of any that is local or imported from ``region``. False if none came.
+
+        Changes that lookups hide count too.
+        """
+        regions = () if region is None else (region,)
         client = self._deps.resources.client_of(request.scope)
-        with self._deps.layer.feed.subscribe(None, services, client, hidden=True) as subscription:
+        with self._deps.layer.feed.subscribe(None, services, client, hidden=True, regions=regions) as subscription:
             return bool(getattr(await next_changes(subscription, request, wait_ms), "changes", True))
 
     async def read_again(self, request: ApiRequest) -> ReadResult:
@@ -157,8 +200,10 @@ class Queries:
         may_fall_back = "consistent" not in query and not bounded
         return ReadOptions("linearizable", 0, None, timeout_ms, may_fall_back=may_fall_back)
 
-    def _consul_index(self, service: str | None) -> int:
-        """The revision of a service or of the cluster. Never 0, which clients treat as no index."""
+    def _consul_index(self, service: str | None, region: str | None) -> int:
+        """The revision of a service, or of all local or imported ones. Never 0, which clients treat as no index."""
         registry = self._deps.node.registry
         found = None if service is None else registry.whole_service(service)
-        return max(registry.revision if found is None else max(found.revision, self._index.nodes_revision), 1)
+        if found is None:
+            return max(registry.newest_revision(LOCAL if region is None else IMPORTED), 1)
+        return max(found.revision, self._index.nodes_revision if region is None else 0, 1)

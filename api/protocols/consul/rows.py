@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Set
+from copy import copy
 from functools import partial
 from itertools import islice
 
@@ -13,7 +14,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.protocols.common.selection import encode_lines
 from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
 from artemis.api.protocols.common.views import Views
-from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Encoder, Entry, Json
+from artemis.api.protocols.consul.encoding import MEMBERS_SERVICE, Encoder, Entry, Json, RemoteEncoder
 from artemis.api.service.cluster import health_of
 from artemis.api.service.consul.model import NODES
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
@@ -34,13 +35,23 @@ class Rows:
         self._encoders: dict[Shape, ServiceEncoder] = {}
         self.encoder = encoder
         self.version = version
+        self._regions: tuple[str, ...] = ()
+
+    def of_region(self, region: str) -> Rows:
+        """The lists of an imported region, with the encoder and the cached lines of this object."""
+        rows = copy(self)
+        rows._regions = (region,)
+        return rows
 
     async def of_instances(
         self, shape: Shape, service: str | None = None, *, wanted: Wanted | None = None, members: bool = True
     ) -> AsyncIterator[Lines]:
-        """The lines of one service or of all, in slices. ``members``: include the service ``consul``."""
+        """The lines of one service or of all, in slices. ``members``: include the service ``consul``.
+
+        ``service`` is the id in the registry, which names the region of an import.
+        """
         if service is None:
-            services = await self._discovery.services_with_pulled_out()
+            services = await self._discovery.services_with_pulled_out(self._regions)
         else:
             services = list(filter(None, [self._discovery.service_with_pulled_out(service)]))
         if members and canonical(service) in ("", MEMBERS_SERVICE):
@@ -82,8 +93,12 @@ class RowSource:
         self._views = views
         self._datacenter = datacenter
         self._rows: Rows | None = None
+        self._remote_rows = Rows(deps, views, RemoteEncoder(), None)
 
-    def current(self) -> Rows:
+    def current(self, region: str | None = None) -> Rows:
+        """The lists of this datacenter, or of an imported region."""
+        if region is not None:
+            return self._remote_rows.of_region(region)
         registry, health = self._deps.node.registry, health_of(self._deps.node.status())
         members = {each: name in health and health[name].status == "up" for name, each in registry.members.items()}
         nodes = registry.frozen_service(NODES)
@@ -106,4 +121,4 @@ def _encode(views: Views, encoder: Encoder, shape: Shape, records: Iterable[Reco
 
 
 def _node_with_checks(entry: Entry) -> Iterable[object]:
-    return [(entry.node, entry.node_checks)]
+    return [] if entry.is_failover else [(entry.node, entry.node_checks)]

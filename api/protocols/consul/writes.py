@@ -80,7 +80,7 @@ class WriteRoutes:
 
     def _catalog_call(self, request: ApiRequest, datacenter: str) -> CallContext:
         reject_unsupported(request)
-        self._queries.require_datacenter(datacenter or dict(request.query).get("dc"))
+        self._queries.require_writable(datacenter or dict(request.query).get("dc"))
         return single_write(self._deps, request)
 
     def _true(self, revision: int) -> ApiResponse:

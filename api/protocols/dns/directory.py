@@ -3,6 +3,7 @@
 | name under the zone | resolves to |
 |---|---|
 | ``orders.service``, ``orders.service.<region>`` | the instances of a service |
+| ``orders.service.eu`` | those that are imported from the region ``eu``; the next two forms take a region too |
 | ``blue.orders.service`` | its instances with a tag |
 | ``_orders._tcp.service``, ``_orders._tcp``, ``_orders._blue`` | its instances, in the form of RFC 2782 |
 | ``n1.node.<region>`` | a member of the cluster |
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,6 +25,7 @@ from artemis.api.protocols.common.targets import DiscoveryTarget, SkippedInstanc
 from artemis.api.protocols.dns.dotted_tags import DottedTags
 from artemis.api.protocols.dns.messages import Host, NameQuery, NameResult
 from artemis.api.service.filters import DiscoveryFilters
+from artemis.api.service.imports import service_ids_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.model import Member, Record, canonical, is_available
@@ -36,6 +39,20 @@ FRESH_MS_PER_RECORD = 0.2
 TEXT_BYTES_MAX = 255
 
 
+class _ServiceName(NamedTuple):
+    """A name, split before ``.service``."""
+
+    stem: str
+    under_service: bool
+    """False if the name does not end with that label, so that all of it is the stem."""
+    region: str | None = None
+    """The imported region that follows ``.service``."""
+
+    def service_id(self, labels: str) -> str:
+        """The id in the registry of the service that these labels of the stem name."""
+        return labels if self.region is None else f"{labels}@{self.region}"
+
+
 class NameDirectory:
     """Resolves the DNS process's queries from the applied state, which also works without a quorum."""
 
@@ -46,7 +63,8 @@ class NameDirectory:
         self._node = node
         self._filters = filters
         self._skipped = skipped
-        self._dotted_tags = DottedTags(node)
+        self._dotted_tags: dict[str | None, DottedTags] = {}
+        """By imported region. Those of the local services are under None."""
         self._service_suffixes = (".service", f".service.{region}")
         self._node_suffix = f".node.{region}"
         self._fixed_names = tuple(f"{name}.{region}" for name in ("service", "node", "addr"))
@@ -83,42 +101,57 @@ class NameDirectory:
         members = (canonical(member.node_id) + self._node_suffix for member in registry.members.values())
         if name in ("", "service") or any(f".{each}".endswith(f".{name}") for each in (*self._fixed_names, *members)):
             return True
-        ending = next(filter(name.endswith, self._service_suffixes), "")
-        stem = name.removesuffix(ending)
+        if name.removeprefix("service.") in registry.imports.by_name:
+            return True
+        split = self._split(name)
+        stem = split.stem
         if stem.startswith("_") and "._" not in stem:
             return True  # ``_tcp`` or a tag, below which any service may be
-        if await self._is_above_dotted_tag(stem, under_service=bool(ending)):
+        if await self._is_above_dotted_tag(split):
             return True
         # What remains are the last labels of a service id with dots, such as ``orders`` in ``eu.orders``.
-        endings = [f".{stem}"] if ending else []
+        endings = [f".{stem}"] if split.under_service else []
         labels, underscore, _ = stem.rpartition("._")
         if underscore:
             endings.append(f".{labels}")
-        wanted = tuple(endings)
-        async for some in slices(registry.service_ids() if wanted else ()):
+        wanted = tuple(map(split.service_id, endings))
+        async for some in slices(service_ids_of(self._node.registry, split.region) if wanted else ()):
             if any(each.endswith(wanted) and registry.service(each) is not None for each in some):
                 return True
         return False
 
-    async def _is_above_dotted_tag(self, stem: str, *, under_service: bool) -> bool:
-        """Whether ``stem`` is like ``2`` in ``_orders._v1.2``, or like ``2.orders`` in ``v1.2.orders.service``."""
-        for labels, service_id in _splits(stem) if under_service else ():
-            if await self._dotted_tags.any_ends_with(labels, service_id):
+    async def _is_above_dotted_tag(self, name: _ServiceName) -> bool:
+        """Whether the stem is like ``2`` in ``_orders._v1.2``, or like ``2.orders`` in ``v1.2.orders.service``."""
+        tags = self._dotted_tags.get(name.region)
+        if tags is None:
+            for removed in self._dotted_tags.keys() - {None, *self._node.registry.imports.by_name}:
+                del self._dotted_tags[removed]
+            tags = self._dotted_tags[name.region] = DottedTags(self._node, name.region)
+        for labels, service_id in _splits(name.stem) if name.under_service else ():
+            if await tags.any_ends_with(labels, name.service_id(service_id)):
                 return True
-        return await self._dotted_tags.any_ends_with(stem)
+        return await tags.any_ends_with(name.stem)
+
+    def _split(self, name: str) -> _ServiceName:
+        for suffix in self._service_suffixes:
+            if name.endswith(suffix):
+                return _ServiceName(name.removesuffix(suffix), True)
+        stem, found, region = name.rpartition(".service.")
+        if found and region in self._node.registry.imports.by_name:
+            return _ServiceName(stem, True, region)
+        return _ServiceName(name, False)
 
     def _services(self, name: str) -> Iterator[tuple[str, str | None]]:
         """Yield the (service id, tag) pairs that ``name`` could mean, best first. Ids and tags may contain dots."""
-        ending = next(filter(name.endswith, self._service_suffixes), "")
-        if not ending and not name.startswith("_"):
+        split = self._split(name)
+        if not split.under_service and not name.startswith("_"):
             return
-        name = name.removesuffix(ending)
-        yield name, None
-        service_id, underscore, tag = name.removeprefix("_").rpartition("._")
+        yield split.service_id(split.stem), None
+        labels, underscore, tag = split.stem.removeprefix("_").rpartition("._")
         if underscore:
-            yield service_id, None if tag == "tcp" else tag
-        for tag, service_id in _splits(name):
-            yield service_id, tag
+            yield split.service_id(labels), None if tag == "tcp" else tag
+        for tag, labels in _splits(split.stem):
+            yield split.service_id(labels), tag
 
     async def _hosts(self, records: Sequence[Record], tag: str | None, *, with_text: bool) -> list[Host]:
         """Return the available instances, as many as fit into a DNS message."""

@@ -10,9 +10,11 @@ import asyncio
 from typing import NamedTuple
 
 from artemis.api.protocols.common.targets import tags_of
+from artemis.api.service.imports import service_ids_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
 from artemis.catalog.services import ServiceView
+from artemis.changes import IMPORTED, LOCAL
 from artemis.model import canonical, is_available
 
 PAUSE_S_PER_RECORD = 0.000_2
@@ -29,8 +31,11 @@ class _ServiceTags(NamedTuple):
 class DottedTags:
     """The tags with dots of all available instances. They take at most as much memory as the instances' metadata."""
 
-    def __init__(self, node: ReplicatedRegistry) -> None:
+    def __init__(self, node: ReplicatedRegistry, region: str | None) -> None:
+        """``region``: read the services that are imported from it, instead of the local ones."""
         self._node = node
+        self._region = region
+        self._sources = LOCAL if region is None else IMPORTED
         self._by_service: dict[str, _ServiceTags] = {}
         self._of_all = ""
         self._revision = -1
@@ -40,16 +45,18 @@ class DottedTags:
     async def any_ends_with(self, labels: str, service_id: str | None = None) -> bool:
         """Whether a tag of one service, or of any, ends with a dot and ``labels``. Both arguments are canonical."""
         async with self._refreshing:
-            if self._revision != self._node.registry.revision and asyncio.get_running_loop().time() >= self._refresh_at:
+            is_outdated = self._revision != self._node.registry.newest_revision(self._sources)
+            if is_outdated and asyncio.get_running_loop().time() >= self._refresh_at:
                 await self._refresh()
         if service_id is None:
             return f".{labels}{_END}" in self._of_all
         return service_id in self._by_service and f".{labels}{_END}" in self._by_service[service_id].joined
 
     async def _refresh(self) -> None:
-        revision, slicer, records_read = self._node.registry.revision, Slicer(MEDIUM_BATCH_SIZE), 0
+        revision = self._node.registry.newest_revision(self._sources)
+        slicer, records_read = Slicer(MEDIUM_BATCH_SIZE), 0
         by_service: dict[str, _ServiceTags] = {}
-        for service_id in self._node.registry.service_ids():
+        for service_id in service_ids_of(self._node.registry, self._region):
             if (service := self._node.registry.service(service_id)) is not None:
                 tags = self._by_service.get(service_id)
                 if tags is None or tags.revision != service.revision:

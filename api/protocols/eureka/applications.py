@@ -18,16 +18,18 @@ from artemis.api.http.cache import EncodeRows, ServiceEncoder
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.protocols.common.list_cache import LineBatch, Piece, ServiceFrame, join_list
 from artemis.api.protocols.common.selection import encode_lines
-from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR
+from artemis.api.protocols.common.targets import JSON_LINE, SEPARATOR, without_region
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.instances import Action, Json, ListedInstance, describe, listed
+from artemis.api.protocols.eureka.regions import Regions, is_merged, merged_lines
 from artemis.api.service.consul.model import NODES
 from artemis.api.service.eureka_fields import PROTOCOL, STATUSES, virtual_addresses_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, weight
 from artemis.catalog.services import ServiceView
-from artemis.changes import Change, InstanceChange
+from artemis.changes import ALL_SOURCES, LOCAL, Change, InstanceChange
 from artemis.model import InstanceKey, Record
+from artemis.region_ids import plain_id
 
 DELTA_MS = 180_000
 DELTA_CACHE_S = 1.0
@@ -96,12 +98,17 @@ class Applications:
         """Encodes the instances of a service, one per line."""
         self._codes = ServiceEncoder(self._status_codes, lists_hidden=True)
         """Encodes each instance as one byte, the index of its status, for the hash."""
+        self._merged_lines = ServiceEncoder(self._lines_of_plain_service, lists_hidden=True)
 
     def _listed(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None) -> Iterable[ListedInstance]:
         return filter(wanted, listed(records, hidden, self._views.skipped))
 
     def _lines(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None = None) -> bytes:
         return b"".join([self._line(each) for each in self._listed(records, hidden, wanted)])
+
+    def _lines_of_plain_service(self, records: Iterable[Record], hidden: Set[int]) -> bytes:
+        plain = [without_region(each, in_instance_id=False) if each.source == "import" else each for each in records]
+        return self._lines(plain, hidden)
 
     def _line(self, shown: ListedInstance, action: Action | None = None) -> bytes:
         if self._offset_ms is None:
@@ -112,17 +119,21 @@ class Applications:
     def joined(self, before: bytes, batches: AsyncIterator[LineBatch], after: bytes) -> AsyncIterator[Piece]:
         return join_list(before, batches, self.wire_format.application, after, separator=self.wire_format.separator)
 
-    async def all(self) -> AsyncIterator[Piece]:
+    async def all(self, regions: Regions) -> AsyncIterator[Piece]:
         """Produce the full list, at the revision at which iteration starts."""
-        revision, services = (
-            self._deps.node.registry.revision,
-            await self._deps.layer.discovery.services_with_pulled_out(),
-        )
-        head = self.wire_format.head(revision, await self._hash(services))
-        async for piece in self.joined(
-            head, encode_lines(self._views.line_cache, self.lines, services), self.wire_format.tail
-        ):
+        revision = self._deps.node.registry.newest_revision(ALL_SOURCES if regions else LOCAL)
+        services = await self._deps.layer.discovery.services_with_pulled_out(regions, with_local=True)
+        head = self.wire_format.head(revision, await self._hash(services, regions))
+        lines = self._encode(self._merged_lines if regions else self.lines, services, regions)
+        async for piece in self.joined(head, lines, self.wire_format.tail):
             yield piece
+
+    def _encode(
+        self, encoder: ServiceEncoder, services: Sequence[ServiceView], regions: Regions
+    ) -> AsyncIterator[LineBatch]:
+        if regions:
+            return merged_lines(self._views.line_cache, encoder, services, regions)
+        return encode_lines(self._views.line_cache, encoder, services)
 
     async def with_address(self, name: str, *, secure: bool) -> AsyncIterator[Piece]:
         """Produce a list of the instances with a canonical virtual address. It has its own hash and, as in Eureka, no
@@ -155,23 +166,26 @@ class Applications:
                 yield [each for each in batch if each[1]]
 
         counts = await _count_statuses(batches(self._codes, partial(self._status_codes, wanted=wanted)))
-        lines = batches(self.lines, partial(self._lines, wanted=wanted))
-        async for piece in self.joined(self.wire_format.head(-1, _hash_of(counts)), lines, self.wire_format.tail):
+        found = batches(self.lines, partial(self._lines, wanted=wanted))
+        async for piece in self.joined(self.wire_format.head(-1, _hash_of(counts)), found, self.wire_format.tail):
             yield piece
 
-    async def changed(self) -> AsyncIterator[Piece]:
+    async def changed(self, regions: Regions) -> AsyncIterator[Piece]:
         """Produce the delta: the current state of each instance that changed in the last minutes."""
-        registry = self._deps.node.registry
-        revision, changes, since_ms = registry.revision, registry.history(), registry.clock_ms - DELTA_MS
-        is_complete = registry.changes_oldest == 0 or (bool(changes) and changes[0].clock_ms < since_ms)
-        services = await self._deps.layer.discovery.services_with_pulled_out()
-        head = self.wire_format.head(revision, await self._hash(services) if is_complete else RESYNC)
+        registry, sources = self._deps.node.registry, ALL_SOURCES if regions else LOCAL
+        revision, changes = registry.newest_revision(sources), registry.history(sources)
+        since_ms = registry.clock_ms - DELTA_MS
+        is_complete = registry.oldest_revision(sources) == 0 or (bool(changes) and changes[0].clock_ms < since_ms)
+        services = await self._deps.layer.discovery.services_with_pulled_out(regions, with_local=True)
+        head = self.wire_format.head(revision, await self._hash(services, regions) if is_complete else RESYNC)
         async for piece in self.joined(
-            head, self._last_of_each(changes if is_complete else (), since_ms), self.wire_format.tail
+            head, self._last_of_each(changes if is_complete else (), since_ms, regions), self.wire_format.tail
         ):
             yield piece
 
-    async def _last_of_each(self, changes: Sequence[Change], since_ms: int) -> AsyncIterator[LineBatch]:
+    async def _last_of_each(
+        self, changes: Sequence[Change], since_ms: int, regions: Regions
+    ) -> AsyncIterator[LineBatch]:
         """The last change of each instance after ``since_ms``, by service."""
         seen: set[InstanceKey] = set()
         lines: defaultdict[str, list[bytes]] = defaultdict(list)
@@ -179,9 +193,11 @@ class Applications:
         for change in reversed(changes):
             if change.clock_ms < since_ms:
                 break
-            if change.type != "reload" and change.service_id != NODES and (key := change.key) not in seen:
+            is_shown = change.service_id != NODES and is_merged(change, regions)
+            if is_shown and change.type != "reload" and (key := change.key) not in seen:
                 seen.add(key)
-                lines[key.service_id].append(self._deps.change_cache.one(self._change, change))
+                name = plain_id(key.service_id) if change.source == "import" else key.service_id
+                lines[name].append(self._deps.change_cache.one(self._change, change))
             await slicer.spend(weight(change))
         yield [(name, b"".join(parts)) for name, parts in lines.items() if any(parts)]
 
@@ -197,11 +213,13 @@ class Applications:
             lease = 0, change.revision, 0, change.clock_ms, 0
             record = Record(change.encoded, key, key.instance_id, *lease, change.native, change.health)
             hidden, action = frozenset(), "DELETED"
+        if change.source == "import":
+            record = without_region(record, in_instance_id=False)
         return b"".join([self._line(each, action) for each in self._listed((record,), hidden, None)])
 
-    async def _hash(self, services: Sequence[ServiceView]) -> str:
+    async def _hash(self, services: Sequence[ServiceView], regions: Regions) -> str:
         """Compute ``apps__hashcode`` for ``services``."""
-        return _hash_of(await _count_statuses(encode_lines(self._views.line_cache, self._codes, services)))
+        return _hash_of(await _count_statuses(self._encode(self._codes, services, regions)))
 
     def _status_codes(self, records: Iterable[Record], hidden: Set[int], wanted: Filter | None = None) -> bytes:
         return bytes([STATUSES.index(each.status) for each in self._listed(records, hidden, wanted)])

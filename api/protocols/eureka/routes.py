@@ -6,7 +6,7 @@ registers again. After any other error it tries the next node.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from http import HTTPStatus
 
 from starlette.exceptions import HTTPException
@@ -18,13 +18,14 @@ from artemis.api.http.options import option_named
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects.lenient_json import parse
-from artemis.api.protocols.common.list_cache import LineBatch, Piece
+from artemis.api.protocols.common.list_cache import LineBatch, ListKey, Piece
 from artemis.api.protocols.common.selection import encode_lines, view_options, wait_for_read
 from artemis.api.protocols.common.single_writes import single_write, written
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.applications import DELTA_CACHE_S, JSON, XML, Applications
 from artemis.api.protocols.eureka.decoding import decode_instance, signed_number
+from artemis.api.protocols.eureka.regions import Regions, read_regions
 from artemis.api.service.eureka_fields import STATUSES, Status, status_named
 from artemis.api.service.registration import not_registered
 from artemis.api.service.text import shown
@@ -43,6 +44,7 @@ class EurekaRoutes:
         self._views = views
         self._writes = deps.layer.eureka
         self._discovery = deps.layer.discovery
+        self._imports = deps.layer.imports
         self._json = Applications(deps, views, JSON)
         self._xml = Applications(deps, views, XML)
 
@@ -92,11 +94,11 @@ class EurekaRoutes:
         return written(self._deps, await self._writes.add_metadata(call, app, instance_id, added))
 
     async def applications(self, request: ApiRequest) -> ApiResponse:
-        return await self._list(request, "apps", self._lists(request).all)
+        return await self._shared_list(request, "apps", self._lists(request).all)
 
     async def changed(self, request: ApiRequest) -> ApiResponse:
         """The instances that changed in the last minutes."""
-        return await self._list(request, "delta", self._lists(request).changed, DELTA_CACHE_S)
+        return await self._shared_list(request, "delta", self._lists(request).changed, DELTA_CACHE_S)
 
     async def application(self, request: ApiRequest) -> ApiResponse:
         """All instances of one application."""
@@ -112,7 +114,7 @@ class EurekaRoutes:
                 raise HTTPException(HTTPStatus.NOT_FOUND, f"{name}: has no instance")
 
         before, after = lists.wire_format.alone("application")
-        return await self._list(request, None, lambda: lists.joined(before, lines(), after))
+        return await self._list(request, lambda: lists.joined(before, lines(), after), [name])
 
     async def instance(self, request: ApiRequest) -> ApiResponse:
         """One instance, by application and id or by its id alone."""
@@ -127,7 +129,7 @@ class EurekaRoutes:
                     return
             raise not_registered(instance_id)
 
-        return await self._list(request, None, found)
+        return await self._list(request, found, app)
 
     async def by_vip(self, request: ApiRequest) -> ApiResponse:
         """The instances with a virtual address."""
@@ -139,7 +141,7 @@ class EurekaRoutes:
 
     async def _by_address(self, request: ApiRequest, *, secure: bool) -> ApiResponse:
         name = canonical(request.path_values[0])
-        return await self._list(request, None, lambda: self._lists(request).with_address(name, secure=secure))
+        return await self._list(request, lambda: self._lists(request).with_address(name, secure=secure))
 
     async def _matching(
         self, request: ApiRequest, wanted: Wanted | None, app: str | None = None
@@ -151,29 +153,32 @@ class EurekaRoutes:
             yield batch
 
     async def _list(
+        self, request: ApiRequest, make: Callable[[], AsyncIterator[Piece]], apps: Sequence[str] = ()
+    ) -> ApiResponse:
+        """Respond with the list that ``make`` builds from these applications, or from all. It is not cached."""
+        options = view_options(self._deps, request)
+        read = await wait_for_read(self._deps, options)
+        imports = self._imports.of_services(apps, options.max_stale_ms) if apps else self._imports.of_list(())
+        found = await self._views.lists.find(request, None, make)
+        return found.response(read.with_imports(imports), self._lists(request).wire_format.media_type)
+
+    async def _shared_list(
         self,
         request: ApiRequest,
-        name: str | None,
-        make: Callable[[], AsyncIterator[Piece]],
+        name: str,
+        make: Callable[[Regions], AsyncIterator[Piece]],
         seconds: float | None = None,
     ) -> ApiResponse:
-        """Respond with the list that ``make`` builds. ``name`` and ``seconds`` are as in ``ListCache.find``."""
+        """Respond with a list that all clients fetch, cached under ``name``. See ``ListCache.find`` for ``seconds``."""
         options = view_options(self._deps, request)
         read = await wait_for_read(self._deps, options)
         any_age = options.accepts_any_age(read.level)
         media_type = self._lists(request).wire_format.media_type
-        key = None if name is None else (name, media_type)
-        found = await self._views.lists.find(request, key, make, any_age=any_age, seconds=seconds)
-        return ApiResponse(
-            found.body,
-            "success",
-            read.status,
-            found.revision,
-            read.level,
-            found.headers,
-            media_type=media_type,
-            rest=found.rest,
-        )
+        regions = read_regions(request.query, self._imports.regions)
+        imports = self._imports.of_regions(regions, options.max_stale_ms, unnamed=self._imports.in_failover())
+        key = ListKey((name, media_type), regions)
+        found = await self._views.lists.find(request, key, lambda: make(regions), any_age=any_age, seconds=seconds)
+        return found.response(read.with_imports(imports), media_type)
 
     def _lists(self, request: ApiRequest) -> Applications:
         return self._json if b"json" in request.raw_headers.get(b"accept", b"").lower() else self._xml

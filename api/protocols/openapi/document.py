@@ -66,6 +66,10 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "health": ("Only instances in this state.", {**_TEXT, "enum": list(get_args(Health))}),
     "collapse": ("One event for each action of an operator, including changes of route rules.", {"type": "boolean"}),
     "wait": ("How long to wait for a change, in milliseconds.", {**_COUNT, "example": 30_000}),
+    "from": (
+        "Show the services that are imported from these regions, instead of the local ones.",
+        {"type": "array", "items": _TEXT},
+    ),
     "services": ("Watch only these services.", {"type": "array", "items": _TEXT}),
     "x-artemis-consistency": (
         "`linearizable`: every write acknowledged before the request. `session`: at least `x-artemis-min-revision`. "

@@ -149,7 +149,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Shows all instances of all services, at one revision.",
             response("AllServices", services=list[schemas.Service], version=_VERSION),
             {"services": [_SERVICE], "version": 1},
-            ("region_id", "zone_id", *_READ_INSTANCES),
+            ("from", "region_id", "zone_id", *_READ_INSTANCES),
         ),
         DocumentedOperation(
             "watchChanges",
@@ -172,7 +172,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 ],
                 "revision": 1,
             },
-            ("since!", "wait", "services"),
+            ("since!", "wait", "services", "from"),
         ),
         DocumentedOperation(
             "listNodes",

@@ -99,6 +99,8 @@ class AgentService:
     def _require(self, host: Host, kind: Kind, name: str) -> Match:
         match = self.resolve(host, kind, name)
         if match is None:
+            if kind == "service":
+                self._store.require_writable(name)
             raise self.not_found(host, kind, name)
         return match
 

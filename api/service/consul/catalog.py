@@ -66,6 +66,7 @@ class CatalogService:
 
     async def deregister(self, call: CallContext, node: str, service_id: str, check_id: str) -> int:
         """Remove a service, or else a check, or else the node with all its instances. What is missing is no error."""
+        self._store.require_writable(service_id)
 
         async def attempt() -> int:
             stored = self._named(node, [("service", service_id), ("check", check_id)])
@@ -110,7 +111,8 @@ class CatalogService:
         slicer, node, instance_id = Slicer(MEDIUM_BATCH_SIZE), canonical(node), canonical(instance_id)
         for service in self._node.registry.frozen_services():
             for record in () if instance_id and service.service_id == NODES else service.all_records:
-                if instance_id in ("", record.instance_id) and canonical(node_name_of(record.instance)) == node:
+                is_named = record.source == "own" and instance_id in ("", record.instance_id)
+                if is_named and canonical(node_name_of(record.instance)) == node:
                     found.append(record)
                 await slicer.spend(weight(record))
         return found

@@ -97,7 +97,7 @@ class RegistrationIndex:
                     self._departed.put((registration.agent, name), None)
 
     def _update(self, key: InstanceKey, record: Record | None) -> None:
-        names = () if record is None else tuple(dict.fromkeys(_names_of(record)))
+        names = () if record is None or record.source != "own" else tuple(dict.fromkeys(_names_of(record)))
         former = self._names.get(key, ())
         if names == former:
             return

@@ -124,6 +124,10 @@ class RegistrationStore:
         if denial := self._layer.authorizer.service_denial(call.principal, service_id):
             raise PermissionDenied(denial)
 
+    def require_writable(self, *ids: str) -> None:
+        """Raise ``PermissionDenied`` if one of these service names or ids belongs to an imported region."""
+        self._layer.validator.require_writable(*ids)
+
     async def put(
         self, call: CallContext, former: Entry | None, registration: Registration, requests: Sequence[CheckRequest] = ()
     ) -> int:
@@ -140,6 +144,7 @@ class RegistrationStore:
             self.authorize(call, former.record.service_id)
         if former is None or renamed:
             key, instance, expected = self._place(registration, name)
+            self.require_writable(key.service_id, key.instance_id)
             await self._reset_maintenance(call, key, registration)
         else:
             key, expected, stored = former.record.key, former.record.revision, former.record.instance

@@ -112,7 +112,7 @@ class DiscoveryRoutes:
         options = self._deps.options.read(request)
         await parse_scope(request, self._deps.settings)
         dialect = request.dialect
-        read, services = await self._discovery.list_services(options)
+        read, services = await self._discovery.list_services(options, _regions(request))
         encoder = dialect.revised_listed_service if options.instance_revisions else dialect.listed_service
         fragments = await join_batches(self._services.many(encoder, services, _location_filter(request)))
         return read_response(read, *dialect.encode_services(fragments, read.revision))
@@ -121,7 +121,7 @@ class DiscoveryRoutes:
         """List all changes after ``version``, in order. The ``version`` of the response is the next one to ask for."""
         options = self._deps.options.read(request, names_revision=True)
         body = await parse_scope(request, self._deps.settings)
-        read, changes = await self._discovery.changes_since(options, body.version)
+        read, changes = await self._discovery.changes_since(options, body.version, _regions(request))
         if isinstance(changes, Compacted):
             headers = [(b"x-artemis-compacted", b"%d" % changes.oldest)]
             raise Refusal("data-not-found", NO_DELTA, consistency=read.level, headers=headers)
@@ -140,6 +140,11 @@ class DiscoveryRoutes:
                     found = of_service[change.service_id] = delta[wire_instance(change).service_id] = []
                 found.append(orjson.Fragment(dialect.encode_delta_entry(change, offset_ms)))
         return delta
+
+
+def _regions(request: ApiRequest) -> list[str]:
+    """Parse ``from``: the regions whose imports are listed instead of the local services."""
+    return [region for name, value in request.query if name == "from" for region in value.split(",")]
 
 
 def _location_filter(request: ApiRequest) -> Wanted | None:

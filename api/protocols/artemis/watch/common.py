@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.sockets import text_frame
 from artemis.api.protocols.artemis.dialects import Dialect, DialectPolicy, in_pieces
 from artemis.api.protocols.artemis.dialects.snake import SNAKE
+from artemis.api.protocols.common.selection import FROM_WITH_SERVICES
 from artemis.api.service.bounded_cache import BoundedCache
 from artemis.api.service.feed import ChangeBatch, Subscription
 from artemis.api.service.text import shown, whole_number
@@ -40,11 +41,29 @@ class WatchParams(NamedTuple):
     since: Since
     services: frozenset[str] | None
     """Canonical service ids; None for all services."""
+    regions: tuple[str, ...] = ()
+    """Watch the services that are imported from these regions, instead of the local ones."""
 
 
-def read_params(since: object, services: Iterable[object] | None) -> WatchParams:
+def read_params(since: object, services: Iterable[object] | None, regions: object = None) -> WatchParams:
     """Validate the parameters of a watch. ``services`` is None for all. Raises ``HTTPException``."""
-    return WatchParams(_since(since), None if services is None else _services(services))
+    if regions is not None and services is not None:
+        raise bad_request(FROM_WITH_SERVICES)
+    return WatchParams(_since(since), None if services is None else _services(services), _regions(regions))
+
+
+def read_query_params(given: Mapping[str, str]) -> WatchParams:
+    """Validate the parameters of a watch in a URL, where lists are separated by commas. Raises ``HTTPException``."""
+    services, regions = (given[name].split(",") if name in given else None for name in ("services", "from"))
+    return read_params(given.get("since"), services, regions)
+
+
+def _regions(names: object) -> tuple[str, ...]:
+    if names is None:
+        return ()
+    if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
+        raise bad_request(f"from: must be an array of regions, not {shown(names)}")
+    return tuple(names)
 
 
 def _since(value: object) -> Since:
@@ -84,11 +103,15 @@ def read_naming(value: object, dialects: DialectPolicy) -> Dialect:
 
 
 def subscribe(
-    deps: Dependencies, scope: Scope, since: int, services: frozenset[str] | None
+    deps: Dependencies, scope: Scope, since: int, params: WatchParams
 ) -> AbstractContextManager[Subscription]:
-    """Open the watch of a request or WebSocket. Entering it raises ``LimitReached`` if there is no memory for it."""
-    client = deps.resources.client_of(scope)
-    return deps.layer.watches.subscribe(since, services, client, reloads=RELOADS in scope["headers"])
+    """Open the watch of a request or WebSocket. Raises ``InvalidInput`` for a region that is not imported.
+
+    Entering it raises ``LimitReached`` if there is no memory for it.
+    """
+    client, reloads = deps.resources.client_of(scope), RELOADS in scope["headers"]
+    regions = deps.layer.imports.require("from", params.regions) if params.regions else ()
+    return deps.layer.watches.subscribe(since, params.services, client, reloads=reloads, regions=regions)
 
 
 class BatchEncoder:

@@ -1,8 +1,8 @@
 """``GET …/api/watch``: a long poll.
 
-``since`` (required): a revision, or ``now``. ``services``: ids separated by commas; all services if absent. ``wait``:
-milliseconds until a response without changes. ``naming``: ``snake`` or ``camel``. Other parameters are HTTP 400: a
-misspelled filter would otherwise watch everything.
+``since`` (required): a revision, or ``now``. ``services``: ids separated by commas; all local services if absent.
+``from``: regions whose imports are watched instead. ``wait``: milliseconds until a response without changes.
+``naming``: ``snake`` or ``camel``. Other parameters are HTTP 400: a misspelled filter would otherwise watch everything.
 
 Changes of the type ``reload`` (the routes of a service changed) are only for requests with ``x-artemis-reloads: true``.
 
@@ -24,14 +24,16 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.artemis.dialects import Dialect
 from artemis.api.protocols.artemis.parsing import DialectRequest
-from artemis.api.protocols.artemis.watch.common import BatchEncoder, read_naming, read_params, subscribe
+from artemis.api.protocols.artemis.watch.common import BatchEncoder, read_naming, read_query_params, subscribe
+from artemis.api.protocols.common.responses import import_headers
 from artemis.api.service.feed import Behind, ChangeBatch, Subscription
+from artemis.api.service.imports import ImportStatuses
 from artemis.api.service.watches import NOW
 
 WAIT_MS = 30_000
 COMPACTED = "changes after since are no longer kept; read the services again"
 
-_PARAMETERS = ("since", "services", "wait", "naming", "timeout-ms")
+_PARAMETERS = ("since", "services", "from", "wait", "naming", "timeout-ms")
 
 
 class WatchPoll:
@@ -46,22 +48,29 @@ class WatchPoll:
     async def get(self, request: DialectRequest) -> ApiResponse:
         """Respond when something has changed, or after ``wait`` milliseconds."""
         given = read_parameters(request.query, _PARAMETERS)
-        params = read_params(given.get("since"), given["services"].split(",") if "services" in given else None)
+        params = read_query_params(given)
         request.dialect = read_naming(given.get("naming"), request.dialects)
         options = self._deps.options.read(request, names_revision=True)
         most = self._deps.settings.watch_wait_ms_max
         wait_ms = read_number(given, "wait", min(WAIT_MS, most), range(most + 1), " milliseconds")
         level: Consistency = "linearizable" if params.since == NOW else "session"
         since = await self._watches.wait_for_revision(params.since, options.timeout_ms)
-        with subscribe(self._deps, request.scope, since, params.services) as subscription:
+        with subscribe(self._deps, request.scope, since, params) as subscription:
             batch = await next_changes(subscription, request, wait_ms)
         authorize(self._deps.layer.authorizer, request.scope, "read")  # the token may have expired during the wait
         if isinstance(batch, Behind):
             return self._compacted(request.dialect, batch, level)
         self._watches.check_health(idle=not batch.changes)
+        imports = self._imports(subscription, options.max_stale_ms) if self._node.registry.imports.by_name else ()
         self._watches.counters.sent("poll", batch)
         body = b"".join(self._encoders[request.dialect].pieces(b"{" + request.dialect.success, batch))
-        return ApiResponse(body, "success", self._node.status(), batch.revision, level)
+        return ApiResponse(body, "success", self._node.status(), batch.revision, level, import_headers(imports))
+
+    def _imports(self, subscription: Subscription, max_stale_ms: int | None) -> ImportStatuses:
+        imports = self._deps.layer.imports
+        if subscription.services is None:
+            return imports.of_list(subscription.regions, max_stale_ms)
+        return imports.of_services(subscription.services, max_stale_ms)
 
     def _compacted(self, dialect: Dialect, behind: Behind, level: Consistency) -> ApiResponse:
         self._watches.counters.compacted += 1

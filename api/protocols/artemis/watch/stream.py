@@ -1,8 +1,9 @@
 """``WS …/api/watch``: a stream of changes.
 
 The client sends ``{"type": "subscribe", "since": <revision or "now">, "services": [<id>, …]}``; without ``services`` it
-watches all. A further ``subscribe`` replaces the previous one. ``?since=…&services=…`` in the URL subscribes at once.
-``?naming=snake|camel`` sets the spelling of instances. The node sends:
+watches all local ones, or with ``"from": [<region>, …]`` all imports from those. A further ``subscribe`` replaces the
+previous one. ``?since=…&services=…`` in the URL subscribes at once. ``?naming=snake|camel`` sets the spelling of
+instances. The node sends:
 
     {"type": "subscribed", "revision": 7}                  everything after this revision follows
     {"type": "changes", "changes": […], "revision": 9}     all changes since the previous message
@@ -42,15 +43,16 @@ from artemis.api.protocols.artemis.watch.common import (
     WatchParams,
     read_naming,
     read_params,
+    read_query_params,
     subscribe,
 )
 from artemis.api.service.feed import Behind, ChangeBatch, Subscription
 from artemis.api.service.limits import LimitReached
 from artemis.api.service.text import shown
-from artemis.errors import Unavailable
+from artemis.errors import InvalidInput, Unavailable
 
-_PARAMETERS = ("since", "services", "naming")
-_FIELDS = ("type", "since", "services")
+_PARAMETERS = ("since", "services", "from", "naming")
+_FIELDS = ("type", "since", "services", "from")
 
 
 class WatchSocket:
@@ -78,17 +80,18 @@ class WatchSocket:
                 finally:
                     await _stop(writer)
         except HTTPException as exc:
-            await socket.send_frame(text_frame(orjson.dumps({"type": "error", "message": exc.detail})))
-            await socket.close(CloseCode.POLICY_VIOLATION)
+            await _reject(socket, exc.detail)
 
     async def _write(self, socket: ApiSocket, dialect: Dialect, params: WatchParams) -> None:
         """Stream one subscription until it is compacted or fails. The reading task then waits for the client."""
         try:
             since = await self._watches.wait_for_revision(params.since, self._deps.settings.request_timeout_ms)
-            with subscribe(self._deps, socket.scope, since, params.services) as subscription:
+            with subscribe(self._deps, socket.scope, since, params) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
             socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
+        except InvalidInput as exc:
+            await _reject(socket, exc.message)
         except WebSocketDisconnect:
             # The reading task notices the disconnect too, and learns its reason.
             raise
@@ -138,6 +141,11 @@ def _bookmark(batch: ChangeBatch) -> bytes:
     return text_frame(b'{"type":"bookmark","revision":%d}' % batch.revision)
 
 
+async def _reject(socket: ApiSocket, message: str) -> None:
+    await socket.send_frame(text_frame(orjson.dumps({"type": "error", "message": message})))
+    await socket.close(CloseCode.POLICY_VIOLATION)
+
+
 async def _stop(writer: asyncio.Task[None]) -> None:
     """Cancel the writing task, and raise its exception if it has failed."""
     writer.cancel()
@@ -151,10 +159,10 @@ def _read_query(scope: Scope, dialects: DialectPolicy) -> tuple[Dialect, WatchPa
     given = read_parameters(query_of(scope), _PARAMETERS)
     dialect = read_naming(given.get("naming"), dialects)
     if "since" not in given:
-        if "services" in given:
-            raise bad_request("services: requires since")
+        for name in given.keys() & {"services", "from"}:
+            raise bad_request(f"{name}: requires since")
         return dialect, None
-    return dialect, read_params(given["since"], given["services"].split(",") if "services" in given else None)
+    return dialect, read_query_params(given)
 
 
 def _read_message(message: Message) -> WatchParams:
@@ -174,4 +182,4 @@ def _read_message(message: Message) -> WatchParams:
     names = document.get("services")
     if names is not None and not isinstance(names, list):
         raise bad_request(f"services: must be an array of service ids, not {shown(names)}")
-    return read_params(document.get("since"), names)
+    return read_params(document.get("since"), names, document.get("from"))
