@@ -28,12 +28,14 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.jobs.backups import VERSION, BackupSchedule
 from artemis.api.jobs.checks.job import CheckJob
+from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.server.stalls import THRESHOLD_S
 from artemis.api.service.audit import AuditLog
+from artemis.api.service.imports import import_status
 from artemis.api.service.limits import ResourceLimit, ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.watches import WatchService
@@ -244,6 +246,36 @@ def check_metrics(node: ReplicatedRegistry, job: CheckJob) -> Iterator[Metric]:
     yield _labelled(probes, job.process.probes.items())
     text = "Failures that another member reported and this node could not confirm, by that member."
     yield _labelled(CounterMetricFamily("artemis_check_overruled", text, labels=("member",)), job.overruled.items())
+
+
+def import_metrics(node: ReplicatedRegistry, job: ImportJob, now_ms: Callable[[], int]) -> Iterator[Metric]:
+    """The copies of other regions, failover to them, and this node's share of following them."""
+    imports, followers = node.registry.imports, job.followers.items()
+    links = imports.by_name.values()
+    ages = [(each.name, import_status(node, each.name, now_ms()).age_ms) for each in links]
+    in_use = Counter(use.region for uses in node.registry.failover.in_use.values() for use in uses)
+    gauges: dict[tuple[str, str], Iterable[tuple[str, float]]] = {
+        ("artemis_import_age_seconds", "Age of the copy. +Inf while it is unknown."): [
+            (name, age_ms / 1000 if age_ms < UNKNOWN_MS else float("inf")) for name, age_ms in ages
+        ],
+        ("artemis_import_stale", "1 if the link is stale."): [(each.name, each.stale) for each in links],
+        ("artemis_import_instances", "Instances in the copy."): [
+            (name, imports.instance_count(name)) for name in imports.by_name
+        ],
+        ("artemis_failover_services", "Services that list instances of the region under their own name."): [
+            (name, in_use[name]) for name in imports.by_name
+        ],
+    }
+    for (name, text), values in gauges.items():
+        yield _labelled(GaugeMetricFamily(name, text, labels=("region",)), values)
+    labels = ("region", "reason")
+    resyncs = CounterMetricFamily("artemis_import_resyncs", "Whole exports that this node has applied.", labels=labels)
+    yield _labelled(resyncs, [((name, why), n) for name, each in followers for why, n in each.resyncs.items()])
+    errors = CounterMetricFamily("artemis_import_errors", "Failed attempts of this node.", labels=labels)
+    yield _labelled(errors, [((name, why), n) for name, each in followers for why, n in each.errors.items()])
+    text = "Instances that this node has left out of the copy, because they are too large."
+    skipped = CounterMetricFamily("artemis_import_skipped", text, labels=("region",))
+    yield _labelled(skipped, [(name, each.skipped) for name, each in followers])
 
 
 def backup_metrics(found: BackupSchedule | None) -> Iterator[Metric]:

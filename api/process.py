@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import msgspec
 import uvloop
@@ -25,9 +26,11 @@ from artemis.api.config.addresses import Address
 from artemis.api.config.rules import port_mapping_warning, weaknesses
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
-from artemis.api.config.tls import config_error, load_certificates
+from artemis.api.config.tls import check_import_certificate, config_error, load_certificates
 from artemis.api.jobs.backups import BackupSchedule
 from artemis.api.jobs.checks.job import CheckJob
+from artemis.api.jobs.imports.job import ImportJob
+from artemis.api.jobs.imports.transport import connector
 from artemis.api.metrics import (
     CallbackCollector,
     EventLoopMetrics,
@@ -37,6 +40,7 @@ from artemis.api.metrics import (
     child_process_metrics,
     dns_metrics,
     handshake_metrics,
+    import_metrics,
     link_metrics,
     log_metrics,
     worker_metrics,
@@ -89,6 +93,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     """Run until the node stops and return the exit code. Raises ``ConfigError`` or ``StartError``."""
     config = live.config
     certificates = load_certificates(config)
+    check_import_certificate(config)
     listeners = [ListeningSocket(bind(config.listen, "listen"), certificates)]
     if config.http.plain_listen is not None:
         listeners.append(ListeningSocket(bind(config.http.plain_listen, "plain_listen")))
@@ -189,7 +194,7 @@ def _dns(
 def _start_background_jobs(
     config: Config, node: Node, reloader: Reloader, certificates: Certificates | None, metrics: CollectorRegistry
 ) -> Iterator[asyncio.Future[None]]:
-    """Start the certificate poll, the backups and the health checks, and register the collectors of the process."""
+    """Start the certificate poll, backups, health checks and imports, and register the collectors of the process."""
     metrics.register(CallbackCollector(link_metrics, node.transport_counters))
     metrics.register(CallbackCollector(log_metrics, node.journal_syncs, node.commits, node.disk_bytes))
     metrics.register(CallbackCollector(certificate_metrics, certificates))
@@ -204,6 +209,10 @@ def _start_background_jobs(
     metrics.register(CallbackCollector(check_metrics, node, checks))
     yield asyncio.ensure_future(reloader.probing.run())
     yield asyncio.ensure_future(checks.run())
+    imports = ImportJob(node, connector(config.imports), _now_ms, Random(), insecure=config.insecure)
+    reloader.deployment.links = imports
+    metrics.register(CallbackCollector(import_metrics, node, imports, _now_ms))
+    yield asyncio.ensure_future(imports.run())
 
 
 async def _start_node(config: Config, node_config: NodeConfig, on_fatal: Callable[[str], None]) -> Node:

@@ -12,10 +12,12 @@ from artemis.api.cli.completion import completion
 from artemis.api.cli.config import config
 from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.debug import debug
+from artemis.api.cli.failover import failover
 from artemis.api.cli.member import leader, member
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
 from artemis.api.cli.recover import recover
+from artemis.api.cli.region import region
 from artemis.api.cli.register import register, unregister, wait
 from artemis.api.cli.run import run
 from artemis.api.cli.services import describe, find, instances, listeners, services
@@ -35,6 +37,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Every day": (status, services, instances, find, describe, watch, wait, run, pull_out, bring_back),
     "Instances": (register, unregister, checks, history, why, traffic, release, listeners),
     "The cluster": (member, leader, snapshot, recover, token, tls, debug),
+    "Regions": (region, failover),
     "This machine": (config, convert_config, completion),
 }
 """All commands, grouped and ordered as in the help."""

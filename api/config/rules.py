@@ -54,6 +54,8 @@ def _address_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Itera
     yield "listen", raft is None or not _overlap(listen, raft), f"must differ from raft_listen ({raft})"
     tls, plain = config.tls, config.http.plain_listen
     yield "tls_key_file", (tls.key_file is None) == (tls.cert_file is None), "must be set together with tls_cert_file"
+    paired = (config.imports.key_file is None) == (config.imports.cert_file is None)
+    yield "import_key_file", paired, "must be set together with import_cert_file"
     has_ca = tls.cert_file is not None and tls.ca_file is not None
     for key, value, off in (
         ("tls_members", tls.members, "off"),

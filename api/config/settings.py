@@ -177,6 +177,15 @@ class CheckSettings(Struct, frozen=True, kw_only=True, rename="check_{}".format)
     ] = None
 
 
+class ImportSettings(Struct, frozen=True, kw_only=True, rename="import_{}".format):
+    """How this node connects to the regions that it imports."""
+
+    cert_file: Annotated[
+        File | None, "Client certificate for exporting regions that require one. Read for each new connection."
+    ] = None
+    key_file: Annotated[File | None, "Key of that certificate, readable only by its owner, without a password."] = None
+
+
 class AuditSettings(Struct, frozen=True, kw_only=True, rename="audit_{}".format):
     """Settings of the audit log."""
 
@@ -371,6 +380,7 @@ class Config(Struct, frozen=True, kw_only=True):
     dns: DnsSettings = DnsSettings()
     audit: AuditSettings = AuditSettings()
     backup: BackupSettings = BackupSettings()
+    imports: ImportSettings = ImportSettings()
 
     heartbeat_ms: Annotated[int, Meta(ge=10, le=60_000), "Heartbeat interval of the leader."] = _TIMING.heartbeat_ms
     election_timeout_ms: Annotated[

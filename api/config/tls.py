@@ -50,6 +50,21 @@ def read_check_cas(config: Config) -> str | None:
     return pem
 
 
+def check_import_certificate(config: Config) -> None:
+    """Raise ``ConfigError`` unless the client certificate for other regions, if there is one, can be used."""
+    cert_file, key_file = config.imports.cert_file, config.imports.key_file
+    if cert_file is None or key_file is None:
+        return
+    read_private("import_key_file", key_file)
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, password="")
+    except ssl.SSLError as exc:
+        rule = "must be a PEM certificate that belongs to import_key_file"
+        raise config_error(config, InvalidInput("import_cert_file", rule)) from exc
+    except OSError as exc:
+        raise config_error(config, InvalidInput("import_cert_file", f"cannot be read: {exc.strerror}")) from exc
+
+
 def config_error(config: Config, exc: InvalidInput) -> ConfigError:
     """Convert an error about one setting into a message that also shows the setting's value."""
     return ConfigError(f"{exc.field} = {quote(format_value(flatten(config).get(exc.field)))}: {exc.rule}")

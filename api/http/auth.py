@@ -19,7 +19,7 @@ from starlette.exceptions import HTTPException
 from artemis.api.server.request_age import CERTIFICATE
 from artemis.api.service.auth import Authorizer, ClientCredentials
 from artemis.api.service.errors import PermissionDenied, Unauthenticated
-from artemis.auth.tokens import Permission
+from artemis.auth.tokens import TokenPermission
 from artemis.errors import Unavailable
 
 PRINCIPAL: Final = "artemis.principal"
@@ -27,7 +27,7 @@ PRINCIPAL: Final = "artemis.principal"
 _TOKEN_PARAMETER = re.compile(rb"(?:^|&)token=([^&]+)")
 
 
-def authorize(authorizer: Authorizer, scope: MutableMapping[str, Any], permission: Permission | None) -> None:
+def authorize(authorizer: Authorizer, scope: MutableMapping[str, Any], permission: TokenPermission | None) -> None:
     """Check that the client has ``permission``, and store its principal in ``scope``. None: a public route.
 
     Raises ``HTTPException``: 401 without a valid token, 403 without the permission, 503 if this node cannot tell yet.

@@ -20,7 +20,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, Refusal
 from artemis.api.http.sockets import SocketHandler
 from artemis.api.service.limits import ResourceLimits
-from artemis.auth.tokens import Permission
+from artemis.auth.tokens import Permission, TokenPermission
 from artemis.errors import ArtemisError
 
 Handler = Callable[[Any], Awaitable[ApiResponse]]
@@ -39,7 +39,7 @@ class ProtectedRoute(Route):
         path: str,
         endpoint: Callable[..., Any],
         *,
-        permission: Permission | None,
+        permission: TokenPermission | None,
         methods: Collection[str] | None = None,
     ) -> None:
         super().__init__(path, endpoint, methods=methods)
@@ -74,7 +74,7 @@ class ApiRoute(Route):
         endpoint: Handler,
         *,
         methods: Collection[str],
-        permission: Permission | None,
+        permission: TokenPermission | None,
         operation: str,
         on_refusal: RefusalHandler,
         new_request: Callable[[Scope, Receive, ResourceLimits], ApiRequest] = ApiRequest,
@@ -106,7 +106,7 @@ class ApiRoute(Route):
         self.validation_status = validation_status
         self.on_refusal = on_refusal
         self.is_write = is_write
-        self.audited = audited and permission not in (None, "read")
+        self.audited = audited and permission not in (None, "read", "export")
         self.rate_limit = rate_limit
         self.on_rate_limit = on_rate_limit
         self.json_only = json_only

@@ -33,7 +33,7 @@ from artemis.api.service.errors import PermissionDenied, Unauthenticated
 from artemis.api.service.limits import address_of
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
-from artemis.auth.tokens import PERMISSIONS, Permission, Token, Tokens, UseTokens
+from artemis.auth.tokens import PERMISSIONS, Permission, Token, TokenPermission, Tokens, UseTokens
 from artemis.errors import Unavailable
 from artemis.model import canonical
 
@@ -41,6 +41,7 @@ logger = logging.getLogger(__name__)
 
 RANKS: Final = {permission: rank for rank, permission in enumerate(PERMISSIONS)}
 NO_PERMISSION: Final = -1
+ALWAYS_ENFORCED: Final = ("admin", "export")
 DAY_MS: Final = 86_400_000
 ADDRESS_CACHE_SIZE: Final = 4096
 LINES_MAX: Final = 10_000
@@ -125,19 +126,20 @@ class Authorizer:
         self._read_networks = tuple(map(ip_network, settings.anonymous_read))
         self._rank_at.cache_clear()
 
-    def checks(self, permission: Permission) -> bool:
+    def checks(self, permission: TokenPermission) -> bool:
         """Whether operations that require ``permission`` are checked at all.
 
         ``admin`` is always enforced. Otherwise anyone could create tokens for the day when access control is enabled.
+        So is ``export``, whose token says which services leave the region.
         """
-        return self._mode != "off" or permission == "admin"
+        return self._mode != "off" or permission in ALWAYS_ENFORCED
 
-    def authorize(self, credentials: ClientCredentials, permission: Permission, resource: str = "") -> Principal:
+    def authorize(self, credentials: ClientCredentials, permission: TokenPermission, resource: str = "") -> Principal:
         """Identify a caller and check that it has ``permission``. ``resource`` names the target in the log.
 
         Raises ``Unauthenticated``, ``PermissionDenied``, or ``Unavailable`` if this node cannot tell yet.
         """
-        enforced = self._mode == "enforce" or permission == "admin"
+        enforced = self._mode == "enforce" or permission in ALWAYS_ENFORCED
         try:
             principal = self._authenticate(credentials)
         except (Unauthenticated, Unavailable) as exc:
@@ -145,7 +147,10 @@ class Authorizer:
             if enforced:
                 raise
             principal = self._anonymous(credentials.address)
-        if principal.rank >= RANKS[permission] or (permission == "register" and self._mode == "warn"):
+        if permission == "export":
+            if principal.token is not None and principal.token.right == "export":
+                return principal
+        elif principal.rank >= RANKS[permission] or (permission == "register" and self._mode == "warn"):
             return principal  # ``service_denial`` warns about a write, because it can name the service
         if enforced and principal.token is None and credentials.certificate_names:
             self._require_ready()

@@ -12,12 +12,15 @@ from artemis.api.service.cluster import ClusterService
 from artemis.api.service.consistency import ReadConsistency
 from artemis.api.service.discovery import DiscoveryService
 from artemis.api.service.eureka import EurekaService
+from artemis.api.service.export import ExportService
+from artemis.api.service.failover import FailoverService
 from artemis.api.service.feed import ChangeFeed
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.imports import ImportReads
 from artemis.api.service.inventory import InventoryService
 from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.placement import Placement
+from artemis.api.service.regions import RegionService
 from artemis.api.service.registration import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.rules import RuleService
@@ -56,6 +59,9 @@ class ServiceLayer:
         self.eureka = EurekaService(node, self.registration, self.traffic, validator, self.authorizer, self.clock)
         self.inventory = InventoryService(node, self.clock)
         self.tokens = TokenService(node, self.clock)
+        self.regions = RegionService(node, settings)
+        self.exports = ExportService(node, settings, self.feed)
+        self.failover = FailoverService(node)
         self.cluster = ClusterService(node, settings, self.consistency)
 
     def use(self, settings: HttpSettings) -> None:

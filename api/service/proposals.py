@@ -16,6 +16,7 @@ from artemis.management.edits import Manage
 from artemis.management.part import SIZE_BYTES_MAX
 from artemis.outcomes import Refused
 from artemis.part import Command
+from artemis.regions.commands import IMPORTS_MAX, POLICIES_MAX, DeleteImport, PutImport, SetFailover
 from artemis.registry import Registry
 from artemis.sessions import RequestId
 
@@ -71,6 +72,18 @@ def _error_for(outcome: object, command: Command, registry: Registry) -> Artemis
             return InvalidInput("operations", f"the management plane is full: it has {SIZE_BYTES_MAX} bytes")
         case "quota", PutToken():
             return StateConflict(f"there are {TOKENS_MAX} tokens; delete some first")
+        case "quota", PutImport():
+            return StateConflict(f"this cluster imports {IMPORTS_MAX} regions; remove one first")
+        case "reserved", PutImport(name=name):
+            return StateConflict(f"a local service or instance id ends in @{name}, which the import would reserve")
+        case "conflict", PutImport(name=name):
+            return StateConflict(f"the import of {name} is still being removed; try again shortly")
+        case "in-use", DeleteImport(name=name):
+            return StateConflict(f"a failover policy names {name}; see `artemis failover list`")
+        case "quota", SetFailover():
+            return StateConflict(f"there are {POLICIES_MAX} failover policies; delete some first")
+        case _, SetFailover() if outcome.reason != "superseded":
+            return StateConflict("the imports have changed while the policy was being set")
         case "quota", _:
             limits = f"quota_instances = {quota.instances} or quota_bytes = {quota.bytes}"
             return InvalidInput("instances", f"the registry is full: new instances would exceed {limits}")

@@ -36,13 +36,16 @@ def test_each_door_opens_for_its_right_and_those_above_it_only() -> None:
     site = Site()
     doors = needed(site)
     assert len(doors) > 100
-    headers = {right: bearer(site.token(right)) for right in PERMISSIONS}
+    headers = {right: bearer(site.token(right)) for right in (*PERMISSIONS, "export")}
     for (method, path), right in doors.items():
         body: object = {} if method == "POST" else None
         refused = site.ask(path, body, method=method).status_code
         assert (refused == 401) == (right is not None), path
-        for held in PERMISSIONS:
-            opens = right is None or PERMISSIONS.index(held) >= PERMISSIONS.index(right)
+        for held in headers:
+            if "export" in (held, right):
+                opens = right in (None, held)
+            else:
+                opens = right is None or PERMISSIONS.index(held) >= PERMISSIONS.index(right)
             assert (site.ask(path, body, method=method, **headers[held]).status_code != 403) == opens, (path, held)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import orjson
@@ -21,6 +22,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import walk
 from tests.support.checked_api import checked_api
 from tests.support.http import ADMIN, Api, snake_instance
+from tests.support.linked_regions import World
 from tests.support.loopback import LoopbackCluster
 
 SETTINGS = HttpSettings(watch_wait_ms_max=5)
@@ -59,6 +61,7 @@ UNDESCRIBED = {
     "/api/status/debug": "text for people, which artemis debug packs",
     "/api/status/reload": "names of settings, which artemis config reload shows",
     "/api/snapshot": "a file, which artemis snapshot saves and checks",
+    "/api/export": "for the clusters of other regions; docs/regions.md",
     "/api/cluster/prometheus": "the format of another program",
     "/api/discovery/prometheus": "the format of another program",
     "/api/discovery/traefik": "the format of another program",
@@ -128,9 +131,34 @@ def _compare_examples_of_checks() -> None:
         assert api.send(method, path, body=sent.get("example")).json() == example, name
 
 
+def _compare_examples_of_regions() -> None:
+    with World() as world:
+        eu, us, secret = world.region("eu"), world.region("us"), {}
+        eu.register(snake_instance("orders", "orders-1"))
+        names = "exportToRegion importRegion listRegions setFailover listFailover removeImport deleteExport"
+        for name in names.split():
+            method, path, operation = OPERATIONS.pop(name)
+            sent = operation.get("requestBody", {"content": {"application/json": {}}})["content"]["application/json"]
+            example = operation["responses"]["200"]["content"]["application/json"]["example"]
+            if name == "removeImport":
+                us.failover("orders")
+            body = sent.get("example") and sent["example"] | (secret if name == "importRegion" else {})
+            found = (eu if "xport" in name else us).send(method, path, body).json()
+            if name == "exportToRegion":
+                secret, found["token"] = {"token": found["token"]}, "…"
+            if name == "importRegion":
+                world.until(lambda: us.link("eu")["state"] == "current")
+            assert _without_times(found) == _without_times(example), name
+
+
+def _without_times(value: object) -> bytes:
+    return re.sub(rb'("(?:at|since|age_ms)":)\d+', rb"\g<1>0", orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
+
+
 def test_the_examples_are_what_a_node_answers() -> None:
     api = Api(LoopbackCluster()["n1"], SETTINGS)
     _compare_examples_of_checks()
+    _compare_examples_of_regions()
     for name in (
         "registerInstances",
         "getReport",

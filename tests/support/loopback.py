@@ -32,7 +32,15 @@ EPOCH_MS = 1_699_999_999_000
 class LoopbackCluster:
     """``clock_ms`` is the lease clock; it moves by ``advance`` only."""
 
-    def __init__(self, *node_ids: str, limits: StateLimits | None = None, log_format: int = LOG_FORMAT) -> None:
+    def __init__(
+        self,
+        *node_ids: str,
+        limits: StateLimits | None = None,
+        log_format: int = LOG_FORMAT,
+        region_id: str = "lab",
+        url: str = "http://{}.test:8080",
+    ) -> None:
+        self.cluster_id = ""
         self.log: list[bytes] = []
         self.log_format = log_format
         self.clock_ms = START_CLOCK_MS
@@ -54,7 +62,7 @@ class LoopbackCluster:
                     request=None,
                     expires_at_ms=self.clock_ms,
                     command=Announce(
-                        Member(node_id=node_id, url=f"http://{node_id}.test:8080", region_id="lab", zone_id=zone_id)
+                        Member(node_id=node_id, url=url.format(node_id), region_id=region_id, zone_id=zone_id)
                     ),
                 )
             )
@@ -185,6 +193,7 @@ class LoopbackNode:
             apply_lag_ms=self.apply_lag_ms,
             ready=self.ready,
             reasons=self.reasons,
+            cluster_id=self.cluster.cluster_id,
             peers=tuple(
                 PeerStatus(peer, peer not in self.disconnected, None, self.serving.get(peer, True))
                 for peer in self.cluster.nodes

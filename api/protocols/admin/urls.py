@@ -11,7 +11,10 @@ from artemis.api.http.routing import GET, POST
 from artemis.api.protocols.admin import reports, rules
 from artemis.api.protocols.admin.backups import BackupRoute
 from artemis.api.protocols.admin.checks import CheckRoutes
+from artemis.api.protocols.admin.export import get_export
+from artemis.api.protocols.admin.failover import FailoverRoutes
 from artemis.api.protocols.admin.members import change_members
+from artemis.api.protocols.admin.regions import RegionRoutes
 from artemis.api.protocols.admin.tokens import TokenRoutes
 from artemis.api.protocols.admin.traffic import TrafficRoutes
 from artemis.api.protocols.artemis.dialects import DialectPolicy
@@ -31,6 +34,7 @@ def routes(components: Components) -> Iterator[BaseRoute]:
     traffic, tokens = TrafficRoutes(deps), TokenRoutes(deps)
     checks = CheckRoutes(deps, components.deployment)
     backup = BackupRoute(deps, str(components.deployment.place["appId"] or ""))
+    regions, failover = RegionRoutes(deps, components.deployment), FailoverRoutes(deps)
     operations = (
         operation(POST, "/pull-out", traffic.pull_out, "operate", "pull-out", "operate", "manage"),
         operation(POST, "/bring-back", traffic.bring_back, "operate", "bring-back", "operate", "manage"),
@@ -54,6 +58,14 @@ def routes(components: Components) -> Iterator[BaseRoute]:
         operation(GET, "/tokens", tokens.tokens, "admin", "tokens", "tokens"),
         operation(POST, "/tokens/create", tokens.create, "admin", "create-token", "tokens"),
         operation(POST, "/tokens/delete", tokens.delete, "admin", "delete-token", "tokens"),
+        operation(GET, "/export", partial(get_export, deps), "export", "export", "snapshot"),
+        operation(GET, "/regions", regions.regions, "read", "list-regions", "history"),
+        operation(POST, "/regions/export", regions.export, "admin", "export-region", "tokens"),
+        operation(POST, "/regions/unexport", regions.unexport, "admin", "unexport-region", "tokens"),
+        operation(POST, "/regions/import", regions.import_region, "admin", "import-region", "tokens"),
+        operation(POST, "/regions/remove", regions.remove, "admin", "remove-region", "tokens"),
+        operation(GET, "/failover", failover.policies, "read", "list-failover", "history"),
+        operation(POST, "/failover", failover.set_policy, "operate", "set-failover", "operate", "manage"),
     )
     yield from api_mounts(deps, "", operations, (BARE,))
 

@@ -24,7 +24,7 @@ from artemis.api.protocols.artemis.dialects.java import JAVA
 from artemis.api.protocols.artemis.dialects.snake import RUST, SNAKE
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_scope, parse_write
 from artemis.api.protocols.common.responses import error_response, status_response
-from artemis.auth.tokens import Permission
+from artemis.auth.tokens import TokenPermission
 
 ARTEMIS, ROOT = "/artemis", ""
 BARE, JSON = "", ".json"
@@ -36,7 +36,7 @@ class Operation(NamedTuple):
     methods: Collection[str]
     path: str
     handler: Handler
-    permission: Permission | None
+    permission: TokenPermission | None
     name: str
     """The label in metrics and in the audit log."""
     kind: ResponseKind

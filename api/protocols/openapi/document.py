@@ -116,7 +116,8 @@ def document() -> bytes:
     for tag, operations in OPERATIONS.items():
         for one in operations:
             method, path = one.route.split(" ")
-            paths[path] = {method.lower(): _operation(one, tag, writes=method == "POST" and tag != "discovery")}
+            writes = method == "POST" and tag != "discovery"
+            paths.setdefault(path, {})[method.lower()] = _operation(one, tag, writes=writes)
             kinds |= {one.response} | ({one.body} if one.body else set())
     ordered = sorted(kinds, key=lambda one: one.__name__)
     _, schemas = msgspec.json.schema_components(ordered, ref_template=_SCHEMAS + "{name}")

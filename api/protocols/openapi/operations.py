@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from artemis.api.protocols.admin import failover, regions
 from artemis.api.protocols.admin import schemas as admin
 from artemis.api.protocols.admin.checks import RunChecks, TtlReport
 from artemis.api.protocols.admin.members import ChangeMember
@@ -63,6 +64,9 @@ _CHECK = {
     "timeout_ms": 2_000,
     "probers": [],
 }
+_EU = {"region": "eu", "urls": ["https://n1.eu.test:8080"]}
+_COPY = {"name": "eu", "state": "current", "age_ms": 500, "revision": 1, "instances": 1, "instances_max": 100_000}
+_POLICY = {"service_id": "orders", "regions": ["eu"], "min_up": 2, "by": "ann", "reason": "second site"}
 _READ = ("x-artemis-consistency", "x-artemis-min-revision", "x-artemis-max-stale-ms", "x-artemis-timeout-ms")
 _READ_INSTANCES = (*_READ, "x-artemis-instance-revisions")
 _WRITE = ("x-artemis-request-id", "x-artemis-timeout-ms")
@@ -431,6 +435,121 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             _WRITE,
             RuleChange,
             _RULE_CHANGE,
+        ),
+    ),
+    "regions": (
+        DocumentedOperation(
+            "exportToRegion",
+            "POST /api/regions/export",
+            "Let another region import services",
+            "Responds with the fields of an invitation. Without `update`, it replaces the earlier one for this region.",
+            response_of(regions.CreatedExport),
+            {"name": "us", "services": ["orders"], **_EU, "token": "…", "replaced": False},
+            ("x-artemis-timeout-ms",),
+            regions.NewExport,
+            {"name": "us", "services": ["orders"]},
+        ),
+        DocumentedOperation(
+            "importRegion",
+            "POST /api/regions/import",
+            "Import the services of another region",
+            "The node tests the invitation with one request. If the region is imported already, its copy stays.",
+            response_of(regions.ChangedLink),
+            {"name": "eu", "existed": False},
+            ("x-artemis-timeout-ms",),
+            regions.NewImport,
+            {**_EU, "token": "…"},
+        ),
+        DocumentedOperation(
+            "listRegions",
+            "GET /api/regions",
+            "List imports and exports",
+            "Secrets are not included.",
+            response(
+                "Regions",
+                "`region` is that of this cluster.",
+                node_id=str,
+                region=str,
+                imports=list[regions.ListedImport],
+                exports=list[regions.ListedExport],
+            ),
+            {
+                "node_id": "n1",
+                "region": "us",
+                "imports": [
+                    {**_COPY, "bytes": 86, "urls": _EU["urls"], "pinned": False, "polled_by": "n1", "errors": []}
+                ],
+                "exports": [],
+            },
+            _READ,
+        ),
+        DocumentedOperation(
+            "setFailover",
+            "POST /api/failover",
+            "Set or delete a failover policy",
+            "While too few of its own instances are up, the service also lists those of these regions.",
+            response(
+                "PolicyEffect",
+                failover.PolicyEffect.__doc__,
+                summary=str,
+                services=list[failover.NeededRegions],
+                truncated=admin.Truncated,
+            ),
+            {
+                "summary": "orders needs eu now",
+                "services": [{"service_id": "orders", "regions": ["eu"]}],
+                "truncated": False,
+            },
+            _WRITE,
+            failover.NewPolicy,
+            _POLICY,
+        ),
+        DocumentedOperation(
+            "listFailover",
+            "GET /api/failover",
+            "List failover policies and the regions in use",
+            "By service id, in pages of at most 500. With `service`: what applies to this one.",
+            response(
+                "FailoverList",
+                "`in_failover` counts all services that use another region now.",
+                services=list[failover.ServiceFailover],
+                in_failover=int,
+                next=schemas.Next,
+            ),
+            {
+                "services": [
+                    {
+                        **_POLICY,
+                        "policy": "orders",
+                        "at": 1_700_000_000_000,
+                        "in_use": [{"region": "eu", "since": 1_700_000_000_000, "leaving": False}],
+                    }
+                ],
+                "in_failover": 1,
+            },
+            ("service", "after", "limit", *_READ),
+        ),
+        DocumentedOperation(
+            "removeImport",
+            "POST /api/regions/remove",
+            "End an import and remove its instances",
+            "Refused while a failover policy names the region.",
+            response_of(regions.ChangedLink),
+            {"name": "eu", "existed": True},
+            ("x-artemis-timeout-ms",),
+            regions.RegionName,
+            {"name": "eu"},
+        ),
+        DocumentedOperation(
+            "deleteExport",
+            "POST /api/regions/unexport",
+            "End an export",
+            "The copy in the other region stays, and becomes stale.",
+            response_of(regions.ChangedLink),
+            {"name": "us", "existed": True},
+            ("x-artemis-timeout-ms",),
+            regions.RegionName,
+            {"name": "us"},
         ),
     ),
     "cluster": (

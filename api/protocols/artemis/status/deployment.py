@@ -15,6 +15,7 @@ from artemis.api.config.table import flatten, format_value
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.service.check_results import ProbeResult
 from artemis.api.service.check_targets import CheckTarget
+from artemis.api.service.links import Links
 
 HIDDEN = "(hidden)"
 _SECRET = re.compile(r"secret|password|token|key")
@@ -39,6 +40,8 @@ class Deployment:
     """Reads the settings again. Raises ``ConfigError``."""
     probe: Callable[[CheckTarget], Awaitable[ProbeResult]] | None = None
     """Probes the target of a health check once from this node, and changes nothing. Raises ``Unavailable``."""
+    links: Links | None = None
+    """The job that follows other regions."""
 
     def become(self, other: Deployment) -> None:
         """Take the values of ``other`` after the settings were reloaded."""

@@ -1,0 +1,127 @@
+"""Turns what an exporter has sent into changes for the log, and finds those that make the copy equal to it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+from itertools import chain
+
+import msgspec
+
+from artemis.api.jobs.imports.client import LinkError
+from artemis.api.jobs.imports.wire import Chunk, ExportChange, ExportedInstance, to_put
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer
+from artemis.model import InstanceKey, encode_instance, identity
+from artemis.region_ids import exported_key, plain_id
+from artemis.regions.commands import IMPORT_BYTES_MAX, RemoteChange, RemoteDelete, RemotePut
+
+RESYNC_BATCH_CHANGES = 250
+"""Every node applies a batch without yielding, so its size decides how long local lookups wait."""
+RESYNC_BATCH_BYTES = 256 * 1024
+
+_put_decoder = msgspec.msgpack.Decoder(RemotePut)
+
+
+class Converter:
+    """Validates received instances. One that is too large for this cluster counts as deleted."""
+
+    def __init__(self, instance_bytes_max: int) -> None:
+        self._instance_bytes_max = instance_bytes_max
+        self.skipped = 0
+
+    def change(self, received: ExportChange) -> RemoteChange:
+        self.skipped += received.skipped
+        put = self.put(received.instance) if received.type == "put" else None
+        return put or RemoteDelete(_key_of(received.instance))
+
+    def put(self, received: ExportedInstance) -> RemotePut | None:
+        """None if the instance is too large. Raises ``LinkError``."""
+        try:
+            put = to_put(received)
+        except msgspec.ValidationError as exc:
+            raise LinkError("malformed", "the Eureka registration of an instance is invalid") from exc
+        size = len(encode_instance(put.instance)) + (0 if put.native is None else put.native.size)
+        if size <= min(self._instance_bytes_max, RESYNC_BATCH_BYTES):
+            return put
+        self.skipped += 1
+        return None
+
+
+class ReceivedExport:
+    """A whole export in memory, within the bounds of its import."""
+
+    def __init__(self, converter: Converter, instances_max: int) -> None:
+        self._converter = converter
+        self._instances_max = instances_max
+        self._services: dict[str, dict[InstanceKey, bytes]] = {}
+        """Encoded ``RemotePut`` by canonical service id and key. The objects would take five times the memory."""
+        self._count = 0
+        self._size = 0
+
+    def add(self, chunk: Chunk) -> None:
+        """Raises ``LinkError`` as soon as a bound is exceeded."""
+        self._converter.skipped += chunk.skipped
+        for received in chunk.instances if isinstance(chunk.instances, list) else ():
+            put = self._converter.put(received)
+            if put is None:
+                continue
+            key, packed = _key_of(received), msgspec.msgpack.encode(put)
+            service = self._services.setdefault(key.service_id, {})
+            if key in service:
+                raise LinkError("malformed", "the whole export lists an instance twice")
+            service[key] = bytes(memoryview(packed))  # the encoder over-allocates
+            self._count += 1
+            self._size += len(packed)
+            if self._count > self._instances_max or self._size > IMPORT_BYTES_MAX:
+                raise over_quota(self._instances_max)
+
+    async def batches(
+        self, node: ReplicatedRegistry, region: str, *, deletes_first: bool
+    ) -> AsyncIterator[list[RemoteChange]]:
+        """The differences to the copy, in batches, which the caller commits one by one. Only the last may be empty.
+
+        A service gets its new instances before it loses its old ones, unless ``deletes_first``.
+        """
+        slicer, size = Slicer(MEDIUM_BATCH_SIZE), 0
+        batch: list[RemoteChange] = []
+        for change, change_size in self._candidates(node, region, deletes_first=deletes_first):
+            await slicer.spend(1 + change_size // INSTANCE_BYTES)
+            imports = node.registry.imports
+            if change is None or region not in imports.by_name or not imports.would_change(region, change):
+                continue
+            if len(batch) == RESYNC_BATCH_CHANGES or (batch and size + change_size > RESYNC_BATCH_BYTES):
+                yield batch
+                batch, size = [], 0
+            batch.append(change)
+            size += change_size
+        yield batch
+
+    def _candidates(
+        self, node: ReplicatedRegistry, region: str, *, deletes_first: bool
+    ) -> Iterator[tuple[RemoteChange | None, int]]:
+        """The changes that may be needed, with their sizes. None stands for a step of work that has found nothing."""
+        for service_id in map(plain_id, node.registry.imports.service_ids(region)):
+            yield None, 0
+            if deletes_first or service_id not in self._services:
+                yield from self._deletes(node, region, service_id)
+        for service_id, service in self._services.items():
+            puts = ((_put_decoder.decode(packed), len(packed)) for packed in service.values())
+            yield from chain(puts, () if deletes_first else self._deletes(node, region, service_id))
+
+    def _deletes(
+        self, node: ReplicatedRegistry, region: str, service_id: str
+    ) -> Iterable[tuple[RemoteChange | None, int]]:
+        listed = self._services.get(service_id, {})
+        copy = node.registry.frozen_service(f"{service_id}@{region}")
+        for record in () if copy is None else copy.all_records:
+            key = exported_key(record.key)
+            yield (None, 0) if key in listed else (RemoteDelete(key), len(record.encoded))
+
+
+def over_quota(instances_max: int) -> LinkError:
+    limits = f"instances_max = {instances_max} or {IMPORT_BYTES_MAX >> 20} MiB"
+    return LinkError("quota", f"the copy would exceed {limits}; export less, or import again with --instances-max")
+
+
+def _key_of(instance: ExportedInstance) -> InstanceKey:
+    return identity(instance.region_id, instance.service_id, instance.instance_id)

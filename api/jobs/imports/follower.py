@@ -1,0 +1,312 @@
+"""Follows one exporter from one node.
+
+The member that committed the last batch polls. When no batch is applied for a while, the voters begin one after the
+other. A batch names the ``step`` of the import that it continues, so of several members that poll at once only one
+succeeds, and the others stop. This needs no leader of its own, and one member with a route to the exporter is enough.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import NamedTuple
+
+from artemis.api.config.addresses import Url
+from artemis.api.jobs.imports.changes import Converter, ReceivedExport, over_quota
+from artemis.api.jobs.imports.client import ExporterClient, LinkError
+from artemis.api.jobs.imports.transport import Connector
+from artemis.api.jobs.imports.wire import Chunk, Head, Resync
+from artemis.api.service.export import URLS_MAX
+from artemis.api.service.links import URL_CHARACTERS_MAX, Endpoint, LinkErrorReason, LinkFailure
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.errors import InvalidInput, Unavailable
+from artemis.outcomes import Imported, Refused
+from artemis.regions.commands import Confirmation, ImportBatch, RemoteChange
+from artemis.regions.imports import Import
+
+logger = logging.getLogger(__name__)
+
+WAIT_MS = 2_000
+TAKEOVER_SECONDS = 5.0
+TAKEOVER_STAGGER_SECONDS = 1.0
+"""What a voter waits in addition, for each voter before it."""
+TICK_SECONDS = 0.25
+BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.25, 5.0
+QUOTA_RETRY_SECONDS = 60.0
+RESTORED_PAUSE_SECONDS = 30.0
+"""A restored exporter lists the instances of its backup until the dead ones expire and the others register again."""
+COMMIT_TIMEOUT_MS = 5_000
+BATCHES_PER_SECOND = 20
+CHANGES_PER_SECOND = 5_000
+
+_RESYNC_REASONS = ("history", "scope", "compacted")
+
+
+class Environment(NamedTuple):
+    """What the followers of a node use of the outside, besides the event loop."""
+
+    node: ReplicatedRegistry
+    connect: Connector
+    now_ms: Callable[[], int]
+    """The wall clock."""
+    rng: Random
+    insecure: bool
+    """Whether a token may be sent to other machines without TLS."""
+
+
+class _Superseded(Exception):
+    """Another member or an operator has changed the import since this attempt began."""
+
+
+class _Sent(NamedTuple):
+    """The clocks of this node when it sent a request."""
+
+    loop_s: float
+    clock_ms: int
+    at_ms: int
+
+
+class Follower:
+    """Keeps the copy of one region up to date whenever it is this node's turn."""
+
+    def __init__(self, name: str, environment: Environment) -> None:
+        self.errors = Counter[LinkErrorReason]()
+        self.resyncs = Counter[str]()
+        self.skipped = 0
+        """Instances that were too large for the exporter or for this cluster."""
+        self._name = name
+        self._environment = environment
+        self._node = environment.node
+        self._loop = asyncio.get_running_loop()
+        self._step = -1
+        """The import's step as this follower last saw or made it. The next four fields last until it changes."""
+        self._step_seen_s = 0.0
+        self._failure: LinkFailure | None = None
+        self._resync_reason: str | None = None
+        self._is_continuing = False
+        """Whether this follower made that step with a page, so that the copy is fresh and the next request may wait."""
+        self._url: str | None = None
+        """The URL in use. None: draw one, so that importers spread over the exporter's members."""
+        self._client: ExporterClient | None = None
+        self._backoff_s = BACKOFF_SECONDS_MIN
+        self._next_batch_s = 0.0
+
+    @property
+    def failure(self) -> LinkFailure | None:
+        """The last failure of this node, unless the link has advanced since."""
+        return None if self._is_superseded() else self._failure
+
+    async def run(self) -> None:
+        """Returns when the import no longer exists."""
+        try:
+            while (current := self._node.registry.imports.by_name.get(self._name)) is not None:
+                if current.step != self._step:
+                    self._note_step(current.step)
+                    await self._disconnect()  # the settings may have changed, or another member has taken over
+                elif self._is_my_turn(current):
+                    await self._attempt(current)
+                else:
+                    await asyncio.sleep(TICK_SECONDS)
+        finally:
+            await self._disconnect()
+
+    def _note_step(self, step: int) -> None:
+        if self._failure is not None:
+            logger.info("the link to %s advances again", self._name)
+        self._step, self._step_seen_s = step, self._loop.time()
+        self._failure, self._resync_reason, self._is_continuing = None, None, False
+
+    def _is_my_turn(self, current: Import) -> bool:
+        status = self._node.status()
+        if current.removing or not status.ready or not status.known_leader:
+            return False
+        if current.member == status.node_id:
+            return True
+        voters = sorted(member.node_id for member in self._node.members().members if member.votes)
+        if status.node_id not in voters:
+            return False
+        rank = voters.index(status.node_id)
+        if current.member is None and rank == 0:
+            return True
+        return self._loop.time() - self._step_seen_s >= TAKEOVER_SECONDS + rank * TAKEOVER_STAGGER_SECONDS
+
+    async def _attempt(self, current: Import) -> None:
+        link = current.link
+        self._client = self._client or ExporterClient(
+            Endpoint(self._name, link.urls, link.ca, link.secret), self._environment.connect
+        )
+        url = self._url = self._url if self._url in link.urls else self._environment.rng.choice(link.urls)
+        try:
+            if current.cursor is None or self._resync_reason is not None:
+                await self._resync(current, self._client, url)
+            else:
+                await self._poll(current, current.cursor, self._client, url)
+        except _Superseded:
+            await self._pause(BACKOFF_SECONDS_MIN)
+        except LinkError as exc:
+            self._record(exc.reason, exc.message)
+            self._url = link.urls[(link.urls.index(url) + 1) % len(link.urls)]
+            await self._disconnect()
+            if exc.reason == "quota":
+                self._resync_reason = "quota"
+            await self._pause(QUOTA_RETRY_SECONDS if exc.reason == "quota" else self._next_backoff_s())
+
+    async def _poll(self, current: Import, cursor: str, client: ExporterClient, url: str) -> None:
+        """Commit the next page of changes. Also an empty one, because it confirms the copy."""
+        await self._throttle()
+        sent = self._clocks()
+        head = await client.changes(url, cursor, WAIT_MS if self._is_continuing else 0)
+        if isinstance(head, Resync):
+            self._resync_reason = head.resync if head.resync in _RESYNC_REASONS else "other"
+            if head.resync == "history":
+                self._record("restored", f"the exporter was restored; a resync follows in {RESTORED_PAUSE_SECONDS:g} s")
+            await self._pause(RESTORED_PAUSE_SECONDS if head.resync == "history" else self._next_backoff_s())
+            return
+        if head.revision < current.revision:
+            raise LinkError("malformed", f"{url}: the revision falls from {current.revision} to {head.revision}")
+        converter = Converter(self._node.registry.quota.instance_bytes)
+        changes = list(map(converter.change, head.changes))
+        await self._commit(current, changes, head, self._confirmation(sent, head), self._learned(head.urls, url))
+        self.skipped += converter.skipped
+        self._backoff_s, self._is_continuing = BACKOFF_SECONDS_MIN, True
+
+    async def _resync(self, current: Import, client: ExporterClient, url: str) -> None:
+        """Read the whole export, and commit how it differs from the copy. Only the last batch has a cursor."""
+        reason = self._resync_reason or ("first" if current.confirmed is None else "resumed")
+        converter = Converter(self._node.registry.quota.instance_bytes)
+        received = ReceivedExport(converter, current.link.instances_max)
+
+        def consume(chunk: Chunk) -> None:
+            if self._is_superseded():
+                raise _Superseded
+            received.add(chunk)
+
+        sent = self._clocks()
+        head = await client.whole(url, consume)
+        confirmed = self._confirmation(sent, head)
+        try:
+            await self._commit_differences(current, received, head, confirmed, deletes_first=False)
+        except LinkError as exc:
+            if exc.reason != "quota":
+                raise
+            # The export fits, but not together with the instances that it replaces.
+            await self._commit_differences(current, received, head, confirmed, deletes_first=True)
+        self.resyncs[reason] += 1
+        self.skipped += converter.skipped
+        logger.info("the copy of %s is complete at its revision %d (resync: %s)", self._name, head.revision, reason)
+
+    async def _commit_differences(
+        self,
+        current: Import,
+        received: ReceivedExport,
+        head: Head,
+        confirmed: Confirmation | None,
+        *,
+        deletes_first: bool,
+    ) -> None:
+        if self._is_superseded():
+            raise _Superseded
+        held_back: list[RemoteChange] | None = None  # until it is known not to be the last
+        async for batch in received.batches(self._node, self._name, deletes_first=deletes_first):
+            if held_back is not None:
+                await self._commit(current, held_back)
+            held_back = batch
+        await self._commit(current, held_back or (), head, confirmed)
+
+    async def _commit(
+        self,
+        current: Import,
+        changes: Sequence[RemoteChange],
+        head: Head | None = None,
+        confirmed: Confirmation | None = None,
+        urls: tuple[str, ...] = (),
+    ) -> None:
+        """Commit a batch that continues the step of this follower. ``head``: the position that it reaches."""
+        await self._throttle()
+        self._next_batch_s = self._loop.time() + max(1 / BATCHES_PER_SECOND, len(changes) / CHANGES_PER_SECOND)
+        cursor, revision = (None, 0) if head is None else (head.cursor, head.revision)
+        member, new_urls = self._node.status().node_id, () if urls == current.link.urls else urls
+        batch = ImportBatch(self._name, self._step, member, tuple(changes), cursor, revision, confirmed, new_urls)
+        try:
+            outcome = await self._node.propose(batch, timeout_ms=COMMIT_TIMEOUT_MS)
+        except Unavailable as exc:
+            # If the batch is applied after all, the step changes, and the next attempt starts from there.
+            raise LinkError("commit", f"this cluster cannot commit the changes: {exc.message}") from exc
+        except InvalidInput as exc:
+            raise LinkError("malformed", f"the changes do not fit into a log entry: {exc.message}") from exc
+        if isinstance(outcome, Imported):
+            self._note_step(outcome.step)
+        elif isinstance(outcome, Refused) and outcome.reason == "quota":
+            raise over_quota(current.link.instances_max)
+        else:
+            raise _Superseded
+
+    def _clocks(self) -> _Sent:
+        return _Sent(self._loop.time(), self._node.registry.clock_ms, self._environment.now_ms())
+
+    def _confirmation(self, sent: _Sent, head: Head) -> Confirmation | None:
+        """The moment up to which ``head`` has all writes. It compares only durations, never the two regions' clocks."""
+        if head.more:
+            return None
+        current_ms = min(head.current_ms, int((self._loop.time() - sent.loop_s) * 1000))
+        return Confirmation(sent.clock_ms + current_ms, sent.at_ms + current_ms)
+
+    def _learned(self, announced: Sequence[str], in_use: str) -> tuple[str, ...]:
+        """The URLs to store. The one in use stays, because the announced ones may be unreachable from here."""
+        usable = [url for text in announced if (url := self._usable(text, Url(in_use))) is not None]
+        if not usable:
+            return ()
+        urls = list(dict.fromkeys(usable))[:URLS_MAX]
+        return tuple(urls if in_use in urls else [*urls[: URLS_MAX - 1], in_use])
+
+    def _usable(self, text: str, in_use: Url) -> str | None:
+        """An announced URL, unless it would expose the token more than the one in use, or leads to this machine."""
+        try:
+            url = Url(text)
+        except ValueError:
+            return None
+        if len(url) > URL_CHARACTERS_MAX or is_https(url) != is_https(in_use):
+            return None
+        if url.address.is_loopback or url.address.is_unspecified:
+            return str(url) if in_use.address.is_loopback else None
+        return str(url) if is_https(url) or self._environment.insecure else None
+
+    def _record(self, reason: LinkErrorReason, message: str) -> None:
+        self.errors[reason] += 1
+        if self._failure is None or self._failure.reason != reason:
+            logger.warning("the link to %s does not advance (%s): %s", self._name, reason, message)
+        self._failure = LinkFailure(reason, message, self._environment.now_ms())
+        self._is_continuing = False
+
+    def _next_backoff_s(self) -> float:
+        pause_s = self._backoff_s * self._environment.rng.uniform(0.75, 1.0)
+        self._backoff_s = min(2 * self._backoff_s, BACKOFF_SECONDS_MAX)
+        return pause_s
+
+    async def _throttle(self) -> None:
+        if (pause_s := self._next_batch_s - self._loop.time()) > 0:
+            await asyncio.sleep(pause_s)
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait, but no longer than until somebody else changes the import."""
+        for _ in range(int(seconds / TICK_SECONDS)):
+            if self._is_superseded():
+                return
+            await asyncio.sleep(TICK_SECONDS)
+        await asyncio.sleep(seconds % TICK_SECONDS)
+
+    def _is_superseded(self) -> bool:
+        current = self._node.registry.imports.by_name.get(self._name)
+        return current is None or current.step != self._step
+
+    async def _disconnect(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            await client.close()
+
+
+def is_https(url: str) -> bool:
+    return url.lower().startswith("https:")

@@ -1,0 +1,40 @@
+"""The HTTP connections of a link."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+
+import httpx
+
+from artemis.api.config.settings import ImportSettings
+
+Connector = Callable[[str | None], Awaitable[httpx.AsyncBaseTransport]]
+"""Makes a transport that trusts the given PEM certificates, or those of the system. Raises ``OSError``."""
+
+KEEP_ALIVE_SECONDS = 30.0
+
+
+def connector(settings: ImportSettings) -> Connector:
+    """The connector of a real node. It reads the client certificate anew for each transport."""
+
+    async def connect(ca: str | None) -> httpx.AsyncBaseTransport:
+        # In a thread, because loading the CAs of the system takes tens of milliseconds.
+        context = await asyncio.to_thread(_tls_context, ca, settings)
+        return httpx.AsyncHTTPTransport(context, limits=httpx.Limits(keepalive_expiry=KEEP_ALIVE_SECONDS))
+
+    return connect
+
+
+def _tls_context(ca: str | None, settings: ImportSettings) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    if ca is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(cadata=ca)
+    if settings.cert_file is not None:
+        # With a password given, OpenSSL fails on an encrypted key instead of asking at the terminal.
+        context.load_cert_chain(settings.cert_file, settings.key_file, password="")
+    return context

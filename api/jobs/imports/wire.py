@@ -1,0 +1,115 @@
+"""The JSON of ``GET /api/export``, for both sides. Unknown fields are ignored, because regions upgrade separately.
+
+A response to a cursor is one ``Head``. A whole export is JSON lines: a ``Head`` without changes, then ``Chunk`` lines,
+of which the last has ``end``.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import asdict, astuple, replace
+
+from artemis.api.service.eureka_fields import EurekaFields, data_center
+from artemis.api.service.export import PAGE_CHANGES_MAX, Exported
+from artemis.model import Instance, InstanceKey, decode_instance
+from artemis.regions.commands import RemotePut
+
+VERSION = 1
+PATH = "/api/export"
+LINE_BYTES_MAX = 2 * 1024 * 1024
+"""Holds a page even if JSON spells each of its bytes with six."""
+
+_INT64_MAX = 2**63 - 1
+_Id = Annotated[str, Meta(min_length=1)]
+_Count = Annotated[int, Meta(ge=0, le=_INT64_MAX)]
+_Signed = Annotated[int, Meta(ge=-(2**62), le=2**62)]
+
+
+class ExportedInstance(Struct, omit_defaults=True, gc=False):
+    """An instance as it was registered. A ``delete`` has only its region, service and instance id, in lower case."""
+
+    # All fields but the last are those of ``Instance``, in its order.
+    service_id: _Id
+    instance_id: _Id
+    region_id: str | None = None
+    zone_id: str | None = None
+    group_id: str | None = None
+    machine_name: str | None = None
+    ip: str | None = None
+    port: _Signed = 0
+    protocol: str | None = None
+    url: str | None = None
+    health_check_url: str | None = None
+    status: str | None = None
+    metadata: dict[str, str | None] | None = None
+    eureka: dict[str, Any] | None = None
+    """The rest of a registration through Eureka, as in ``EurekaFields``."""
+
+
+class ExportChange(Struct, omit_defaults=True, gc=False):
+    """An instance appeared or changed (``put``), or is no longer exported (``delete``)."""
+
+    type: Literal["put", "delete"]
+    instance: ExportedInstance
+    skipped: bool = False
+    """It is still registered, but too large to export."""
+
+
+class Versioned(Struct):
+    """The part of a ``Head`` that every version has."""
+
+    version: int
+
+
+class Head(Versioned):
+    """The changes up to ``revision``, in order."""
+
+    region: str
+    cursor: Annotated[str, Meta(pattern=r"^[!-~]{1,256}\Z")]
+    revision: _Count
+    more: bool
+    current_ms: _Signed
+    """Without ``more``: no write is missing that was acknowledged up to this long after the request arrived."""
+    urls: Annotated[list[str], Meta(max_length=100)]
+    changes: Annotated[list[ExportChange], Meta(max_length=PAGE_CHANGES_MAX)]
+
+
+class Chunk(Struct, omit_defaults=True):
+    """A line of a whole export. The last one has ``end``, and the number of instances in place of a list."""
+
+    instances: Annotated[list[ExportedInstance], Meta(min_length=1, max_length=PAGE_CHANGES_MAX)] | _Count
+    end: bool = False
+    skipped: _Count = 0
+
+
+class Resync(Struct):
+    """The body of HTTP 409: the cursor does not fit, so the importer has to read the whole export."""
+
+    resync: str
+
+
+def exported(stored: Exported) -> ExportedInstance:
+    instance = ExportedInstance(*astuple(decode_instance(stored.encoded)))
+    if stored.eureka is not None:
+        instance.eureka = msgspec.json.decode(stored.eureka)
+    return instance
+
+
+def exported_key(key: InstanceKey) -> ExportedInstance:
+    """The instance of a ```delete```."""
+    return ExportedInstance(key.service_id, key.instance_id, key.region_id or None)
+
+
+def to_put(received: ExportedInstance) -> RemotePut:
+    """Raises ``msgspec.ValidationError`` for a Eureka registration that the views could not read."""
+    fields = asdict(received)
+    eureka = fields.pop("eureka")
+    if eureka is None:
+        return RemotePut(Instance(**fields))
+    known = msgspec.convert(eureka, EurekaFields)
+    center = data_center(known.data_center_info.name, known.data_center_info.metadata)
+    native = replace(known, data_center_info=center).to_native()
+    return RemotePut(Instance(**fields), replace(native, drained=False))

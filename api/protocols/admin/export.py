@@ -1,0 +1,78 @@
+"""``GET …/api/export``: what the cluster of another region reads to keep its copy.
+
+With ``cursor``, the response has the changes after it, and waits up to ``wait`` milliseconds for the first one. Without
+a cursor it is the whole export. Other parameters are ignored, because regions upgrade separately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from http import HTTPStatus
+
+import msgspec
+from starlette.exceptions import HTTPException
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.options import read_number
+from artemis.api.http.requests import ApiRequest
+from artemis.api.http.responses import ApiResponse
+from artemis.api.jobs.imports import wire
+from artemis.api.protocols.common.responses import http_error
+from artemis.api.service.errors import Unauthenticated
+from artemis.api.service.export import ExportedChange, Page, Position, WholeExport
+from artemis.errors import ArtemisError
+
+WAIT_MS = 2_000
+WAIT_MS_MAX = 30_000
+
+
+async def get_export(deps: Dependencies, request: ApiRequest) -> ApiResponse:
+    """Raises ``HTTPException``. Unlike in the dialects, every failure is an HTTP status."""
+    token, given = None if request.principal is None else request.principal.token, dict(request.query)
+    assert token is not None, "the permission is always enforced"
+    wait_ms = read_number(given, "wait", WAIT_MS, range(WAIT_MS_MAX + 1), " milliseconds")
+    exports, timeout_ms = deps.layer.exports, deps.options.read(request).timeout_ms
+    try:
+        if "cursor" in given:
+            found = await exports.changes(token, given["cursor"], wait_ms, timeout_ms)
+        else:
+            return _whole_response(deps, await exports.whole(token, timeout_ms))
+    except Unauthenticated as exc:
+        raise HTTPException(HTTPStatus.UNAUTHORIZED, exc.message) from exc
+    except ArtemisError as exc:
+        raise http_error(exc) from exc
+    status = deps.node.status()
+    if isinstance(found, Page):
+        body = _head(found.position, list(map(_change, found.changes)), more=found.more)
+        return ApiResponse(body, "success", status, found.position.cursor.revision, "session")
+    body = msgspec.json.encode(wire.Resync(found))
+    return ApiResponse(body, "resync", status, deps.node.registry.revision, status_code=HTTPStatus.CONFLICT)
+
+
+def _whole_response(deps: Dependencies, export: WholeExport) -> ApiResponse:
+    status, revision = deps.node.status(), export.position.cursor.revision
+    return ApiResponse(
+        b"", "success", status, revision, "linearizable", media_type=b"application/x-ndjson", stream=_lines(export)
+    )
+
+
+def _lines(export: WholeExport) -> Iterator[bytes]:
+    """An empty piece sends nothing, and lets the event loop run."""
+    yield _head(export.position, [], more=False) + b"\n"
+    count = 0
+    for chunk in export.chunks():
+        count += len(chunk)
+        yield msgspec.json.encode(wire.Chunk(list(map(wire.exported, chunk)))) + b"\n" if chunk else b""
+    yield msgspec.json.encode(wire.Chunk(count, end=True, skipped=export.skipped)) + b"\n"
+
+
+def _head(position: Position, changes: list[wire.ExportChange], *, more: bool) -> bytes:
+    region, cursor, current_ms, urls = position
+    head = wire.Head(wire.VERSION, region, str(cursor), cursor.revision, more, current_ms, urls, changes)
+    return msgspec.json.encode(head)
+
+
+def _change(change: ExportedChange) -> wire.ExportChange:
+    if change.put is None:
+        return wire.ExportChange("delete", wire.exported_key(change.key), change.skipped)
+    return wire.ExportChange("put", wire.exported(change.put))

@@ -1,0 +1,146 @@
+"""``…/api/failover``: set and list failover policies. The docstrings of the structs appear in the OpenAPI document."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from artemis.api.config.settings import SERVICE_ID_CHARACTERS_MAX
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.options import READ_PARAMETERS, call_context, read_number, read_parameters
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.admin.schemas import Millis, Truncated
+from artemis.api.protocols.artemis.parsing import DialectRequest
+from artemis.api.protocols.common.responses import respond
+from artemis.api.service.failover import Effect
+from artemis.model import canonical
+from artemis.regions.commands import ALL_SERVICES
+
+ROWS_MAX = 500
+EFFECT_ROWS_MAX = 100
+
+
+class NewPolicy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """When a service also lists the instances of other regions."""
+
+    service_id: Annotated[
+        str, Meta(pattern=r"\S", max_length=SERVICE_ID_CHARACTERS_MAX, description="`*`: all without a policy.")
+    ]
+    regions: Annotated[
+        tuple[str, ...], Meta(max_length=100, description="The preferred one first. Empty: delete the policy.")
+    ]
+    min_up: (
+        Annotated[int, Meta(ge=1, le=1_000_000, description="Add regions while fewer instances are up. Default: 1.")]
+        | UnsetType
+    ) = UNSET
+    always: Annotated[bool, Meta(description="Use all current regions, however many instances are up.")] = False
+    reason: Annotated[str, Meta(max_length=1_000)] = ""
+    by: Annotated[str, Meta(max_length=200, description="The person or program that makes the change.")] = ""
+    dry_run: Annotated[bool, Meta(description="Only report the effect.")] = False
+
+
+class NeededRegions(Struct):
+    service_id: str
+    regions: list[str]
+
+
+class PolicyEffect(Struct):
+    """The services that need other regions under the new policy, as they are now."""
+
+    summary: str
+    services: list[NeededRegions]
+    truncated: Truncated
+
+
+class UsedRegion(Struct, kw_only=True):
+    region: str
+    since: Millis
+    leaving: Annotated[bool, Meta(description="It is no longer needed, and leaves 30 s after that began.")]
+
+
+class ServiceFailover(Struct, kw_only=True):
+    """A policy, or a service that is in failover under the policy `*`."""
+
+    service_id: str
+    policy: Annotated[str | None, Meta(description="The service id or `*`. Absent: it was just deleted.")] = None
+    regions: list[str]
+    min_up: Annotated[int | None, Meta(description="Absent: the regions are always in use.")] = None
+    by: str | None = None
+    reason: str | None = None
+    at: Millis | None = None
+    in_use: Annotated[list[UsedRegion], Meta(description="The regions whose instances the service lists now.")]
+
+
+class FailoverRoutes:
+    """The failover handlers. They raise ``HTTPException`` for malformed requests."""
+
+    def __init__(self, deps: Dependencies) -> None:
+        self._deps = deps
+
+    async def policies(self, request: DialectRequest) -> ApiResponse:
+        """List the policies and the services in failover, by id and in pages, or what applies to one service."""
+        given = read_parameters(request.query, ("service", "after", "limit", *READ_PARAMETERS))
+        limit = min(read_number(given, "limit", ROWS_MAX, range(1, 2**31)), ROWS_MAX)
+
+        async def query() -> Fields:
+            failover, service_id = self._deps.node.registry.failover, canonical(given.get("service"))
+            if service_id:
+                ids = [service_id] if failover.policy_of(service_id) or service_id in failover.in_use else []
+            else:
+                ids = self._deps.layer.failover.service_ids(given.get("after", ""), limit + 1)
+            rows = list(map(self._row, ids[:limit]))
+            following = ids[limit - 1] if len(ids) > limit else None
+            return to_fields({"services": rows, "in_failover": len(failover.in_use), "next": following})
+
+        return await report(self._deps, request, query)
+
+    async def set_policy(self, request: DialectRequest) -> ApiResponse:
+        """Store or delete a policy, and respond with its effect."""
+        body = await parse_body(request, self._deps.settings, NewPolicy)
+        request.audit_fields = lambda: msgspec.to_builtins(body)
+        if body.always and body.min_up is not UNSET:
+            raise bad_request("min_up: cannot be combined with always")
+        min_up = None if body.always else 1 if body.min_up is UNSET else body.min_up
+        layer, call = self._deps.layer, call_context(request, self._deps.options.write(request))
+        by = layer.traffic.author(call, body.by, body.reason or None, "failover")
+        effect = await layer.failover.set_policy(call, body.service_id, body.regions, min_up, by, dry_run=body.dry_run)
+        rows = [NeededRegions(*each) for each in islice(effect.needed.items(), EFFECT_ROWS_MAX)]
+        found = PolicyEffect(_summary(body, effect), rows, len(rows) < len(effect.needed))
+        return respond(self._deps.node, request, to_fields(found), "linearizable")
+
+    def _row(self, service_id: str) -> ServiceFailover:
+        failover, offset_ms = self._deps.node.registry.failover, self._deps.layer.clock.offset_ms()
+        in_use = [
+            UsedRegion(region=each.region, since=each.since_ms + offset_ms, leaving=each.unneeded_since_ms is not None)
+            for each in failover.in_use.get(service_id, ())
+        ]
+        policy = failover.policies.get(service_id) or failover.policy_of(service_id)
+        if policy is None:
+            return ServiceFailover(service_id=service_id, regions=[], in_use=in_use)
+        return ServiceFailover(
+            service_id=service_id,
+            policy=policy.service_id,
+            regions=list(policy.regions),
+            min_up=policy.min_up,
+            by=policy.by.operator_id or None,
+            reason=policy.by.reason,
+            at=policy.by.at_ms,
+            in_use=in_use,
+        )
+
+
+def _summary(body: NewPolicy, effect: Effect) -> str:
+    service_id = canonical(body.service_id)
+    if service_id == ALL_SERVICES:
+        counts = f"{len(effect.needed)} of {effect.offered} imported services need another region now"
+        return counts if body.regions else "only services with a policy of their own fail over"
+    if effect.needed:
+        return f"{service_id} needs {', '.join(effect.needed[service_id])} now"
+    if body.regions and not effect.offered:
+        return f"{service_id} has no instances in {', '.join(body.regions)} now"
+    return f"{service_id} uses no other region now"

@@ -1,0 +1,220 @@
+"""``…/api/regions``: create, list and remove links. The docstrings of the structs appear in the OpenAPI document.
+
+The secret of a link is in the response that creates the export and in the request that imports it, and nowhere else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping
+from typing import Annotated, Literal, TypeVar
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.http.errors import bad_request
+from artemis.api.http.options import READ_PARAMETERS, call_context, read_parameters
+from artemis.api.http.responses import ApiResponse
+from artemis.api.protocols.admin.bodies import Fields, parse_body, report, to_fields
+from artemis.api.protocols.admin.schemas import INT64, Millis, Revision
+from artemis.api.protocols.artemis.parsing import DialectRequest
+from artemis.api.protocols.artemis.status.deployment import Deployment
+from artemis.api.protocols.common.responses import http_error, respond
+from artemis.api.service.context import CallContext
+from artemis.api.service.imports import import_status
+from artemis.api.service.links import Endpoint, LinkErrorReason, LinkFailure
+from artemis.errors import ArtemisError, InvalidInput
+from artemis.model import canonical
+from artemis.regions.imports import Import
+
+CA_CHARACTERS_MAX = 64 * 1024
+
+T = TypeVar("T")
+Prefixes = Annotated[list[str], Meta(description="Prefixes of the exported services. Empty: all.")]
+
+
+class RegionName(Struct, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(min_length=1, max_length=100, description="The other region.")]
+
+
+class NewExport(RegionName, frozen=True, forbid_unknown_fields=True):
+    """The importing region, and either `services` or `all`."""
+
+    services: Annotated[
+        tuple[Annotated[str, Meta(min_length=1, max_length=1024)], ...],
+        Meta(max_length=100, description="Prefixes of service ids."),
+    ] = ()
+    all: bool = False
+    urls: Annotated[tuple[str, ...], Meta(description="Where the importer connects. Empty: all members.")] = ()
+    update: Annotated[bool, Meta(description="Change the services of an export, and keep its secret.")] = False
+
+
+class NewImport(Struct, frozen=True, forbid_unknown_fields=True):
+    """An invitation, as `artemis region export` prints it."""
+
+    region: str
+    urls: tuple[str, ...]
+    token: str
+    version: Annotated[int, Meta(ge=1, le=1)] = 1
+    pinned: Annotated[bool, Meta(description="Use only `urls`, and not those that the exporter announces.")] = False
+    ca: Annotated[str, Meta(max_length=CA_CHARACTERS_MAX, description="PEM, trusted for this link.")] | UnsetType = (
+        UNSET
+    )
+    instances_max: Annotated[int, Meta(ge=1, le=10_000_000, description="As before, or 100,000.")] | UnsetType = UNSET
+
+
+class CreatedExport(Struct, kw_only=True):
+    name: str
+    services: Prefixes
+    region: Annotated[str, Meta(description="The region of this cluster.")]
+    urls: list[str] | None = None
+    token: Annotated[str | None, Meta(description="The secret. No other response contains it.")] = None
+    replaced: Annotated[bool, Meta(description="The secret of an earlier invitation no longer works.")] = False
+
+
+class ChangedLink(Struct):
+    name: str
+    existed: Annotated[bool, Meta(description="Whether there was such a link before the request.")]
+
+
+class ListedExport(Struct, kw_only=True):
+    name: Annotated[str, Meta(description="The importing region.")]
+    services: Prefixes
+    used_at: Annotated[Millis | None, Meta(description="Recorded up to a day late.")] = None
+
+
+class LinkProblem(Struct):
+    """Why the last attempt of a node has failed."""
+
+    node_id: str
+    reason: LinkErrorReason
+    message: str
+    at: Millis
+
+
+class ListedImport(Struct, kw_only=True):
+    name: str
+    state: Literal["current", "stale", "syncing", "removing"]
+    age_ms: Annotated[
+        Annotated[int, Meta(extra_json_schema=INT64)] | None,
+        Meta(description="The copy has all writes that are older. Absent until the first copy is complete."),
+    ] = None
+    revision: Annotated[Revision, Meta(description="The exporter's revision that the copy has reached.")]
+    instances: int
+    instances_max: int
+    bytes: int
+    urls: list[str]
+    pinned: bool
+    polled_by: Annotated[str | None, Meta(description="The member that committed the last changes.")] = None
+    errors: Annotated[list[LinkProblem], Meta(description="Of the responding node, since the link last advanced.")]
+
+
+class Regions(Struct):
+    node_id: str
+    region: str
+    imports: list[ListedImport]
+    exports: list[ListedExport]
+
+
+class RegionRoutes:
+    """The handlers for links. They raise ``HTTPException``."""
+
+    def __init__(self, deps: Dependencies, deployment: Deployment) -> None:
+        self._deps = deps
+        self._deployment = deployment
+        self._regions = deps.layer.regions
+        in_consensus, timeout_s = deps.processes.in_consensus, deps.settings.request_timeout_ms_max / 1000
+        self._verify_from_node = in_consensus("verify-link", self._verify, timeout_s)
+        self._failures_of_node = in_consensus("link-failures", self._failures)
+
+    async def _verify(self, endpoint: Endpoint, timeout_ms: int) -> None:
+        if self._deployment.links is None:
+            raise InvalidInput("invitation", "this registry runs no import job")
+        await self._deployment.links.verify(endpoint, timeout_ms)
+
+    async def _failures(self) -> dict[str, LinkFailure]:
+        return {} if self._deployment.links is None else await self._deployment.links.failures()
+
+    async def regions(self, request: DialectRequest) -> ApiResponse:
+        """List all imports and exports."""
+        read_parameters(request.query, READ_PARAMETERS)
+        failures = await self._failures_of_node()
+
+        async def query() -> Fields:
+            node = self._deps.node
+            imports = [self._listed(each, failures) for each in node.registry.imports.by_name.values()]
+            exports = [
+                ListedExport(name=name, services=list(token.services), used_at=token.used_at_ms or None)
+                for name, token in self._regions.exports().items()
+            ]
+            return to_fields(Regions(node.status().node_id, self._regions.own_name, imports, exports))
+
+        return await report(self._deps, request, query)
+
+    async def export(self, request: DialectRequest) -> ApiResponse:
+        """Create an export with a new secret, or change the services of one."""
+        body = await parse_body(request, self._deps.settings, NewExport)
+        if bool(body.services) == body.all:
+            raise bad_request("services: must name prefixes, unless all is true")
+        if body.update and body.urls:
+            raise bad_request("urls: cannot be combined with update, which makes no invitation")
+        services = list(dict.fromkeys(map(canonical, body.services)))
+        created = CreatedExport(name=canonical(body.name), services=services, region=self._regions.own_name)
+        if body.update:
+            await _or_http_error(self._regions.update_export(self._call(request), body.name, services))
+        else:
+            made = await _or_http_error(self._regions.export(self._call(request), body.name, services, body.urls))
+            created.urls, created.token, created.replaced = list(made.urls), made.secret, made.replaced
+        return respond(self._deps.node, request, to_fields(created))
+
+    async def unexport(self, request: DialectRequest) -> ApiResponse:
+        """Delete an export. It is not an error if there is none."""
+        body = await parse_body(request, self._deps.settings, RegionName)
+        existed = await _or_http_error(self._regions.unexport(self._call(request), body.name))
+        return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
+
+    async def import_region(self, request: DialectRequest) -> ApiResponse:
+        """Test an invitation, and start or change the link."""
+        body = await parse_body(request, self._deps.settings, NewImport)
+        endpoint = Endpoint(body.region, body.urls, None if body.ca is UNSET else body.ca, body.token)
+        most = None if body.instances_max is UNSET else body.instances_max
+        call = self._call(request)
+        existed = await _or_http_error(
+            self._regions.import_region(call, self._verify_from_node, endpoint, pinned=body.pinned, instances_max=most)
+        )
+        return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.region), existed)))
+
+    async def remove(self, request: DialectRequest) -> ApiResponse:
+        """End an import. It is not an error if there is none."""
+        body = await parse_body(request, self._deps.settings, RegionName)
+        existed = await _or_http_error(self._regions.remove(self._call(request), body.name))
+        return respond(self._deps.node, request, to_fields(ChangedLink(canonical(body.name), existed)))
+
+    def _listed(self, found: Import, failures: Mapping[str, LinkFailure]) -> ListedImport:
+        node, name = self._deps.node, found.name
+        status, failure = import_status(node, name, self._deps.layer.clock.now_ms()), failures.get(name)
+        node_id = node.status().node_id
+        return ListedImport(
+            name=name,
+            state="removing" if found.removing else status.state,
+            age_ms=None if found.confirmed is None else status.age_ms,
+            revision=found.revision,
+            instances=node.registry.imports.instance_count(name),
+            instances_max=found.link.instances_max,
+            bytes=node.registry.imports.size_bytes(name),
+            urls=list(found.link.urls),
+            pinned=found.link.pinned,
+            polled_by=found.member,
+            errors=[] if failure is None else [LinkProblem(node_id, failure.reason, failure.message, failure.at_ms)],
+        )
+
+    def _call(self, request: DialectRequest) -> CallContext:
+        call = call_context(request, self._deps.options.write(request))
+        request.audit_fields = lambda: call.describe()
+        return call
+
+
+async def _or_http_error(operation: Awaitable[T]) -> T:
+    try:
+        return await operation
+    except ArtemisError as exc:
+        raise http_error(exc) from exc

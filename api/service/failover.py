@@ -1,0 +1,96 @@
+"""Sets and lists failover policies, and tells what a policy would do."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from heapq import nsmallest
+from itertools import chain
+from typing import NamedTuple
+
+from artemis.api.service.context import CallContext
+from artemis.api.service.proposals import idempotency_key, propose
+from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer
+from artemis.api.service.text import shown
+from artemis.errors import InvalidInput
+from artemis.management.model import Author
+from artemis.model import canonical
+from artemis.outcomes import Configured
+from artemis.region_ids import plain_id
+from artemis.regions.commands import ALL_SERVICES, POLICY_REGIONS_MAX, SetFailover
+
+
+class Effect(NamedTuple):
+    """What a policy means for the services as they are now."""
+
+    needed: dict[str, list[str]]
+    """The regions of each service that needs any, by canonical id."""
+    offered: int
+    """Number of the services under the policy that its regions export."""
+
+
+class FailoverService:
+    """Failover administration. The methods raise ``ArtemisError``."""
+
+    def __init__(self, node: ReplicatedRegistry) -> None:
+        self._node = node
+
+    async def set_policy(
+        self,
+        call: CallContext,
+        service_id: str,
+        regions: Sequence[str],
+        min_up: int | None,
+        by: Author,
+        *,
+        dry_run: bool = False,
+    ) -> Effect:
+        """Store the policy of a service or of ``*``. Without regions, delete it. ``min_up`` None: always use them."""
+        service_id, names = canonical(service_id), tuple(map(canonical, regions))
+        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+        if names:
+            self._check(service_id, names)
+        if not dry_run:
+            key = idempotency_key(call.request_id, ("failover", service_id, names, min_up, by.reason))
+            command = SetFailover(service_id, names, min_up, by)
+            await propose(self._node, command, Configured, call.deadline.remaining_ms(), call.address, key)
+        fallback = self._node.registry.failover.policies.get(ALL_SERVICES)
+        if not names and service_id != ALL_SERVICES and fallback is not None:
+            names, min_up = fallback.regions, fallback.min_up
+        return await self._effect(service_id, names, min_up)
+
+    def service_ids(self, after: str, count: int) -> list[str]:
+        """The next ids, in order, of the services that have a policy of their own or are in failover."""
+        failover = self._node.registry.failover
+        in_use_only = (service_id for service_id in failover.in_use if service_id not in failover.policies)
+        return nsmallest(count, filter(after.__lt__, chain(failover.policies, in_use_only)))
+
+    def _check(self, service_id: str, regions: Sequence[str]) -> None:
+        registry = self._node.registry
+        if len(regions) > POLICY_REGIONS_MAX or len(set(regions)) < len(regions):
+            raise InvalidInput("regions", f"must be at most {POLICY_REGIONS_MAX} different regions")
+        imported = [name for name, each in registry.imports.by_name.items() if not each.removing]
+        for region in regions:
+            if region not in imported:
+                known = f"the imports are {', '.join(imported)}" if imported else "this cluster imports no region"
+                raise InvalidInput("regions", f"{shown(region)} is not imported; {known}")
+        if registry.reserved.region_of(service_id):
+            raise InvalidInput("service_id", f"an import cannot fail over; did you mean {shown(plain_id(service_id))}?")
+        if service_id != ALL_SERVICES and service_id.endswith("*"):
+            raise InvalidInput("service_id", "must be one service, or * alone for all; a policy has no patterns")
+
+    async def _effect(self, service_id: str, regions: Sequence[str], min_up: int | None) -> Effect:
+        registry, slicer = self._node.registry, Slicer(HEAVY_BATCH_SIZE)
+        if service_id == ALL_SERVICES:
+            present = [region for region in regions if region in registry.imports.by_name]
+            imported = list(chain.from_iterable(map(registry.imports.service_ids, present)))
+        else:
+            imported = [f"{service_id}@{region}" for region in regions if registry.service(f"{service_id}@{region}")]
+        needs: dict[str, list[str]] = {}
+        for each in map(plain_id, imported):
+            await slicer.spend()
+            registry = self._node.registry
+            is_covered = each == service_id or each not in registry.failover.policies
+            if is_covered and each not in needs and not registry.reserved.region_of(each):
+                needs[each] = registry.failover.needed_regions(each, regions, min_up)
+        return Effect({each: needed for each, needed in needs.items() if needed}, len(needs))
