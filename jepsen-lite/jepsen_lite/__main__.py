@@ -21,6 +21,7 @@ from jepsen_lite.commands import (
     new_directory,
     nodes_option,
     powercut_command,
+    regions_command,
     secure_option,
     store_option,
     strangers_command,
@@ -131,6 +132,7 @@ for command in (
     strangers_command,
     leases_command,
     watch_command,
+    regions_command,
 ):
     main.add_command(command)
 

@@ -135,9 +135,8 @@ class Cluster:
         self._environment = environment or {}
         self._older = older
         self._authority = CertificateAuthority.create("jepsen") if secure else None
-        self.tls = None
-        if self._authority is not None:
-            self.tls = ssl.create_default_context(cadata=self._authority.issued.certificate.decode())
+        self.ca_pem = None if self._authority is None else self._authority.issued.certificate.decode()
+        self.tls = None if self.ca_pem is None else ssl.create_default_context(cadata=self.ca_pem)
         self.credentials: dict[str, str] = {}
         """Headers with which a client may register and read."""
         self.nodes = {node: self._process(node) for node in ids}
@@ -311,7 +310,7 @@ class Cluster:
         found = self._fetch(node, "GET", path, None, timeout_s)
         return "" if found is None else found[2].decode(errors="replace")
 
-    def manage(self, path: str, request: Mapping[str, str]) -> bytes:
+    def manage(self, path: str, request: Mapping[str, object]) -> bytes:
         """Ask one founder after the other, with its admin token, until one agrees. Raises ``ClusterError``."""
         deadline, found = time.monotonic() + READY_S, None
         while time.monotonic() < deadline:

@@ -28,6 +28,7 @@ from jepsen_lite.namespaces import obstacle as obstacle_to_namespaces
 from jepsen_lite.owners import Habits
 from jepsen_lite.powercut import ImageCluster, powercut
 from jepsen_lite.proxy import ProxiedCluster, SeverableCluster
+from jepsen_lite.regions import REGIONS, regions
 from jepsen_lite.strangers import SecretCluster, strangers
 
 C = TypeVar("C", bound=Cluster)
@@ -190,6 +191,30 @@ def watch_command(
 def worker_flags(workers: int) -> list[str]:
     """The flags of a node with so many workers. None for 0, because version 0.1.0 does not know the setting."""
     return [f"--readers={workers}"] if workers else []
+
+
+@click.command("regions")
+@click.option("--time", "seconds", type=click.FloatRange(1), default=120.0, show_default=True, help="How long.")
+@click.option("--seed", type=int, default=None, help="Repeats the faults and the writes.  [default: drawn]")
+@store_option
+def regions_command(seconds: float, seed: int | None, store: Path) -> None:
+    """Two regions import each other over a slow network, with cuts and kills on both sides. Needs root."""
+    if reason := obstacle_to_namespaces():
+        finish("inconclusive", f"no network namespaces: {reason}")
+    seed = secrets.randbelow(1_000_000) if seed is None else seed
+    print(f"seed {seed}", flush=True)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that the namespaces are deleted
+    directory = new_directory(store, f"regions-{seed}")
+    first, second = REGIONS
+
+    def region(name: str) -> NamespaceCluster:
+        return NamespaceCluster(directory / name, secure=True, arguments=["--region", name])
+
+    def check(cluster: NamespaceCluster) -> tuple[Result, str]:
+        with region(second) as other:
+            return regions({first: cluster, second: other}, seconds, seed)
+
+    judge(directory, lambda: region(first), check)
 
 
 def _severable(

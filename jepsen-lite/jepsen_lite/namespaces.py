@@ -25,6 +25,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from jepsen_lite.cluster import HOST, ClusterError
@@ -106,6 +107,11 @@ class NamespaceCluster(SeverableCluster):
         self._made.append(name)
         self._attach(host)
         return name, self._ips[host]
+
+    def listen_inside(self, node: str, port: int) -> socket.socket:
+        """A listening socket on the loopback of a node's namespace, through which that node can reach the harness."""
+        with ThreadPoolExecutor(1, initializer=_enter, initargs=(self._namespaces[node],)) as inside:
+            return inside.submit(socket.create_server, (HOST, port)).result()
 
     def _make(self) -> None:
         for name in (self._switch, *self._namespaces.values()):

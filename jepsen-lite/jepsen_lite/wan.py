@@ -1,0 +1,124 @@
+"""A wide-area network between two clusters: TCP forwarders that delay every byte, and that can be cut.
+
+Unlike ``proxy.Proxies.slow``, the delay does not limit the throughput. A cut holds the bytes of both directions, and
+delivers them late when it heals, as TCP does after a partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections.abc import Iterable
+from typing import NamedTuple, Self
+
+from jepsen_lite.cluster import HOST
+from jepsen_lite.proxy import CHUNK_BYTES
+
+WINDOW_CHUNKS = 64
+"""Chunks that one direction of a connection has in flight: at most 4 MiB, like a large TCP window."""
+
+
+class Route(NamedTuple):
+    """Connections to ``listener`` lead to ``port`` on loopback."""
+
+    name: str
+    """Routes with one name are cut together."""
+    listener: socket.socket
+    port: int
+
+
+class Wan:
+    """Serves its routes in a thread while it is entered. Callable from any thread."""
+
+    def __init__(self, routes: Iterable[Route], round_trip_s: float) -> None:
+        self._routes = list(routes)
+        self._round_trip_s = round_trip_s
+        self._open = {route.name: asyncio.Event() for route in self._routes}
+        self._loop = asyncio.new_event_loop()
+        self._stop = asyncio.Event()
+        self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._serve(),), daemon=True)
+
+    def __enter__(self) -> Self:
+        self.heal()
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        self._loop.call_soon_threadsafe(self._stop.set)
+        self._thread.join()
+        self._loop.close()
+        for route in self._routes:
+            route.listener.close()
+
+    def cut(self, *names: str) -> None:
+        """Cut the routes with these names, or all."""
+        for name in names or self._open:
+            self._loop.call_soon_threadsafe(self._open[name].clear)
+
+    def heal(self) -> None:
+        for gate in self._open.values():
+            self._loop.call_soon_threadsafe(gate.set)
+
+    async def _serve(self) -> None:
+        connections = set[asyncio.Task[None]]()
+
+        async def accept(route: Route) -> None:
+            route.listener.setblocking(False)
+            while True:
+                accepted, _ = await self._loop.sock_accept(route.listener)
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                task = asyncio.create_task(self._forward(route, accepted))
+                connections.add(task)
+                task.add_done_callback(connections.discard)
+
+        accepting = [asyncio.create_task(accept(route)) for route in self._routes]
+        await self._stop.wait()
+        await _cancel([*accepting, *connections])
+
+    async def _forward(self, route: Route, accepted: socket.socket) -> None:
+        gate = self._open[route.name]
+        near_reader, near = await asyncio.open_connection(sock=accepted)
+        with contextlib.closing(near), contextlib.suppress(OSError):
+            await asyncio.sleep(self._round_trip_s)  # the handshake of TCP
+            await gate.wait()
+            far_reader, far = await asyncio.open_connection(HOST, route.port)
+            with contextlib.closing(far):
+                directions = [
+                    asyncio.create_task(self._carry(near_reader, far, gate)),
+                    asyncio.create_task(self._carry(far_reader, near, gate)),
+                ]
+                try:
+                    await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    await _cancel(directions)
+
+    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate: asyncio.Event) -> None:
+        """Deliver each chunk, and the end of the stream, half a round trip after it was sent."""
+        in_flight = asyncio.Queue[tuple[float, bytes]](WINDOW_CHUNKS)
+
+        async def receive() -> None:
+            with contextlib.suppress(OSError):
+                while sent := await reader.read(CHUNK_BYTES):
+                    await in_flight.put((self._loop.time() + self._round_trip_s / 2, sent))
+            await in_flight.put((self._loop.time() + self._round_trip_s / 2, b""))
+
+        receiving = asyncio.create_task(receive())
+        try:
+            while True:
+                due, data = await in_flight.get()
+                await asyncio.sleep(due - self._loop.time())
+                await gate.wait()
+                if not data:
+                    return
+                writer.write(data)
+                await writer.drain()
+        finally:
+            await _cancel([receiving])
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
