@@ -27,7 +27,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants differential lint verify fix lock bench jepsen clean
+.PHONY: help .venv run run-regions demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants differential lint verify fix lock bench jepsen clean
 
 help:  ## what each target does
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -48,6 +48,9 @@ $(INSTALLED): $(RUNTIME) requirements/dev.txt
 
 run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data under .artemis/
 	@exec $(BIN)/python -m tools.run
+
+run-regions: $(RUNTIME)  ## two linked regions, eu and us, of three nodes each; data under .artemis/
+	@exec $(BIN)/python -m tools.run_regions
 
 demo: $(RUNTIME)  ## the story of a killed leader, by itself, on its own ports
 	@exec $(BIN)/python -m tools.demo
@@ -103,7 +106,7 @@ lock: $(INSTALLED)  ## renew requirements/ with the newest versions that pyproje
 bench: $(INSTALLED)  ## compare with etcd and Consul, where they are installed (needs wrk); ARGS="NAME …" measures something else
 	$(BIN)/python -m benchmarks $(or $(ARGS),peers)
 
-jepsen: $(INSTALLED)  ## real processes and faults, checked; ARGS="run --time 300", "leases", "watch", "powercut"
+jepsen: $(INSTALLED)  ## real processes and faults, checked; ARGS="run --time 300", "leases", "watch", "regions", "powercut"
 	PYTHONPATH=jepsen-lite $(BIN)/python -m jepsen_lite $(or $(ARGS),run)
 
 clean:  ## the environment and every cache; keeps .artemis/ (data)
