@@ -5,15 +5,16 @@ clients have given up and may have written the opposite at another node. So a wr
 after it was sent, or never: the timeout starts when the request can have arrived, not when the node reads it.
 
 ``RequestAgeTracker`` maintains ``read_to``: every byte that arrived before that time has been read, so whatever is read
-now arrived later. Proof, for a mark at m that a later tick confirms at t:
+now arrived later. Proof, for a mark at m that is confirmed at t:
 
-- ``tick`` runs in a timer, ``_mark`` in the ready queue of the same iteration. The event loop polls all sockets between
-  a mark and the next timer. What was in the buffer of an open connection at m is therefore read before t.
+- ``tick`` runs in a timer, ``_mark`` in the ready queue of the same iteration. A mark is confirmed two iterations
+  later, or by the next timer. The event loop polls all sockets in between, so what was in the buffer of an open
+  connection at m is read before t.
 - The poll also reports the listener, and the ``Acceptor`` then empties its backlog unless it is out of room. So if no
   listener is ``backlogged`` at t, every connection made before m has been accepted: ``accepted_to``. A connection may
   then wait for admission. Data that it already has when it is opened is as old as ``accepted_to`` was at its accept.
-- After a stall the last confirmed mark is older than the stall. The next one is confirmed only after another mark and
-  another poll, so whatever was sent during the stall, or arrives just after it, counts as being as old as the stall.
+- After a stall the last confirmed mark is older than the stall. The next one is confirmed only by the next
+  timer, so whatever was sent during the stall, or arrives just after it, counts as being as old as the stall.
 
 A request may start before a stall and end after it. Its last bytes then waited in the client's kernel, because the
 buffers here were full. So all gaps since its first byte count. Without a gap the timeout starts at the last byte: a
@@ -35,7 +36,7 @@ CLOCK: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK_ID)
 """A monotonic clock that also counts the time in which the host is suspended, if the system has one."""
 
 GAP_SECONDS: Final = 0.1
-"""The normal time between confirmed marks: two intervals of the ``StallMonitor`` and some work."""
+"""The normal time between confirmed marks: an interval of the ``StallMonitor`` and some work."""
 
 ELAPSED: Final = "artemis.elapsed"
 """Key of ASGI scopes and WebSocket messages. Its value returns the seconds since the request was sent."""
@@ -45,6 +46,9 @@ IDLE: Final = "artemis.idle"
 
 CERTIFICATE: Final = "artemis.certificate"
 """Key of ASGI scopes. Its value has the names in the client's certificate; absent without one."""
+
+
+CallSoon = Callable[[Callable[[], object]], object]
 
 
 class RequestAgeTracker:
@@ -62,23 +66,27 @@ class RequestAgeTracker:
         self.gaps = 0.0
         """Total seconds of all past gaps."""
 
-    def tick(self, call_soon: Callable[[Callable[[], None]], object]) -> None:
-        """Confirm the last mark and set the next one. Call it in a timer of the event loop with ``call_soon``."""
+    def tick(self, call_soon: CallSoon) -> None:
+        """Set the next mark. Call it in a timer of the event loop with ``call_soon``."""
         if self._marked_at is not None:
-            gap = self._marked_at - self._read_to
-            if gap > GAP_SECONDS:
-                self.gaps += gap
-            if not self.backlogged:
-                self.accepted_to = self._marked_at
-            self._read_to, self._marked_at = self._marked_at, None
-        call_soon(self._mark)
+            self._confirm(self._marked_at)
+        call_soon(partial(self._mark, call_soon))
 
-    def rewind(self, since: float) -> None:
-        """Count what is accepted next as sent at ``since``, because it may have waited for this process to start."""
-        self._read_to, self.accepted_to = min(self._read_to, since), min(self.accepted_to, since)
+    def _mark(self, call_soon: CallSoon) -> None:
+        now = self._marked_at = self._clock()
+        if now - self._read_to <= GAP_SECONDS:
+            # Two steps, because asyncio runs what is ready before the callbacks of its poll.
+            call_soon(partial(call_soon, partial(self._confirm, now)))
 
-    def _mark(self) -> None:
-        self._marked_at = self._clock()
+    def _confirm(self, marked_at: float) -> None:
+        if marked_at != self._marked_at:
+            return
+        gap = marked_at - self._read_to
+        if gap > GAP_SECONDS:
+            self.gaps += gap
+        if not self.backlogged:
+            self.accepted_to = marked_at
+        self._read_to, self._marked_at = marked_at, None
 
     @property
     def read_to(self) -> float:

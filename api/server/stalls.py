@@ -8,6 +8,9 @@ from collections.abc import Callable
 
 INTERVAL_S = 0.03
 """Time between two measurements. A stall may appear shorter by up to this."""
+QUIET_INTERVAL_S = 0.08
+"""Replaces ``INTERVAL_S`` while the loop is punctual and has little to do, when waking up is most of its work."""
+QUIET_WORK_S = 0.005
 THRESHOLD_S = 0.1
 
 
@@ -38,11 +41,11 @@ class StallMonitor:
         self._worked_s = 0.0
         self._handle: asyncio.TimerHandle | None = None
 
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+    def start(self, loop: asyncio.AbstractEventLoop, interval_s: float = INTERVAL_S) -> None:
         """Start measuring ``loop``."""
-        self._due = self._clock() + INTERVAL_S
+        self._due = self._clock() + interval_s
         self._worked_s = self._worked()
-        self._handle = loop.call_later(INTERVAL_S, self._tick, loop)
+        self._handle = loop.call_later(interval_s, self._tick, loop)
 
     def stop(self) -> None:
         """Stop measuring."""
@@ -51,7 +54,8 @@ class StallMonitor:
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         late = max(0.0, self._clock() - self._due)
-        self._on_lag(late, min(late, self._worked() - self._worked_s))
+        worked_s = self._worked() - self._worked_s
+        self._on_lag(late, min(late, worked_s))
         if late > THRESHOLD_S:
             self._report(late)
-        self.start(loop)
+        self.start(loop, QUIET_INTERVAL_S if max(late, worked_s) < QUIET_WORK_S else INTERVAL_S)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from artemis.api.server.request_age import GAP_SECONDS, RequestAgeTracker
-from artemis.api.server.stalls import INTERVAL_S
+from artemis.api.server.stalls import INTERVAL_S, QUIET_INTERVAL_S
 from artemis.api.service.context import Deadline
 from artemis.errors import Unavailable
 
@@ -34,6 +34,7 @@ class Loop:
     open: list[Connection] = field(default_factory=list)
     ready: list[Callable[[], None]] = field(default_factory=list)
     due: float = 0.0
+    interval_s: float = QUIET_INTERVAL_S
     ages: list[tuple[float, float]] = field(default_factory=list)
     """Of each request that was read: its real age, and the one that ``RequestAgeTracker`` names."""
 
@@ -73,17 +74,17 @@ class Loop:
             connection.unread = []
         self.now += pauses[2]
         if self.now >= self.due:
-            self.age_tracker.tick(self.ready.append)
-            self.due = self.now + INTERVAL_S
+            self.age_tracker.tick(lambda callback: self.ready.append(callback))
+            self.due = self.now + self.interval_s
 
 
 pauses = st.one_of(st.just(0.001), st.floats(0.0, 0.05), st.floats(1.0, 30.0))
 turns = st.tuples(st.tuples(pauses, pauses, pauses), st.lists(st.integers(0, 12), max_size=6))
 
 
-@given(st.lists(turns, min_size=5, max_size=30))
-def test_no_request_is_older_than_its_age(story: list[tuple[tuple[float, float, float], list[int]]]) -> None:
-    loop = Loop()
+@given(st.lists(turns, min_size=5, max_size=30), st.sampled_from((INTERVAL_S, QUIET_INTERVAL_S)))
+def test_no_request_is_older_than_its_age(story, interval_s) -> None:
+    loop = Loop(interval_s=interval_s)
     for _ in range(100):
         loop.turn((0.0, 0.0, 0.001), [])
     for pause, arriving in story:

@@ -7,7 +7,7 @@ import asyncio
 from prometheus_client import CollectorRegistry, generate_latest
 
 from artemis.api.metrics import EventLoopMetrics
-from artemis.api.server.stalls import INTERVAL_S, THRESHOLD_S, StallMonitor
+from artemis.api.server.stalls import INTERVAL_S, QUIET_INTERVAL_S, THRESHOLD_S, StallMonitor
 
 
 class ManualLoop:
@@ -32,6 +32,16 @@ def test_a_late_timer_is_reported_and_an_almost_punctual_one_is_not() -> None:
     assert reported == []
     loop.fire(late_s=THRESHOLD_S + 0.25)
     assert [round(seconds, 3) for seconds in reported] == [THRESHOLD_S + 0.25]
+
+
+def test_only_a_quiet_and_punctual_loop_is_measured_less_often() -> None:
+    loop, worked, intervals = ManualLoop(), 0.0, []
+    StallMonitor(lambda seconds: None, clock=lambda: loop.now, worked=lambda: worked).start(loop)
+    for late_s, work_s in [(0.0, 0.001), (0.0, 0.02), (0.0, 0.0), (1.0, 0.0)]:
+        worked += work_s
+        loop.fire(late_s)
+        intervals.append(loop._timer[0])
+    assert intervals == [QUIET_INTERVAL_S, INTERVAL_S, QUIET_INTERVAL_S, INTERVAL_S]
 
 
 def test_a_real_loop_that_was_held_up_reports_it() -> None:
