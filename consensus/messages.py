@@ -129,7 +129,7 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=11):
     next_offset: int
 
 
-class Forward(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=12):
+class Forward(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """A follower's proposals for the leader of ``term``, as (sequence number, encoded proposal) in order."""
 
     term: int

@@ -60,7 +60,6 @@ def example(kind: Any) -> Any:
         return [example(arguments[0])] if origin is list else {example(arguments[0]): example(arguments[1])}
     simple: dict[Any, Any] = {int: 70_000, str: LONG, bytes: b"12345678", bool: True}
     simple[ProtectionSettings] = ProtectionSettings(share_percent=20)
-    simple[messages.Forward] = messages.Forward(70_000, 70_000, ((70_000, b"12345678"),))  # see the test of linger_ms
     if kind in simple:
         return simple[kind]
     hints = get_type_hints(kind).items()
@@ -155,6 +154,8 @@ def test_a_log_of_format_5_gives_the_digest_and_snapshot_that_its_release_gave()
 
 
 def test_the_released_versions_ignore_linger_ms() -> None:
+    """The field was added without a new number of the link format, so both directions must work."""
+
     class Released(msgspec.Struct, array_like=True, tag=12):
         term: int
         incarnation: int
@@ -162,6 +163,7 @@ def test_the_released_versions_ignore_linger_ms() -> None:
 
     data = messages.encode(messages.Forward(1, 2, ((3, b"x"),), linger_ms=75))
     assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, ((3, b"x"),))
+    assert messages.decode(msgspec.msgpack.encode(Released(1, 2, ()))) == messages.Forward(1, 2, (), linger_ms=0)
 
 
 def test_backups_of_all_formats_are_restored() -> None:
