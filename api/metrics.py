@@ -253,7 +253,13 @@ def import_metrics(node: ReplicatedRegistry, job: ImportJob, now_ms: Callable[[]
     imports, followers = node.registry.imports, job.followers.items()
     links = imports.by_name.values()
     ages = [(each.name, import_status(node, each.name, now_ms()).age_ms) for each in links]
-    in_use = Counter(use.region for uses in node.registry.failover.in_use.values() for use in uses)
+    failover = node.registry.failover
+    in_use = Counter(
+        use.region
+        for service_id, uses in failover.in_use.items()
+        if (policy := failover.policy_of(service_id)) is not None and policy.min_up is not None
+        for use in uses
+    )
     gauges: dict[tuple[str, str], Iterable[tuple[str, float]]] = {
         ("artemis_import_age_seconds", "Age of the copy. +Inf while it is unknown."): [
             (name, age_ms / 1000 if age_ms < UNKNOWN_MS else float("inf")) for name, age_ms in ages
@@ -262,7 +268,7 @@ def import_metrics(node: ReplicatedRegistry, job: ImportJob, now_ms: Callable[[]
         ("artemis_import_instances", "Instances in the copy."): [
             (name, imports.instance_count(name)) for name in imports.by_name
         ],
-        ("artemis_failover_services", "Services that list instances of the region under their own name."): [
+        ("artemis_failover_services", "Services that have failed over to the region, other than with --always."): [
             (name, in_use[name]) for name in imports.by_name
         ],
     }

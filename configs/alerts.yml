@@ -70,6 +70,14 @@ groups:
         expr: artemis_check_delay_seconds > 10 or rate(artemis_check_probes_total{result="none"}[2m]) > 1
         for: 1m
         annotations: {summary: "{{ $labels.instance }} cannot keep up with its health checks"}
+      - alert: ArtemisImportStale
+        expr: artemis_import_stale == 1
+        for: 1m
+        annotations: {summary: "the link to region {{ $labels.region }} is stale; see artemis region list"}
+      - alert: ArtemisLongFailover
+        expr: artemis_failover_services > 0
+        for: 15m
+        annotations: {summary: "{{ $value }} services have been using region {{ $labels.region }} for 15 minutes"}
       - alert: ArtemisFewFilesLeft
         expr: process_open_fds / process_max_fds > 0.9
         annotations: {summary: "{{ $labels.instance }} has used 90 % of its file descriptors"}

@@ -65,8 +65,8 @@ def read_invitation(file: IO[bytes], name: str) -> Invitation:
     if found[0].get("version", VERSION) != VERSION:
         raise _invalid(name, f"is not an invitation of version {VERSION}; a later version of artemis may read it")
     try:
-        return msgspec.convert(found[0], Invitation)
-    except (msgspec.ValidationError, UnicodeError) as exc:
+        return msgspec.json.decode(json.dumps(found[0]), type=Invitation)  # unlike convert, it rejects lone surrogates
+    except (msgspec.DecodeError, RecursionError) as exc:
         raise _invalid(name, f"is not a valid invitation: {exc}") from exc
 
 
@@ -74,8 +74,10 @@ def _decode(content: bytes) -> str:
     encoding = next((name for marks, name in _ENCODINGS if content.startswith(marks)), "utf-8-sig")
     if encoding == "utf-8-sig" and b"\0" in content[:2]:  # UTF-16 without a byte order mark
         encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
-    # Text around the invitation may be in any code page. The invitation itself is ASCII.
-    return content.decode(encoding, errors="replace")
+    try:
+        return content.decode(encoding)
+    except UnicodeDecodeError:
+        return content.decode("latin-1" if encoding == "utf-8-sig" else encoding, errors="replace")  # a code page
 
 
 def _objects(text: str) -> Iterator[dict[str, Any]]:

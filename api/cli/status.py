@@ -17,6 +17,7 @@ from artemis.api.cli.output import (
     CommandError,
     counted,
     duration,
+    printable,
     show,
     table,
     to_command_error,
@@ -64,7 +65,10 @@ def status() -> int:
         "cluster_id": cluster_id,
         "leader_id": leader_id,
         "problems": problems,
-        "warnings": [f"{name}: {text}" for name, report in reports.items() for text in report["warnings"]],
+        "warnings": [
+            *(f"{name}: {text}" for name, report in reports.items() for text in report["warnings"]),
+            *_region_warnings(newest),
+        ],
         "members": [{**member, **_member_fields(reports.get(member["node_id"]))} for member in members],
     }
     show(found, _lines(found, newest))
@@ -122,6 +126,16 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
         yield f"{node_id} does not answer at {url}: {_reason(errors[url])}"
     else:
         yield f"{node_id} has never been heard of"
+
+
+def _region_warnings(report: Report) -> Iterator[str]:
+    """Stale links and failover need an operator, but do not make this cluster unhealthy."""
+    for region in report.get("stale_imports", ()):
+        yield f"the link to {region} is stale; see `artemis region list`"
+    if count := report.get("failover_count"):
+        names = ", ".join(map(printable, report["failover_services"]))
+        more = ", …" if count > len(report["failover_services"]) else ""
+        yield f"{counted(count, 'service')} in failover: {names}{more}; see `artemis failover list`"
 
 
 def _member_fields(report: Report | None) -> dict[str, Any]:

@@ -35,7 +35,7 @@ class Dependencies:
         self.settings = settings
         self.processes = processes = processes or Processes()
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
-        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory, filters)
+        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory, filters, self.processes)
         self.options = OptionReader(settings)
         self.limits = RateLimits(
             settings.rate_limits, enabled=settings.rate_limiting, client_percent=percent, processes=processes

@@ -43,6 +43,8 @@ FindingCode = Literal[
     "check-warning",
     "check-removed",
     "service",
+    "failover",
+    "link",
 ]
 
 

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Literal, NamedTuple
-from weakref import WeakValueDictionary
+from weakref import finalize
 
 import msgspec
 
@@ -19,6 +19,7 @@ from artemis.api.service.consul.model import NODES as CONSUL_NODES
 from artemis.api.service.errors import Unauthenticated
 from artemis.api.service.eureka_fields import PROTOCOL as EUREKA
 from artemis.api.service.feed import TIMER_SECONDS, ChangeFeed
+from artemis.api.service.processes import Usage
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
 from artemis.api.service.text import whole_number
@@ -138,12 +139,12 @@ class WholeExport:
 class ExportService:
     """Serves importers. The methods raise ``Unavailable`` if another node should be asked."""
 
-    def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, feed: ChangeFeed) -> None:
+    def __init__(self, node: ReplicatedRegistry, settings: HttpSettings, feed: ChangeFeed, sending: Usage) -> None:
+        """``sending``: counts the whole exports in progress in all processes of the node, by token id."""
         self._node = node
         self._region = canonical(settings.region_id)
         self._feed = feed
-        self._sending = WeakValueDictionary[str, WholeExport]()
-        """The whole exports in progress, by token id. An entry ends when its response is freed, however it ends."""
+        self._sending = sending
 
     async def changes(self, token: Token, cursor_text: str, wait_ms: int, timeout_ms: int) -> Page | ResyncReason:
         """The changes after a cursor, or why the importer has to read everything. Waits ``wait_ms`` for the first."""
@@ -181,10 +182,12 @@ class ExportService:
         self._cursor(token)
         await self._node.barrier(timeout_ms=timeout_ms)
         token = self._renewed(token)
-        if token.id in self._sending or len(self._sending) >= WHOLE_EXPORTS_MAX:
+        if self._sending.of(token.id.encode()) or self._sending.total() >= WHOLE_EXPORTS_MAX:
             raise Unavailable("this node is busy with another whole export", definite=True)
         position = Position(self._region, self._cursor(token), 0, member_urls(self._node))
-        export = self._sending[token.id] = WholeExport(position, [])
+        export = WholeExport(position, [])
+        self._sending.add(token.id.encode(), 1)
+        finalize(export, self._sending.add, token.id.encode(), -1)  # when the response is freed, however it ends
         async for chunk in slices(self._node.registry.frozen_services()):
             export.services += [each for each in chunk if _covers(token.services, canonical(each.service_id))]
         return export

@@ -20,6 +20,7 @@ from artemis.api.service.imports import ImportReads
 from artemis.api.service.inventory import InventoryService
 from artemis.api.service.limits import ResourceLimit
 from artemis.api.service.placement import Placement
+from artemis.api.service.processes import Processes
 from artemis.api.service.regions import RegionService
 from artemis.api.service.registration import RegistrationService
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -41,6 +42,7 @@ class ServiceLayer:
         authorizer: Authorizer | None = None,
         memory: ResourceLimit | None = None,
         filters: DiscoveryFilters | None = None,
+        processes: Processes | None = None,
     ) -> None:
         """``now_ms``: the wall clock. ``memory``: the limit that subscriptions count towards."""
         placement = Placement(settings)
@@ -60,7 +62,7 @@ class ServiceLayer:
         self.inventory = InventoryService(node, self.clock)
         self.tokens = TokenService(node, self.clock)
         self.regions = RegionService(node, settings)
-        self.exports = ExportService(node, settings, self.feed)
+        self.exports = ExportService(node, settings, self.feed, (processes or Processes()).usage("exports"))
         self.failover = FailoverService(node)
         self.cluster = ClusterService(node, settings, self.consistency)
 

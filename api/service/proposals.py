@@ -63,8 +63,6 @@ def _error_for(outcome: object, command: Command, registry: Registry) -> Artemis
             return Unavailable("the deadline passed before the write was proposed", definite=True)
         case "instance-size", _:
             return InvalidInput("instance", f"must not exceed quota_instance_bytes = {quota.instance_bytes}")
-        case "reserved", _:
-            return PermissionDenied("an id is reserved: those that end in @ and an imported region are read-only")
         case "check-quota", _:
             limits = f"{CLUSTER_CHECKS_MAX} checks or {CLUSTER_PROBES_PER_SECOND_MAX} probes per second"
             return InvalidInput("checks", f"the quota is reached: the cluster would exceed {limits}")
@@ -84,6 +82,8 @@ def _error_for(outcome: object, command: Command, registry: Registry) -> Artemis
             return StateConflict(f"there are {POLICIES_MAX} failover policies; delete some first")
         case _, SetFailover() if outcome.reason != "superseded":
             return StateConflict("the imports have changed while the policy was being set")
+        case "reserved", _:
+            return PermissionDenied("an id is reserved: those that end in @ and an imported region are read-only")
         case "quota", _:
             limits = f"quota_instances = {quota.instances} or quota_bytes = {quota.bytes}"
             return InvalidInput("instances", f"the registry is full: new instances would exceed {limits}")

@@ -48,6 +48,8 @@ FIRING = {
     "ArtemisTooFewProbers": {"artemis_check_probers": "3 1x30", "artemis_check_probers_required": "2x30"},
     "ArtemisChecksHeld": {'artemis_checks{verdict="held"}': "0 4x30", 'artemis_checks{verdict="failing"}': "9x30"},
     "ArtemisProbesDelayed": {"artemis_check_delay_seconds": "0 11x30"},
+    "ArtemisImportStale": {"artemis_import_stale": "0 1x30"},
+    "ArtemisLongFailover": {"artemis_failover_services": "0 2x200"},
     "ArtemisFewFilesLeft": {"process_open_fds": "5 95x30", "process_max_fds": "100x30"},
 }
 """Samples every ``STEP_S`` seconds after which an alert fires."""
@@ -91,7 +93,8 @@ def test_every_alert_has_an_example() -> None:
 
 @pytest.mark.parametrize("alert", FIRING)
 def test_an_alert_fires(tmp_path: Path, alert: str) -> None:
-    check(tmp_path, {labelled(name): values for name, values in FIRING[alert].items()}, {0: [], 120: [alert]})
+    firing = {890: [], 920: [alert]} if alert == "ArtemisLongFailover" else {0: [], 120: [alert]}
+    check(tmp_path, {labelled(name): values for name, values in FIRING[alert].items()}, firing)
 
 
 @pytest.mark.parametrize("scrape_s", [5, 15, 30])

@@ -59,6 +59,7 @@ class _Body:
         self._silence_s = silence_s
         self._bytes_left = bytes_max
         self._buffer = bytearray()
+        self.on_piece: Callable[[], None] = lambda: None
 
     async def line(self) -> bytes:
         """The next line with its line feed, if it has one. Empty at the end of the response."""
@@ -91,6 +92,7 @@ class _Body:
         if self._bytes_left < 0:
             raise LinkError("malformed", "the response is too large")
         self._buffer += piece
+        self.on_piece()
         return True
 
 
@@ -109,9 +111,13 @@ class ExporterClient:
             content = await body.start(LINE_BYTES_MAX)
             return _decode(content, Resync) if body.status_code == HTTPStatus.CONFLICT else self._head(content)
 
-    async def whole(self, url: str, consume: Callable[[Chunk], None]) -> Head:
-        """Read the whole export, and pass each of its chunks to ``consume``, which may raise ``LinkError``."""
+    async def whole(self, url: str, consume: Callable[[Chunk], None], on_progress: Callable[[], None]) -> Head:
+        """Read the whole export, and pass each of its chunks to ``consume``.
+
+        ``on_progress`` is called whenever bytes arrive. Both may raise to end the request.
+        """
         async with self._get(url, {}, WHOLE_SILENCE_SECONDS, WHOLE_SECONDS, WHOLE_BYTES_MAX) as body:
+            body.on_piece = on_progress
             head = self._head(await body.line())
             if head.changes or head.more:
                 raise LinkError("malformed", "the response is not a whole export")

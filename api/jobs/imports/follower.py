@@ -18,7 +18,7 @@ from artemis.api.config.addresses import Url
 from artemis.api.jobs.imports.changes import Converter, ReceivedExport, over_quota
 from artemis.api.jobs.imports.client import ExporterClient, LinkError
 from artemis.api.jobs.imports.transport import Connector
-from artemis.api.jobs.imports.wire import Chunk, Head, Resync
+from artemis.api.jobs.imports.wire import Head, Resync
 from artemis.api.service.export import URLS_MAX
 from artemis.api.service.links import URL_CHARACTERS_MAX, Endpoint, LinkErrorReason, LinkFailure
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -92,7 +92,7 @@ class Follower:
         """The URL in use. None: draw one, so that importers spread over the exporter's members."""
         self._client: ExporterClient | None = None
         self._backoff_s = BACKOFF_SECONDS_MIN
-        self._next_batch_s = 0.0
+        self._next_batch_s = self._loop.time()
 
     @property
     def failure(self) -> LinkFailure | None:
@@ -178,14 +178,8 @@ class Follower:
         reason = self._resync_reason or ("first" if current.confirmed is None else "resumed")
         converter = Converter(self._node.registry.quota.instance_bytes)
         received = ReceivedExport(converter, current.link.instances_max)
-
-        def consume(chunk: Chunk) -> None:
-            if self._is_superseded():
-                raise _Superseded
-            received.add(chunk)
-
         sent = self._clocks()
-        head = await client.whole(url, consume)
+        head = await client.whole(url, received.add, self._require_own_step)
         confirmed = self._confirmation(sent, head)
         try:
             await self._commit_differences(current, received, head, confirmed, deletes_first=False)
@@ -207,8 +201,7 @@ class Follower:
         *,
         deletes_first: bool,
     ) -> None:
-        if self._is_superseded():
-            raise _Superseded
+        self._require_own_step()
         held_back: list[RemoteChange] | None = None  # until it is known not to be the last
         async for batch in received.batches(self._node, self._name, deletes_first=deletes_first):
             if held_back is not None:
@@ -297,6 +290,10 @@ class Follower:
                 return
             await asyncio.sleep(TICK_SECONDS)
         await asyncio.sleep(seconds % TICK_SECONDS)
+
+    def _require_own_step(self) -> None:
+        if self._is_superseded():
+            raise _Superseded
 
     def _is_superseded(self) -> bool:
         current = self._node.registry.imports.by_name.get(self._name)

@@ -32,6 +32,7 @@ from artemis.api.service.inventory import (
     plain_tags,
 )
 from artemis.api.service.machines import list_machines
+from artemis.api.service.region_findings import region_findings
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import INT64_MAX
 from artemis.machines import canonical_address, machine_of
@@ -116,6 +117,8 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
             findings = await diagnosis.of_service(service)
         else:
             findings = await diagnosis.of_instance(service, instance)
+        if service is not None:
+            findings = [*region_findings(deps.node, service, deps.layer.clock.now_ms()), *findings]
         reasons = [
             {"code": code, "text": text, **(to_fields(key) if key else {})}
             for code, text, key in findings[:FINDINGS_MAX]

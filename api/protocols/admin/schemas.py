@@ -156,6 +156,9 @@ class Report(Struct, kw_only=True):
     instances: int
     differing: Annotated[Sequence[str], Meta(description="Members whose state differs.")]
     protection: Annotated[str | None, Meta(description="`registry` or `services`, while protection is on.")] = None
+    stale_imports: Annotated[list[str] | UnsetType, Meta(description="Regions whose links are stale.")] = UNSET
+    failover_count: Annotated[int | UnsetType, Meta(description="Services that use another region.")] = UNSET
+    failover_services: Annotated[list[str] | UnsetType, Meta(description="The first ten of them.")] = UNSET
 
 
 class AccessToken(Struct, kw_only=True):

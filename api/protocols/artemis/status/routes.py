@@ -47,6 +47,7 @@ from artemis.registry import Registry
 TASKS_MAX = 2_000
 """Maximum number of tasks that the debug report inspects, which takes a few milliseconds."""
 DEPTH_MAX = 20
+FAILOVER_SERVICES_MAX = 10
 RELOAD_SECONDS = 60.0
 
 
@@ -105,6 +106,10 @@ class StatusRoutes:
             differing=status.differing,
             protection=registry.protected_scope,
         )
+        if imports := registry.imports.by_name.values():
+            report.stale_imports = [each.name for each in imports if each.state(registry.clock_ms) == "stale"]
+            report.failover_count = len(registry.failover.in_use)
+            report.failover_services = list(islice(registry.failover.in_use, FAILOVER_SERVICES_MAX))
         return respond(self._deps.node, request, to_fields(report) | members_of(self._deps.node), "stale")
 
     async def debug(self, request: DialectRequest) -> ApiResponse:
