@@ -11,7 +11,8 @@ import pytest
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.cli.tools import main
 from jepsen_lite.cluster import HOST, Cluster
-from jepsen_lite.regions import import_of
+from jepsen_lite.namespaces import NamespaceCluster, obstacle
+from jepsen_lite.regions import REGIONS, import_of, regions
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -64,6 +65,7 @@ def test_the_commands_link_two_regions_and_fail_over_and_no_output_has_the_secre
         us(*policy)
         assert us("failover", "list").splitlines()[1].split()[:5] == ["orders", "orders", "eu", "1", "eu"]
         assert "a failover policy names eu" in us("region", "remove", "eu", code=1)
+        assert "warning: 1 service in failover: orders;" in us("status")
         assert 'artemis_failover_services{region="eu"} 1.0' in importer.text("n1", "/metrics")
 
         eu("region", "unexport", "us")
@@ -127,3 +129,13 @@ def test_an_exporter_may_require_a_client_certificate(tmp_path, capsys):
         assert "set import_cert_file" in error or "cannot reach eu" in error
         Operator(importer, capsys)("region", "import", tmp_path / "invitation")
         until(lambda: import_of(importer, "n1").get("state") == "current", "the link is current")
+
+
+def test_a_short_run_of_two_regions_under_faults_is_valid(tmp_path):
+    if reason := obstacle():
+        pytest.skip(f"no network namespaces: {reason}")
+    eu, us = (NamespaceCluster(tmp_path / name, secure=True, arguments=["--region", name]) for name in REGIONS)
+    with eu, us:
+        result, text = regions({"eu": eu, "us": us}, seconds=1, seed=1)
+    assert result == "valid", text
+    assert "1 x cut the WAN\n1 x kill both leaders" in text

@@ -111,6 +111,24 @@ def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[
     assert again.interrupt() == 0
 
 
+@pytest.mark.slow
+def test_run_regions_prints_lines_that_end_in_a_failover(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
+    ports = {name: (free_ports(3), free_ports(3)) for name in ("eu", "us")}
+    code = f"import pathlib, sys, tools.run_regions as run; sys.exit(run.main(pathlib.Path(sys.argv[1]), {ports}))"
+    running = terminal("-c", code, str(tmp_path / "data"))
+    running.wait_for("Ctrl-C stops both regions.")
+    *lines, last = [line.split()[1:] for line in running.text.splitlines() if line.startswith(".venv/bin/artemis ")]
+    artemis = Path(sys.executable).with_name("artemis")
+    for arguments in lines:
+        # Lines that name the import need the first copy, which a person cannot outrun.
+        until(
+            lambda arguments=arguments: subprocess.run([artemis, *arguments], check=False).returncode == 0, "it works"
+        )
+    until(lambda: "eu-1@eu" in subprocess.check_output([artemis, *last], text=True), "orders has failed over")
+    assert running.interrupt() == 0
+    assert processes_of(tmp_path / "data") == []
+
+
 def test_the_demo_ends_by_itself_and_succeeds(terminal: Callable[..., Terminal]) -> None:
     demo = terminal("-m", "tools.demo")
     assert demo.process.wait(2 * DEADLINE_S) == 0, demo.text

@@ -57,7 +57,7 @@ class _WarpingLoop(asyncio.SelectorEventLoop):
 class Region:
     """One cluster. ``apps`` and ``jobs`` are by node id; ``node`` and ``app`` are those of the first node."""
 
-    def __init__(self, world, name, node_ids, *, limits=None, audit=None, **settings):
+    def __init__(self, world, name, node_ids, *, limits=None, skew_ms=0, **settings):
         self.world, self.name = world, name
         self.reachable = True
         self.cluster = LoopbackCluster(*node_ids, limits=limits, region_id=name, url=f"https://{{}}.{name}.test:8080")
@@ -66,13 +66,15 @@ class Region:
         self.cut_off_nodes = set()
         """Nodes that have no route to other regions."""
         http, own = HttpSettings(region_id=name, **settings), Token("tests", digest_of(b"of the tests"), "admin")
+
+        def now_ms():
+            return world.now_ms() + skew_ms
+
         for node_id, node in self.cluster.nodes.items():
             deployment = of_http_settings(node_id, http)
-            deployment.links = self.jobs[node_id] = ImportJob(node, self._connector(node_id), world.now_ms, Random(1))
-            authorizer = Authorizer(node, http.access, world.now_ms, own=own, audit=audit)
-            self.apps[node_id] = create_app(
-                node, http, now_ms=world.now_ms, deployment=deployment, authorizer=authorizer
-            )
+            deployment.links = self.jobs[node_id] = ImportJob(node, self._connector(node_id), now_ms, Random(1))
+            authorizer = Authorizer(node, http.access, now_ms, own=own)
+            self.apps[node_id] = create_app(node, http, now_ms=now_ms, deployment=deployment, authorizer=authorizer)
             self.start_job(node_id)
         self.node, self.app = self.cluster[node_ids[0]], self.apps[node_ids[0]]
         self._clock = world.loop.create_task(self._run_lease_clock())
@@ -162,7 +164,7 @@ class World:
         return NOW_MS + int(self.loop.time() * 1000)
 
     def region(self, name, *node_ids, **options):
-        """Add a cluster. ``options``: ``limits``, ``audit``, and fields of ``HttpSettings``."""
+        """Add a cluster. ``options``: ``limits``, ``skew_ms`` of its wall clock, and fields of ``HttpSettings``."""
         self.regions[name] = Region(self, name, node_ids or ("n1",), **options)
         return self.regions[name]
 

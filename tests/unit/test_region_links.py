@@ -161,7 +161,7 @@ def test_a_refused_token_removes_nothing_and_a_new_invitation_resumes_the_link(w
 
 def test_the_age_covers_every_acknowledged_write_also_when_the_exporter_lags(world):
     world.round_trip_s = 0.2
-    eu, us, rng = world.region("eu", "n1", "n2"), world.region("us"), Random(3)
+    eu, us, rng = world.region("eu", "n1", "n2", skew_ms=3_600_000), world.region("us"), Random(3)
     world.link(eu, us, urls=["https://n2.eu.test:8080"], pinned=True)
     lagging, acknowledged, caught_up_ms, ages = eu.cluster["n2"], [], world.now_ms(), []
     lagging.follows = False
