@@ -72,6 +72,10 @@ class RequestAgeTracker:
             self._confirm(self._marked_at)
         call_soon(partial(self._mark, call_soon))
 
+    def rewind(self, since: float) -> None:
+        """Count what is accepted next as sent at ``since``, because it may have waited for this process to start."""
+        self._read_to, self.accepted_to = min(self._read_to, since), min(self.accepted_to, since)
+
     def _mark(self, call_soon: CallSoon) -> None:
         now = self._marked_at = self._clock()
         if now - self._read_to <= GAP_SECONDS:
