@@ -167,6 +167,7 @@ class EncodedServices:
                 fragment = await encoder.encode_in_slices(service.service_id, some, encoder.marked(service))
                 if wanted is None:
                     self._entries.put(key, (version, fragment))
+                await asyncio.sleep(0)  # or the last slice of this part and the first of the next would run together
             yield fragment
 
     async def visible_records(

@@ -8,7 +8,6 @@ Characters that a name cannot contain are escaped as XStream does: ``_`` as ``__
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from xml.etree import ElementTree
 from xml.parsers import expat
 from xml.sax.saxutils import escape
@@ -32,21 +31,22 @@ _QUOTES = {**_BREAKS, '"': "&quot;"}
 
 def element(name: str, value: object) -> str:
     """Encode ``value`` as an element without line breaks."""
-    if not isinstance(value, Mapping):
+    if not isinstance(value, dict):
         return f"<{name}>{_text(value, _BREAKS)}</{name}>"
     if name == "metadata":
-        return f"<{name}>{''.join(element(_name(key), each) for key, each in value.items() if key)}</{name}>"
-    attributes = "".join(f' {key[1:]}="{_text(each, _QUOTES)}"' for key, each in value.items() if key[:1] == "@")
-    if "$" in value:
-        content = _text(value["$"], _BREAKS)
-    else:
-        content = "".join(element(_renamed(key), each) for key, each in value.items() if key[:1] != "@")
+        return f"<{name}>{''.join([element(_name(key), each) for key, each in value.items() if key])}</{name}>"
+    # One pass without a call for ordinary values: an instance has 35 of them, and a list may have 100,000 instances.
+    attributes = content = ""
+    for key, each in value.items():
+        if key == "$":
+            content += _text(each, _BREAKS)
+        elif key[0] == "@":
+            attributes += f' {key[1:]}="{_text(each, _QUOTES)}"'
+        else:
+            tag = "overriddenstatus" if key == "overriddenStatus" else key  # the one name that differs from JSON
+            is_plain = type(each) is int or (type(each) is str and each.isalnum() and each.isascii())
+            content += f"<{tag}>{each}</{tag}>" if is_plain else element(tag, each)
     return f"<{name}{attributes}>{content}</{name}>"
-
-
-def _renamed(key: str) -> str:
-    # The one name that differs from JSON.
-    return "overriddenstatus" if key == "overriddenStatus" else key
 
 
 def _text(value: object, escapes: dict[str, str]) -> str:
