@@ -167,8 +167,8 @@ class EncodedServices:
                 fragment = await encoder.encode_in_slices(service.service_id, some, encoder.marked(service))
                 if wanted is None:
                     self._entries.put(key, (version, fragment))
-                await asyncio.sleep(0)  # or the last slice of this part and the first of the next would run together
             yield fragment
+            await asyncio.sleep(0)  # also after a cached part: finding the next one weighs each of its records
 
     async def visible_records(
         self, service: ServiceView, wanted: Wanted | None, *, with_hidden: bool = False
