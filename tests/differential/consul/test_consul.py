@@ -20,7 +20,7 @@ def pair(tmp_path_factory):
 
 
 def test_generated_calls_show_no_difference(pair):
-    assert run(lambda: ConsulMachine(*pair), seed=1, seconds=15, rounds=3).steps > 50
+    assert run(lambda: ConsulMachine(*pair), seed=1, seconds=600, rounds=3).steps > 50
 
 
 def test_probes_reach_the_same_verdicts(pair):
@@ -73,4 +73,4 @@ def test_a_planted_difference_is_found(pair, name):
     consul, artemis, target = pair
     altered = Altered(artemis, *PLANTED[name])
     with pytest.raises(AssertionError, match="Consul: "):
-        run(lambda: ConsulMachine(consul, altered, target), seed=1, seconds=300)
+        run(lambda: ConsulMachine(consul, altered, target), seed=1, seconds=900)

@@ -24,7 +24,7 @@ from tests.differential.eureka.registrations import (
     registrations,
 )
 from tests.differential.eureka.responses import differences, instances_of, normalised
-from tests.differential.harness import DifferentialMachine, allowed
+from tests.differential.harness import Difference, DifferentialMachine, allowed
 from tests.support import spring
 
 JSON, XML = "application/json", "application/xml"
@@ -264,7 +264,10 @@ class EurekaMachine(DifferentialMachine):
 
 def _assert_same(call, theirs, ours):
     found = list(differences(theirs, ours))
-    assert not found, f"{call} differs:\n" + "\n".join(found[:20])
+    if found:
+        # The method and the name of the first field that differs. Ids and values vary between occurrences.
+        field = found[0].partition(": ")[0].rpartition("/")[2]
+        raise Difference(f"{call.partition(' ')[0]} {field}", f"{call} differs:\n" + "\n".join(found[:20]))
 
 
 def _path_of(app, instance_id):

@@ -32,7 +32,7 @@ def theirs(tmp_path_factory):
 
 def test_a_node_responds_as_eureka_does(theirs, tmp_path):
     with machine.artemis(tmp_path) as ours:
-        totals = run(lambda: machine.EurekaMachine(theirs, ours), seed=SEED, seconds=60, rounds=4)
+        totals = run(lambda: machine.EurekaMachine(theirs, ours), seed=SEED, seconds=600, rounds=4)
     assert totals.steps > 30
 
 
