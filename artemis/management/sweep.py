@@ -56,11 +56,11 @@ class Sweep(Part):
         """Hide or show the instances of canonical targets: now if the entry has room for that, else later."""
         catalog = state.part(Catalog)
         if any(target.is_whole_zone for target in targets) and state.log_format >= WIDE_TARGETS_FORMAT:
-            # No index leads to the instances of a zone. Checking every service also covers the other targets.
+            # No index leads to the instances of a zone. Checking every local service covers all local targets.
             waiting = len(self._units)
             self._units.update(dict.fromkeys(catalog.index.ids()))
             self.queued += len(self._units) - waiting
-            return
+            targets = [target for target in targets if state.reserved.region_of(target.service_id)]
         if state.log_format < self.since_format or _fits(targets, catalog, state):
             for record, instance in _matching(targets, catalog):
                 catalog.refresh(record, instance, _CAUSES, state)

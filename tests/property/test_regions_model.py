@@ -94,6 +94,7 @@ class Run:
                 Target("zone", "lab", service_id, "z2"),
                 Target("group", "lab", service_id, "z2", "default"),
                 Target("server", "lab", name="10.0.0.2"),
+                Target("zone", "lab", "", "z2"),
             )
         )
         group = Manage((PutGroup(GroupKey(service_id, "lab", "z2", "default"), "app", None, "active"),), Author())

@@ -72,10 +72,13 @@ class Machine:
 class Cluster:
     """Every method that changes a machine does so at once; ``world`` decides when it is called."""
 
-    def __init__(self, world: World, settings: Settings, engine_class: type[ObservedEngine] = ObservedEngine) -> None:
+    def __init__(
+        self, world: World, settings: Settings, engine_class: type[ObservedEngine] = ObservedEngine, prefix: str = "n"
+    ) -> None:
+        """``prefix``: the start of the node ids."""
         self.world = world
         self.settings = settings
-        self.members = tuple(f"n{number}" for number in range(1, settings.members + 1))
+        self.members = tuple(f"{prefix}{number}" for number in range(1, settings.members + 1))
         """Machines whose node was not removed from the cluster."""
         self.network = Network(world, settings.network)
         self.network_latency_max = settings.network.latency_max
@@ -94,6 +97,7 @@ class Cluster:
         self._rng = world.stream("cluster")
         self.restart_after: Callable[[], float] | None = None
         """When set, a node that crashed on its disk is started again after that long."""
+        self._is_lost = False
 
     # looking
 
@@ -137,7 +141,7 @@ class Cluster:
 
     def start(self, name: str) -> None:
         machine, world = self.machines[name], self.world
-        if machine.running:
+        if machine.running or self._is_lost:
             return
         for told in self.on_starting:
             told(name)
@@ -274,6 +278,11 @@ class Cluster:
         self.world.note(f"power cut: {' '.join(names)}")
         for name in names:
             self._end(name, power=True)
+
+    def lose(self) -> None:
+        """All machines lose power, and none of them ever starts again."""
+        self._is_lost = True
+        self.power_cut(*self.members)
 
     def _end(self, name: str, *, power: bool) -> None:
         machine = self.machines[name]

@@ -17,6 +17,7 @@ import pytest
 
 from artemis.consensus.settings import Limits
 from tests.simulation.network import NetworkSettings
+from tests.simulation.regions import RegionSettings, RegionsRun
 from tests.simulation.scenario import Run
 from tests.simulation.settings import FaultKind, Settings
 from tests.simulation.world import Violation
@@ -28,7 +29,7 @@ Plant: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 class Seeds:
     """Simulated runs, seed after seed, until a violation is found that looks as it must."""
 
-    settings: Settings
+    settings: Settings | RegionSettings
     sees: str
     """Pattern of the violation: found by accident is not found."""
     known: int = 1
@@ -37,6 +38,8 @@ class Seeds:
     """Seeds. A bug that one seed in seven shows is found within 40 with 99.8 %."""
     seconds: float = 12.0
     """Virtual, per seed."""
+    run: type[Run | RegionsRun] = Run
+    """The kind of run that takes these settings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +118,7 @@ def try_seeds(by: Seeds, *, known_first: bool) -> tuple[str, int]:
         seeds = [by.known, *(seed for seed in seeds if seed != by.known)]
     for tries, seed in enumerate(seeds, 1):
         try:
-            Run(seed, by.settings).run(by.seconds)
+            by.run(seed, by.settings).run(by.seconds)
         except Violation as violation:
             if search(by.sees, str(violation)):
                 return str(violation), tries

@@ -30,6 +30,7 @@ from tests.simulation import (
     mutants_of_members,
     mutants_of_protection,
     mutants_of_raft,
+    mutants_of_regions,
     mutants_of_registry,
     mutants_of_requests,
 )
@@ -49,6 +50,7 @@ __all__ = [
     "mutants_of_members",
     "mutants_of_protection",
     "mutants_of_raft",
+    "mutants_of_regions",
     "mutants_of_registry",
     "mutants_of_requests",
     "run",

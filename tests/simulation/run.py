@@ -2,7 +2,8 @@
 
 Without ``--seed`` seeds are drawn for as long as ``--minutes`` says. The seed is printed first: with it the same run
 happens again, on any machine. ``--record FILE`` writes the run as a plan, ``--plan FILE`` runs one (``plans``).
-With ``--http`` the clients come over HTTP (``http_scenario``); of such runs there are no plans.
+With ``--http`` the clients come over HTTP (``http_scenario``), and with ``--regions`` two clusters import each other
+(``regions``); of such runs there are no plans.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
-from tests.simulation import http_scenario, plans
+from tests.simulation import http_scenario, plans, regions
 from tests.simulation.plants import planted
 from tests.simulation.scenario import Report, Run
 from tests.simulation.settings import swarm
@@ -39,6 +41,15 @@ def simulate(seed: int, seconds: float, *, echo: bool = False, over_http: bool =
         return run.run(run.settings.span(seconds))
 
 
+def simulate_regions(seed: int, seconds: float, *, echo: bool = False) -> regions.RegionsRun:
+    """Raises ``Violation``, with the last of the trace in its notes."""
+    run = regions.drawn(seed)
+    if echo:
+        run.world.trace.echo = _print
+    with explained(run, f"--regions --seed {seed} --seconds {seconds:g}"):
+        return run.run(seconds)
+
+
 def replay(plan: plans.Plan, name: str, *, echo: bool = False) -> Report:
     """With the plan's planted bug, if it names one. Raises ``Violation``."""
     with planted(plan.plant):
@@ -50,7 +61,7 @@ def replay(plan: plans.Plan, name: str, *, echo: bool = False) -> Report:
 
 
 @contextlib.contextmanager
-def explained(run: Run, arguments: str) -> Iterator[None]:
+def explained(run: Run | regions.RegionsRun, arguments: str) -> Iterator[None]:
     try:
         yield
     except Violation as violation:
@@ -103,9 +114,10 @@ def main() -> int:
     parser.add_argument("--plan", type=Path, help="run the plan in this file, with --seed if that is given")
     parser.add_argument("--record", type=Path, help="write the run to this file, as a plan")
     parser.add_argument("--http", action="store_true", help="clients come over HTTP, and lose answers")
+    parser.add_argument("--regions", action="store_true", help="two clusters that import each other")
     options = parser.parse_args()
-    if options.http and (options.plan is not None or options.record is not None):
-        parser.error("--http: there are no plans of runs over HTTP")
+    if (options.http or options.regions) and (options.plan is not None or options.record is not None):
+        parser.error(f"{'--http' if options.http else '--regions'}: there are no plans of such runs")
     if options.plan is not None:
         return _replay(options.plan, seed=options.seed, record=options.record, echo=options.trace)
     started, cpu, virtual, bad, count = time.monotonic(), time.process_time(), 0.0, 0, 0
@@ -115,10 +127,11 @@ def main() -> int:
     if options.record is not None:
         _print(f"seed {seed}")
         return _record(seed, options.seconds, options.record)
+    simulate_one = simulate_regions if options.regions else partial(simulate, over_http=options.http)
     while True:
         _print(f"seed {seed}")
         try:
-            report = simulate(seed, options.seconds, echo=options.trace, over_http=options.http)
+            report = simulate_one(seed, options.seconds, echo=options.trace)
             virtual += report.seconds
             _print(f"  {report}")
         except Violation as violation:

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from itertools import repeat
 from pathlib import Path
 
-from tests.simulation import http_scenario, plans, situations, sweep
+from tests.simulation import http_scenario, plans, regions, situations, sweep
 from tests.simulation.scenario import Run
 from tests.simulation.settings import swarm
 from tests.simulation.world import Violation, World
@@ -51,7 +51,9 @@ class Outcome:
 
 
 def one_seed(seed: int, seconds: float) -> Outcome:
-    """Run in a worker process: a drawn run, one over HTTP, or a schedule of the corpus with this seed."""
+    """Run in a worker process: a drawn run, one over HTTP, one of two regions, or a schedule of the corpus."""
+    if has_two_regions(seed):
+        return _two_regions(seed, seconds)
     started = time.process_time()
     schedule = schedule_of(seed)
     if schedule is not None:
@@ -85,6 +87,22 @@ def one_seed(seed: int, seconds: float) -> Outcome:
     return outcome
 
 
+def _two_regions(seed: int, seconds: float) -> Outcome:
+    started, run = time.process_time(), regions.drawn(seed)
+    violation, summary = None, ""
+    try:
+        summary = str(run.run(seconds))
+    except Violation as exc:
+        violation = str(exc)
+    cpu, world = time.process_time() - started, run.world
+    return Outcome(seed, world.now, cpu, dict(run.faults), {}, violation, summary, world.trace.digest)
+
+
+def has_two_regions(seed: int) -> bool:
+    """One run in sixteen has two clusters that import each other."""
+    return seed % 16 == 7
+
+
 def over_http(seed: int) -> bool:
     """One run in eight has clients that come over HTTP."""
     return seed % 8 == 0
@@ -101,6 +119,8 @@ def schedule_of(seed: int) -> Path | None:
 def how_to_replay(seed: int, seconds: float) -> str:
     schedule = schedule_of(seed)
     again = f"--seed {seed} --seconds {seconds:g}" if schedule is None else f"--plan {schedule} --seed {seed}"
+    if has_two_regions(seed):
+        return f"  replay: python -m tests.simulation.run --regions {again} --trace"
     if schedule is None and over_http(seed):
         return f"  replay: python -m tests.simulation.run --http {again} --trace"
     return (

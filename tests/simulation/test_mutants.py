@@ -16,7 +16,6 @@ import pytest
 
 from tests.simulation import mutants
 from tests.simulation.mutant import MUTANTS, Seeds
-from tests.simulation.scenario import Run
 
 pytestmark = pytest.mark.tools
 
@@ -49,7 +48,7 @@ def test_a_planted_bug_is_found(name: str, verdicts: dict[str, str]) -> None:
 def test_without_a_planted_bug_the_same_runs_are_clean() -> None:
     for planted in MUTANTS.values():
         if isinstance(planted.by, Seeds) and planted.name in mutants.FAST:
-            Run(planted.by.known, planted.by.settings).run(CLEAN_SECONDS)
+            planted.by.run(planted.by.known, planted.by.settings).run(CLEAN_SECONDS)
 
 
 def test_every_guard_of_the_table_has_its_mutants() -> None:

@@ -89,6 +89,7 @@ def test_a_situation_that_is_not_listed_is_an_error() -> None:
 def test_every_kind_of_seed_says_how_to_do_it_again() -> None:
     assert soak.how_to_replay(2, 20.0).count("--seed 2 --seconds 20") == 2
     assert "--http --seed 8" in soak.how_to_replay(8, 20.0)
+    assert "--regions --seed 7" in soak.how_to_replay(7, 20.0)
     directed = soak.how_to_replay(9, 20.0)
     assert ".json --seed 9 --trace" in directed
     assert "--record plan.json" in directed

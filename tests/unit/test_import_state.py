@@ -10,7 +10,7 @@ from artemis.catalog.commands import Quota, SetQuota
 from artemis.changes import IMPORTED, OWN, Compacted
 from artemis.consensus.digests import MemoryScrub
 from artemis.health.commands import SetChecks
-from artemis.management.edits import Manage, PutLogical, PutRule
+from artemis.management.edits import Begin, Manage, PutLogical, PutRule
 from artemis.management.model import Author, Target
 from artemis.model import NativeRegistration, encode_instance
 from artemis.outcomes import Imported
@@ -144,6 +144,14 @@ def test_the_pull_out_of_a_local_server_never_matches_an_import(us) -> None:
     us.propose(pull_out(Target("server", "lab", name="10.0.0.1")))
     us.batch("eu", put(C))
     assert us.listed("orders@eu") == ["a@eu", "b@eu", "c@eu"]
+
+
+def test_the_pull_out_of_a_whole_zone_is_local_and_does_not_hide_other_edits_of_its_command(us) -> None:
+    targets = Target("zone", "lab", "", "zone1"), Target("instance", "lab", "orders@eu", name="a@eu")
+    us.propose(Manage(tuple(Begin(target, "pull-out") for target in targets), Author()))
+    us.finish()
+    us.batch("eu", put(C))
+    assert us.listed("orders@eu") == ["b@eu", "c@eu"]
 
 
 def test_the_routes_of_an_imported_service_outlive_the_import(us) -> None:
