@@ -16,8 +16,10 @@ from artemis.api.service.limits import LimitReached, ResourceLimit
 from artemis.changes import LOCAL, Change
 from artemis.model import canonical
 from artemis.part import StateLimits
+from artemis.regions.commands import ImportBatch, PutImport
 from tests.support import sockets
 from tests.support.loopback import LoopbackCluster, LoopbackNode
+from tests.support.regions import LINK, put
 from tests.support.replica import change, instance, register, unregister
 
 
@@ -66,6 +68,26 @@ def test_the_services_of_all_readers_take_a_bounded_part_of_memory() -> None:
         assert feed.subscriptions == 0
 
     play(story)
+
+
+def test_a_first_copy_wakes_only_its_readers_and_costs_no_local_reader_its_cursor() -> None:
+    async def story(scene: Scene) -> None:
+        linked = await scene.node.propose(PutImport("eu", LINK), timeout_ms=1_000)
+        remote = put(*(instance("b", str(number)) for number in range(20)), instance("a"))
+        feed = scene.feed
+        with feed.subscribe(0) as slow, feed.subscribe(0, ["a"]) as idle, feed.subscribe(0, ["b@eu"]) as imported:
+            waiting = asyncio.ensure_future(idle.next())
+            await turns()
+            await scene.node.propose(ImportBatch("eu", linked.step, "n1", tuple(remote), "c", 1), timeout_ms=1_000)
+            await turns()
+            assert not waiting.done()
+            await scene.register("a")
+            assert shown(await waiting) == shown(await slow.next()) == [(22, "new", "a")]
+            assert await imported.next() == Behind(16)
+        with feed.subscribe(18, ["a", "a@eu"]) as both:
+            assert shown(await both.next()) == [(21, "new", "a@eu"), (22, "new", "a")]
+
+    play(story, StateLimits(changes_max=5))
 
 
 def test_a_reader_gets_what_was_before_it_asked_and_what_comes_after() -> None:
