@@ -25,9 +25,9 @@ MODEL = Named("property/test_regions_model.py::test_the_promises_hold_after_ever
 DIFFERS = "differs from what the exporter listed|does not apply the changes"
 
 
-def two_regions(sees: str, *link_faults: str, seconds: float = 12.0, **settings) -> Seeds:
+def two_regions(sees: str, *link_faults: str, known: int = 1, **settings) -> Seeds:
     chosen = RegionSettings(link_faults=link_faults, fault_pause=2.0, think=0.15, **settings)
-    return Seeds(chosen, sees, seconds=seconds, run=RegionsRun)
+    return Seeds(chosen, sees, known=known, run=RegionsRun)
 
 
 # The exporter
@@ -98,7 +98,7 @@ def confirm_a_page_that_is_not_the_last(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Follower, "_confirmation", lambda self, sent, head: guarded(self, sent, replace(head, more=False)))
 
 
-@mutant("R1", "follower.Follower._confirmation", two_regions("is confirmed at revision", latency_max=0.2))
+@mutant("R1", "follower.Follower._confirmation", two_regions("is confirmed at revision", known=3, latency_max=0.2))
 def confirm_as_of_the_arrival_of_a_page(patch: pytest.MonkeyPatch) -> None:
     guarded = Follower._confirmation
     patch.setattr(Follower, "_confirmation", lambda self, sent, head: guarded(self, self._clocks(), head))
@@ -127,7 +127,7 @@ def empty_the_copy_before_a_resync(patch: pytest.MonkeyPatch) -> None:
 STALLED = "simulation/test_regions.py::test_a_stalled_member_cannot_commit_its_old_page"
 
 
-@mutant("R1", "imports.Imports._apply_batch", Named(STALLED, "goes back from revision"))
+@mutant("R1", "imports.Imports._apply_batch", Named(STALLED, DIFFERS))
 def apply_a_batch_of_any_step(patch: pytest.MonkeyPatch) -> None:
     guarded = Imports._apply_batch
 

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from artemis.regions.commands import ImportBatch
 from tests.simulation.region_checks import copy_of
 from tests.simulation.regions import FOREVER_MS, LINK_FAULTS, RegionSettings, RegionsRun, drawn
 from tests.support.forks import printed_with
@@ -62,6 +63,8 @@ def test_a_stalled_member_cannot_commit_its_old_page() -> None:
         propose, held = node.propose, []
 
         def hold(command, **options):
+            if not isinstance(command, ImportBatch) or not command.changes:
+                return propose(command, **options)
             held.append(command)
             return run.us.frontends.servers[poller].loop.create_future()
 
