@@ -384,6 +384,8 @@ class Engine:
             self._participate()
         else:
             self.changes.expire(self._clock())
+        # The other members must not wait for the responses and watch messages that this step has made due.
+        self._env.transport.flush()
         self.durability.sync()
 
     def _participate(self) -> None:

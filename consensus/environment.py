@@ -78,6 +78,9 @@ class PeerTransport(Protocol):
     def send(self, peer: str, message: Message) -> None:
         """Send without blocking. The message is dropped if the connection is down."""
 
+    def flush(self) -> None:
+        """Write the queued messages now, rather than after the other work of this event-loop iteration."""
+
     def listener(self, peer: str) -> Credentials:
         """Return the credentials of the node that accepted this node's connection to ``peer``, or ``LEGACY``."""
 

@@ -131,15 +131,16 @@ class OutboundConnection(asyncio.BufferedProtocol):
             return
         parts = self._parts
         if not parts:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self.flush)
         parts.append(self._writer.head(payload))
         parts.append(payload)
         self._parts_bytes += size + self._writer.overhead_bytes
         if self._parts_bytes > self._settings.queued_bytes_max:
             self._overflow()
 
-    def _flush(self) -> None:
-        if self._transport is None or not self.up:
+    def flush(self) -> None:
+        """Write the queued messages."""
+        if not self._parts or self._transport is None or not self.up:
             return
         data = b"".join(self._parts)
         counters = self._counters

@@ -216,6 +216,12 @@ class TcpTransport:
             return
         connection.send(messages.encode(message))
 
+    def flush(self) -> None:
+        """Write the queued messages now."""
+        for dialer in self._dialers.values():
+            if dialer.connection is not None:
+                dialer.connection.flush()
+
     def connected(self, peer: str) -> bool:
         """Whether the outbound connection to ``peer`` is up."""
         dialer = self._dialers.get(peer)

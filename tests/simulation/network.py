@@ -327,6 +327,9 @@ class SimTransport:
             self._world.soon(connection.break_)
         self._world.soon(partial(self._network.refuse, self.name, peer))
 
+    def flush(self) -> None:
+        """Messages are not queued here."""
+
     def send(self, peer: str, message: messages.Message) -> None:
         connection = self._out.get(peer)
         if connection is not None and connection.up and not self._closed:
