@@ -34,10 +34,10 @@ from artemis.model import Instance
 from artemis.outcomes import Outcome
 from artemis.sessions import RequestId
 
-TICK_SECONDS = 0.05
+TICK_SECONDS = 0.1
 """How often workers get the status at least. Their delay is counted in ticks, so a stalled node does not blame them."""
-BEHIND_TICKS_MAX = 100
-LOADING_TICKS_MAX = 2400
+BEHIND_TICKS_MAX = 50
+LOADING_TICKS_MAX = 1200
 """Replaces ``BEHIND_TICKS_MAX`` while a worker starts or loads a snapshot."""
 COLLECT_SECONDS = 2.0
 """A worker that takes longer is left out of a report."""

@@ -18,6 +18,7 @@ import pytest
 
 from artemis.api.cli.authority import CertificateAuthority
 from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.regions import import_of, link
 from jepsen_lite.registry import REGION, REGISTER, SERVICE, ZONE, instance, instances_body, service_body
 from tests.cluster.calls import HOUR_MS, SETTLE_S, checked
 from tests.support.waiting import until
@@ -29,6 +30,7 @@ SETTINGS = """
 readers = 2
 access = "enforce"
 anonymous_register = ["127.0.0.1"]
+check_networks = ["127.0.0.1"]
 sockets_max = 4
 connections_max = 20
 client_percent_max = 100
@@ -431,6 +433,34 @@ def test_workers_use_the_certificate_that_the_node_has_accepted(tmp_path: Path) 
         os.kill(worker_pids(cluster)[0], signal.SIGKILL)
         until(lambda: metric(cluster, FAILURES) == 1)
         assert served() == [new, new]
+
+
+def test_workers_reach_the_jobs_of_the_consensus_process(tmp_path: Path) -> None:
+    def region(name: str) -> Cluster:
+        return Cluster(tmp_path / name, size=1, arguments=["--readers=1", "--region", name])
+
+    with region(REGION) as exporter, region("other") as importer:
+        item = instance("orders", "exported", ttl_ms=HOUR_MS)
+        until(lambda: SUCCESS in once(exporter, post(REGISTER, instances_body([item]))))
+        link(exporter, importer, "other")
+        until(
+            lambda: (
+                b"exported"
+                in once(importer, get(f"/api/discovery/service?serviceId=orders@{REGION}&regionId=other", STALE))
+            )
+        )
+        exporter.kill("n1")
+        until(lambda: "connect" in str(import_of(importer, "n1")))
+        assert "artemis_import_errors_total{" in importer.text("n1", "/metrics", SETTLE_S)
+
+
+def test_a_check_is_probed_for_a_worker(cluster: Cluster, both: list[Connection], service: str) -> None:
+    port = cluster.addresses["n2"].http_port
+    item = instance(service, "checked", ttl_ms=HOUR_MS) | {"ip": HOST, "port": port, "url": f"http://{HOST}:{port}"}
+    item["checks"] = [{"type": "tcp"}]
+    assert SUCCESS in both[0].ask(post(REGISTER, instances_body([item]), admin(cluster)))
+    run = post("/api/checks/run", orjson.dumps({"service_id": service, "instance_id": "checked"}), admin(cluster))
+    assert [each["result"] for each in json_of(both[1].ask(run))["results"]] == ["pass"]
 
 
 def test_workers_apply_installed_filters(tmp_path: Path) -> None:
