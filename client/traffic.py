@@ -73,7 +73,8 @@ class Event(msgspec.Struct, frozen=True, rename="camel"):
     """Unix milliseconds."""
     event: str
     """For instances: ``registered``, ``changed``, ``replaced``, ``expired``, ``unregistered``, ``pulled-out``,
-    ``brought-back``, ``check-failed``, ``check-passed``, ``check-changed`` or ``check-removed``.
+    ``brought-back``, ``check-failed``, ``check-passed``, ``check-changed``, ``check-removed``, ``failover``,
+    ``failback`` or ``unlinked``.
     For operator actions: ``pull-out`` or ``bring-back``."""
     region_id: str | None = None
     zone_id: str | None = None

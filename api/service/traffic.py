@@ -99,6 +99,8 @@ class TrafficService:
         """Pull a target out or bring it back, and report what that changes for clients."""
         await self.catch_up(call)
         registry = self._node.registry
+        if out:
+            self._reject_failover_target(target.canonical)  # also in a dry run
         if target.is_whole_zone and registry.log_format < WIDE_TARGETS_FORMAT:
             raise Rejected("zone: a zone of all services needs version 0.3.0 on every member; name a service")
         if target.kind == "server" and registry.log_format >= WIDE_TARGETS_FORMAT:

@@ -102,8 +102,15 @@ def test_logical_instances_of_the_management_api(linked, service_id, instance_id
 
 def test_the_pull_out_of_a_failover_record_is_refused_and_names_its_source(linked):
     target = {"region_id": "eu", "service_id": "orders", "instance_id": "db-1@eu"}
-    response = linked.api.post("/api/pull-out", {"instance": target, "by": "ann", "reason": "a test"})
-    assert "pull it out of the service 'orders@eu'" in response.text
+    body = {"instance": target, "by": "ann", "reason": "a test"}
+    key = {"regionId": "eu", "serviceId": "orders", "instanceId": "db-1@eu"}
+    legacy = {"instanceKey": key, "operation": "pullout", "operationComplete": False, "operatorId": "ann", "token": "t"}
+    for path, sent in (
+        ("/api/pull-out", body),
+        ("/api/pull-out", {**body, "dry_run": True}),
+        ("/artemis/api/management/operate-instance.json", legacy),
+    ):
+        assert "pull it out of the service 'orders@eu'" in linked.api.post(path, sent).text
 
 
 def test_the_pull_out_of_an_import_takes_it_out_of_failover_too():
