@@ -133,7 +133,7 @@ def test_callers_move_to_the_other_region_when_checks_fail_or_instances_are_pull
         }
 
         def all_reach(*ports):
-            expected = dict.fromkeys(callers, set(ports))
+            expected = {name: set(ports) for name in callers}
             until_equal(lambda: {name: reached() for name, reached in callers.items()}, expected, SETTLE_S)
 
         first, second = (each.port for each in local)

@@ -233,3 +233,20 @@ async def test_java_clients_are_pushed_what_they_name_and_failover_in_the_format
         assert list(map(brief, pushes)) == [("new", "stock@eu", "db-7@eu"), *local]
         assert len({tuple(push) for push in pushes}) == 1, "a failover has no fields of its own"
         assert [brief(await everything.hear()) for _ in local] == local
+
+
+@played
+async def test_rust_clients_are_pushed_imports_by_name_and_failover():
+    linked = three_regions()
+    async with serving(linked.node, SETTINGS) as site, site.open("/ws") as talk:
+
+        async def pushed():
+            message = await talk.hear()
+            return [(each["changeType"], *ids_of(each["instance"])) for each in message["changes"]]
+
+        for service_id in ("orders@eu", "stock"):
+            await talk.ask({"type": "subscribe", "service_id": service_id})
+        linked.add(at("eu", "stock", 7), at("eu", "orders", 7))
+        assert await pushed() == [("new", "orders@eu", "db-7@eu")]
+        linked.policy("stock", "eu")
+        assert await pushed() == [("new", "stock", "db-2@eu"), ("new", "stock", "db-7@eu")]
