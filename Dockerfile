@@ -3,8 +3,9 @@
 #     docker build -t artemis .
 #     docker run -p 8080:8080 -e ARTEMIS_ADVERTISE=http://localhost:8080 -v artemis:/data artemis
 #
-# ARTEMIS_ADVERTISE is the URL that clients are told. configs/compose.yml starts three members, and configs/kubernetes has
-# manifests. To use another registry or a digest: --build-arg BASE=registry.example/python:3.11-slim@sha256:…
+# ARTEMIS_ADVERTISE is the URL that clients are told. configs/compose.yml starts three members. docs/kubernetes.md
+# describes the Helm chart, and artemis-kubernetes, which this image includes.
+# To use another registry or a digest: --build-arg BASE=registry.example/python:3.11-slim@sha256:…
 
 ARG BASE=python:3.11.14-slim-bookworm
 

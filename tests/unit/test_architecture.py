@@ -51,6 +51,13 @@ ARROWS = {
 COMMANDS = f"{API}/cli/"
 """The command ``artemis`` is a client as well: it also imports the Python client."""
 
+SYNC = f"{CLIENT}/kubernetes/"
+SYNC_MAY_IMPORT = {
+    "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
+    "artemis.api.server.logs": "the sync logs in the formats of a node",
+}
+"""What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""
+
 ABOVE_ALL = {"client/testing.py": "a registry and its client in one process; needs the server extra"}
 """Files that may import everything, and why. Nothing in the product imports them."""
 
@@ -272,6 +279,9 @@ def test_imports_go_one_way(folder: str) -> None:
     wrong = {name_of(path): found for path in sources(folder) if (found := wrong_arrows(folder, parsed(path)))}
     for name in [name for name in wrong if name.startswith(COMMANDS)]:
         if all(room_of(module) == CLIENT for module in wrong[name]):
+            del wrong[name]
+    for name in [name for name in wrong if name.startswith(SYNC)]:
+        if set(wrong[name]) <= SYNC_MAY_IMPORT.keys():
             del wrong[name]
     assert wrong.keys() == {name for name in ABOVE_ALL if name.startswith(f"{folder}/")}
     modules = {f"artemis.{name.removesuffix('.py').replace('/', '.')}" for name in ABOVE_ALL}

@@ -1,0 +1,146 @@
+"""A local copy of the exported services, kept current by a watch on Artemis."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from artemis.client import ArtemisError, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
+from artemis.client.kubernetes.instances import is_from
+from artemis.client.kubernetes.registry import Registry, instance_of
+from artemis.client.kubernetes.settings import Settings
+from artemis.client.kubernetes.slices import Exported, endpoints_of
+from artemis.client.kubernetes.status import Problem, Status
+from artemis.model import InstanceKey, canonical
+
+RETRY_S = 2.0
+REBUILT_PAUSE_S = 60.0
+"""After the registry has lost its data, clients get this long to register again before their endpoints are removed."""
+HIDDEN_RELOAD_S = 60.0
+"""Interval between reads of the hidden instances, which can end without an event."""
+FILTERED_READS_MAX = 10
+"""With more rules than this, one read of all service counts replaces a read for each rule."""
+
+
+class Catalog:
+    """The endpoints of each exported service. Service ids are in lower case."""
+
+    def __init__(self, settings: Settings, registry: Registry, status: Status, on_change: Callable[[], None]) -> None:
+        self._settings = settings
+        self._registry = registry
+        self._status = status
+        self._on_change = on_change
+        self._listed: dict[str, dict[InstanceKey, Instance]] = {}
+        self._hidden: dict[str, list[Instance]] = {}
+        self._changed: set[str] = set()
+        self._check_hidden: set[str] = set()
+        """Services whose hidden instances must be read again. A watch reports a hidden instance as deleted."""
+        self._reload_hidden_at = float("-inf")
+        self._paused_until = float("-inf")
+        self.is_current = False
+        """False before the first response, and while Artemis does not respond."""
+        self.exported: dict[str, Exported] = {}
+
+    async def run(self, *, once: bool = False) -> None:
+        """Follow Artemis until cancelled, or with ``once`` until the first response or failure."""
+        rules = self._settings.exports
+        names = None if any(rule.is_prefix for rule in rules) else [rule.service_id for rule in rules]
+        while True:
+            try:
+                async for event in self._registry.client.watch(names):
+                    self.apply(event)
+                    if once:
+                        return
+            except ArtemisError as exc:
+                self._set_current(Problem("registry", f"cannot watch Artemis: {exc}"))
+            if once:
+                return
+            await asyncio.sleep(RETRY_S)
+
+    def apply(self, event: WatchEvent) -> None:
+        """Apply one event of the watch."""
+        if isinstance(event, WatchInterrupted):
+            self._set_current(Problem("registry", f"cannot watch Artemis: {event.error}"))
+            return
+        if isinstance(event, WatchState):
+            self._replace(event)
+        elif isinstance(event, WatchChanges):
+            for change in event.changes:
+                self._put(change.instance, is_deleted=change.type == "delete")
+        if time.monotonic() < self._paused_until:
+            message = f"Artemis has lost its data; nothing is changed for {REBUILT_PAUSE_S:g} s while clients register"
+            self._set_current(Problem("registry", message))
+        else:
+            self._set_current(None)
+
+    def _set_current(self, problem: Problem | None) -> None:
+        was_current, self.is_current = self.is_current, problem is None
+        self._status.report("export", "the watch", [problem] if problem else [])
+        if self._changed or self.is_current != was_current:
+            self._on_change()
+
+    def _replace(self, state: WatchState) -> None:
+        if state.because == "rebuilt":
+            self._paused_until = time.monotonic() + REBUILT_PAUSE_S
+        self._changed.update(self._listed)
+        self._listed, self._reload_hidden_at = {}, float("-inf")
+        for service in state.services:
+            for instance in service.instances:
+                self._put(instance, is_deleted=False)
+
+    def _put(self, instance: Instance, *, is_deleted: bool) -> None:
+        key = instance.key
+        if is_from(instance, self._settings.cluster):
+            return
+        if key.service_id not in self._listed and self._settings.export_rule(key.service_id) is None:
+            return
+        instances = self._listed.setdefault(key.service_id, {})
+        if is_deleted:
+            instances.pop(key, None)
+            self._check_hidden.add(key.service_id)
+        else:
+            instances[key] = instance.replace(metadata=None)  # unused, and most of the memory
+        if self._hidden.get(key.service_id):
+            self._check_hidden.add(key.service_id)
+        self._changed.add(key.service_id)
+
+    async def refresh(self) -> None:
+        """Bring ``exported`` up to date with the events so far. Raises ``ArtemisError``."""
+        if time.monotonic() >= self._reload_hidden_at:
+            texts = [rule.service_id.removesuffix("*") for rule in self._settings.exports]
+            for text in texts if len(texts) <= FILTERED_READS_MAX else [""]:
+                self._check_hidden.update(await self._services_with_hidden(text))
+            self._check_hidden.update(self._hidden)
+            self._reload_hidden_at = time.monotonic() + HIDDEN_RELOAD_S
+        for service_id in sorted(self._check_hidden):
+            self._check_hidden.discard(service_id)  # first, because an event may add it again during the read
+            try:
+                self._hidden[service_id] = await self._read_hidden(service_id)
+            except ArtemisError:
+                self._check_hidden.add(service_id)
+                raise
+            self._changed.add(service_id)
+        changed, self._changed = self._changed, set()
+        for service_id in changed:
+            listed = self._listed.get(service_id, {})
+            hidden = [each for each in self._hidden.get(service_id, ()) if each.key not in listed]
+            if not hidden:
+                self._hidden.pop(service_id, None)
+            if listed or hidden:
+                self.exported[service_id] = endpoints_of(service_id, listed.values(), hidden, self._settings.cluster)
+            else:
+                self._listed.pop(service_id, None)
+                self.exported.pop(service_id, None)
+
+    async def _services_with_hidden(self, text: str) -> set[str]:
+        rows = self._registry.rows("services", text=text)
+        found = {canonical(row["service_id"]) async for row in rows if row["registered"] > row["in_traffic"]}
+        return {service_id for service_id in found if self._settings.export_rule(service_id) is not None}
+
+    async def _read_hidden(self, service_id: str) -> list[Instance]:
+        # The counts are much cheaper than the instances, and most services hide none.
+        if service_id not in await self._services_with_hidden(service_id):
+            return []
+        rows = self._registry.rows("instances", service=service_id)
+        return [instance_of(row) async for row in rows if not row["in_traffic"]]

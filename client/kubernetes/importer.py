@@ -1,0 +1,244 @@
+"""Keeps the instances in Artemis equal to the endpoints of the chosen Services, and renews their leases.
+
+Nothing is unregistered at exit: the next process adopts equal instances by renewing them, and without one they expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from lightkube import AsyncClient
+from lightkube.resources.core_v1 import Service
+from lightkube.resources.discovery_v1 import EndpointSlice
+
+from artemis.client import ArtemisError, Instance
+from artemis.client.kubernetes.informer import Informer, by_service
+from artemis.client.kubernetes.instances import Imported, id_prefix, instances_of, is_from, retained
+from artemis.client.kubernetes.labels import NAMESPACE_KEY, SERVICE_KEY, entry_of
+from artemis.client.kubernetes.registry import Registry, instance_of
+from artemis.client.kubernetes.selection import ImportSpec, ServiceRef, select
+from artemis.client.kubernetes.settings import Settings
+from artemis.client.kubernetes.status import Problem, Status, left_out_problems
+from artemis.client.kubernetes.wakeup import Wakeup
+from artemis.model import InstanceKey
+
+logger = logging.getLogger("artemis.kubernetes")
+
+RETRY_S = 1.0
+RELOAD_S = 300.0
+"""Interval between reads of the registered instances, which repair what others have changed."""
+
+
+class Namespace(NamedTuple):
+    """The Services and slices of one namespace."""
+
+    services: Informer[Service]
+    slices: Informer[EndpointSlice]
+
+    @property
+    def is_listed(self) -> bool:
+        return self.services.is_listed and self.slices.is_listed
+
+    @property
+    def is_pending(self) -> bool:
+        return self.services.is_pending or self.slices.is_pending
+
+    @property
+    def outage_s(self) -> float:
+        return max(self.services.outage_s, self.slices.outage_s)
+
+
+class _CacheEntry(NamedTuple):
+    spec: ImportSpec
+    slices: Sequence[EndpointSlice]
+    imported: Imported
+
+
+class Importer:
+    """The import. It writes only instances that carry its cluster's name and one of its namespaces."""
+
+    def __init__(
+        self, settings: Settings, clients: Mapping[str, AsyncClient], registry: Registry, status: Status
+    ) -> None:
+        """``clients`` has a client for each namespace."""
+        self._settings = settings
+        self._registry = registry
+        self._status = status
+        self._wakeup = Wakeup()
+        self.namespaces = {
+            name: Namespace(
+                Informer(clients[name], Service, status, "import", self._wakeup.set),
+                Informer(clients[name], EndpointSlice, status, "import", self._wakeup.set),
+            )
+            for name in settings.import_namespaces
+        }
+        self._active: frozenset[str] = frozenset()
+        """The namespaces whose leases are renewed: all but those whose outage has lasted too long."""
+        self._registered: dict[InstanceKey, Instance] = {}
+        self._other_ttl: set[InstanceKey] = set()
+        self._rejected: dict[InstanceKey, tuple[Instance, str]] = {}
+        self._cache: dict[ServiceRef, _CacheEntry] = {}
+        self._reload_at = self._renew_at = float("-inf")
+
+    async def run(self) -> None:
+        """Import until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for namespace in self.namespaces.values():
+                tasks.create_task(namespace.services.run())
+                tasks.create_task(namespace.slices.run())
+            while True:
+                if await self.reconcile():
+                    await self._wakeup.pause(min(self._renew_at, self._reload_at) - time.monotonic())
+                else:
+                    await asyncio.sleep(RETRY_S)
+
+    async def run_once(self) -> None:
+        """List each namespace and make one pass."""
+        for namespace in self.namespaces.values():
+            await asyncio.gather(namespace.services.list_once(), namespace.slices.list_once())
+        await self.reconcile()
+
+    async def reconcile(self) -> bool:
+        """Make one pass. Return False if Artemis failed."""
+        try:
+            self._update_active()
+            if time.monotonic() >= self._reload_at:
+                await self._reload()
+            if time.monotonic() >= self._renew_at:
+                await self._renew()
+            # Name conflicts show only when every namespace has had its first chance to be listed.
+            if not any(namespace.is_pending for namespace in self.namespaces.values()):
+                await self._write(self._desired())
+                self._status.starting -= {"import"}
+        except ArtemisError as exc:
+            self._reload_at = float("-inf")  # a write may have been applied all the same
+            self._status.report("import", "Artemis", [Problem("registry", f"cannot sync with Artemis: {exc}")])
+            return False
+        self._status.report("import", "Artemis")
+        self._status.synced.labels("import").set(len(self._registered))
+        return True
+
+    def _update_active(self) -> None:
+        limit_s = self._settings.outage_limit_s
+        active = frozenset(name for name, namespace in self.namespaces.items() if namespace.outage_s <= limit_s)
+        if active != self._active:
+            self._active, self._reload_at = active, float("-inf")
+        message = "namespace {}: the API server has failed for over {} s, so its instances are left to expire"
+        expiring = [Problem("api-server", message.format(name, limit_s)) for name in self.namespaces.keys() - active]
+        self._status.report("import", "leases", expiring)
+
+    async def _reload(self) -> None:
+        cluster = self._settings.cluster
+        registered, other_ttl = {}, set()
+        async for row in self._registry.rows("instances", text=id_prefix(cluster)):
+            instance = instance_of(row)
+            if is_from(instance, cluster) and entry_of(instance, NAMESPACE_KEY) in self._active:
+                registered[instance.key] = instance
+                if row["lease_ttl_ms"] != self._settings.ttl_s * 1000:
+                    other_ttl.add(instance.key)
+        self._registered, self._other_ttl = registered, other_ttl
+        self._reload_at, self._renew_at = time.monotonic() + RELOAD_S, float("-inf")
+
+    async def _renew(self) -> None:
+        started = time.monotonic()
+        lost = await self._registry.renew(self._registered.values())
+        self._status.writes.labels("import", "renew").inc(len(self._registered) - len(lost))
+        if lost:
+            logger.warning("import: %d leases could not be renewed; their instances are registered again", len(lost))
+        for key in lost:
+            self._registered.pop(key, None)
+        self._rejected.clear()  # try them again: a quota or a token may have changed
+        self._renew_at = started + self._settings.ttl_s / 3
+
+    def _desired(self) -> dict[InstanceKey, Instance]:
+        listed = {name: each for name, each in self.namespaces.items() if each.is_listed and name in self._active}
+        desired: dict[InstanceKey, Instance] = {}
+        holders: dict[str, set[str]] = {}
+        current: dict[tuple[str, str], list[Instance]] = {}
+        for key, instance in self._registered.items():
+            namespace = entry_of(instance, NAMESPACE_KEY)
+            holders.setdefault(key.service_id, set()).add(namespace)
+            current.setdefault((namespace, entry_of(instance, SERVICE_KEY)), []).append(instance)
+            if namespace not in listed:  # nothing is removed without a complete list
+                desired[key] = instance
+        services = (service for each in listed.values() for service in each.services.objects.values())
+        selection = select(services, holders, import_all=self._settings.import_all)
+        slices = {name: by_service(each.slices.objects.values()) for name, each in listed.items()}
+        problems = list(selection.refused.values())
+        for ref in selection.refused:
+            desired |= retained(current.get(ref, ()), slices[ref.namespace].get(ref.name, ()))
+        self._cache = {
+            ref: self._import(spec, slices[ref.namespace].get(ref.name, ()))
+            for ref, spec in sorted(selection.accepted.items())
+        }
+        for entry in self._cache.values():
+            desired |= entry.imported.instances
+            problems += entry.imported.problems
+        self._status.report("import", "Services", problems)
+        return desired
+
+    def _import(self, spec: ImportSpec, slices: Sequence[EndpointSlice]) -> _CacheEntry:
+        entry = self._cache.get(spec.ref)
+        if entry is not None and (entry.spec, entry.slices) == (spec, slices):
+            return _CacheEntry(spec, slices, entry.imported)  # the new objects, which compare by identity next time
+        return _CacheEntry(spec, slices, instances_of(spec, slices, self._settings))
+
+    async def _write(self, desired: Mapping[InstanceKey, Instance]) -> None:
+        registered = self._registered
+        self._rejected = {key: entry for key, entry in self._rejected.items() if desired.get(key) == entry[0]}
+        changed: list[Instance] = []
+        added: list[Instance] = []
+        for key, instance in desired.items():
+            if (registered.get(key) != instance or key in self._other_ttl) and key not in self._rejected:
+                (changed if key in registered else added).append(instance)
+            elif key not in self._rejected:
+                registered[key] = instance  # share one object with the cache
+        # Additions have their own requests, because a full quota rejects a request as a whole. Removals come last, so
+        # that a service is never empty while its pods are replaced.
+        await self._register(changed)
+        await self._register(added)
+        await self._unregister([instance for key, instance in registered.items() if key not in desired])
+        self._report_rejected()
+
+    async def _register(self, instances: Sequence[Instance]) -> None:
+        if not instances:
+            return
+        rejected = await self._registry.register(instances, self._settings.ttl_s * 1000)
+        for instance in instances:
+            key = instance.key
+            if key in rejected:
+                self._rejected[key] = instance, rejected[key]
+                self._registered.pop(key, None)  # an outdated registration must not be renewed
+            else:
+                self._registered[key] = instance
+                self._other_ttl.discard(key)
+        self._count("register", len(instances) - len(rejected))
+
+    async def _unregister(self, instances: Sequence[Instance]) -> None:
+        if not instances:
+            return
+        if refused := await self._registry.unregister(instances):
+            logger.warning("import: Artemis refused to unregister %d instances; they will expire", len(refused))
+        for instance in instances:
+            del self._registered[instance.key]
+        self._count("unregister", len(instances) - len(refused))
+        self._wakeup.set()  # a service id may have become free for another namespace
+
+    def _count(self, operation: str, count: int) -> None:
+        self._status.writes.labels("import", operation).inc(count)
+        logger.debug("import: %s %d instances", operation, count)
+
+    def _report_rejected(self) -> None:
+        by_ref: dict[ServiceRef, dict[str, str]] = {}
+        for instance, why in self._rejected.values():
+            ref = ServiceRef(entry_of(instance, NAMESPACE_KEY), entry_of(instance, SERVICE_KEY))
+            by_ref.setdefault(ref, {})[instance.instance_id] = why
+        problems = []
+        for ref, reasons in by_ref.items():
+            why = f"Artemis rejects it: {reasons[min(reasons)]}"
+            problems += left_out_problems(str(ref), {"rejected": list(reasons)}, {"rejected": why})
+        self._status.report("import", "registrations", problems)

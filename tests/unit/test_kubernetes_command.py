@@ -1,0 +1,103 @@
+"""``artemis-kubernetes`` names what is wrong with its settings before it connects to anything."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+from click.testing import CliRunner
+
+from artemis.client.kubernetes import cli, launcher
+from artemis.client.kubernetes.connections import TokenFile
+from tools.releases import ROOT, uv
+
+KUBECONFIG = {
+    "clusters": [{"name": "test", "cluster": {"server": "http://127.0.0.1:9"}}],
+    "users": [{"name": "test", "user": {"token": "secret"}}],
+    "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+    "current-context": "test",
+}
+BASE = "--server=http://127.0.0.1:9 --cluster=prod --dry-run"
+IMPORT = "--kubeconfig=good --import-namespace=shop"
+EXPORT = "--kubeconfig=good --export-namespace=shop"
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--kubeconfig=good", "nothing to do"),
+        ("--import-namespace=shop", "give --kubeconfig, or --in-cluster"),
+        (f"{IMPORT} --in-cluster", "cannot be combined"),
+        (f"{IMPORT} --cluster=Prod:1", "'--cluster': must have 1 to 63 lower-case letters"),
+        (f"{IMPORT} --import-namespace=a,b", "not 'a,b'"),
+        (f"{IMPORT} --ttl=0", "'--ttl'"),
+        (f"{IMPORT} --export=db", "--export and --export-namespace require each other"),
+        (f"{IMPORT} --probe-listen=8081", "must be HOST:PORT"),
+        (f"{IMPORT} --server=ftp://127.0.0.1", "cannot create a client of Artemis"),
+        (f"{IMPORT} --server=https://127.0.0.1:9 --cacert=empty", "cannot create a client of Artemis"),
+        (f"{IMPORT} --token-file=empty", "must contain one token"),
+        (f"{IMPORT} --key=empty", "--key requires --cert"),
+        (f"{IMPORT} --context=other", "Context 'other' not found"),
+        (f"{IMPORT} --kubeconfig=missing", "does not exist"),
+        (f"{IMPORT} --kubeconfig=empty", "--kubeconfig empty: is not a valid kubeconfig"),
+        (f"{IMPORT} --kubeconfig=broken", "--kubeconfig broken: is not a valid kubeconfig"),
+        (f"{EXPORT} --export=a,b", "must name one service"),
+        (f"{EXPORT} --export=a*b", "only at the end"),
+        (f"{EXPORT} --export=a*=b", "cannot share one name"),
+        (f"{EXPORT} --export=a=B.c", "the name must begin with a letter"),
+        (f"{EXPORT} --export=a=b:0", "the port must be 1 to 65535"),
+        (f"{EXPORT} --export=a=b --export=A=c", "names 'a' twice"),
+        (f"{EXPORT} --export=a --import-all", "--import-all requires --import-namespace"),
+    ],
+)
+def test_a_bad_setting_is_named(flags, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(cli, "configure_logging", lambda *_: None)
+    monkeypatch.setattr(cli, "Sync", None)  # nothing may get as far as a connection
+    for name, text in {"good": json.dumps(KUBECONFIG), "empty": "", "broken": "token: [secret"}.items():
+        Path(name).write_text(text)
+    unset = dict.fromkeys(name for name in os.environ if name.startswith(("ARTEMIS_", "KUBE")))
+    result = CliRunner().invoke(cli.command, f"{BASE} {flags}".split(), env=unset)
+    assert (result.exit_code, message in result.output) == (2, True), result.output
+    assert "secret" not in result.output
+
+
+def test_a_token_file_may_be_saved_by_any_editor_and_replaced_while_the_sync_runs(tmp_path):
+    path = tmp_path / "token"
+    path.write_bytes(b"\xef\xbb\xbffirst\r\n")
+    auth = TokenFile(path)
+
+    def header():
+        return next(auth.auth_flow(httpx.Request("GET", "http://127.0.0.1"))).headers["authorization"]
+
+    assert header() == "Bearer first"
+    path.unlink()
+    assert header() == "Bearer first"
+    path.write_text("second")
+    assert header() == "Bearer second"
+
+
+def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch):
+    monkeypatch.setitem(sys.modules, "lightkube", None)
+    with pytest.raises(SystemExit, match=r"pip install 'artemis-registry\[kubernetes\]'"):
+        launcher.main()
+
+
+def test_the_manual_has_every_option():
+    manual = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
+    assert [each.opts[0] for each in cli.command.params if each.opts[0] not in manual] == ["--version"]
+
+
+@pytest.mark.slow
+def test_the_extra_is_enough_without_the_server(tmp_path):
+    uv("venv", "--python", sys.executable, tmp_path)
+    command = [tmp_path / "bin" / "artemis-kubernetes", "--help"]
+    uv("pip", "install", "--python", tmp_path, ROOT)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.count("\n"), "artemis-registry[kubernetes]" in done.stderr) == (1, 1, True)
+    uv("pip", "install", "--python", tmp_path, f"{ROOT}[kubernetes]")
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
