@@ -27,7 +27,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run run-regions demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants differential lint verify fix lock bench jepsen clean
+.PHONY: help .venv run run-regions demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## what each target does
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -98,6 +98,9 @@ fix: $(INSTALLED)  ## rewrite what the tools can: format, import order, generate
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	$(BIN)/python -m tools.reference --write
+
+manifests: $(INSTALLED)  ## generate configs/kubernetes from the Helm chart (needs helm)
+	$(BIN)/python -m tools.manifests
 
 lock: $(INSTALLED)  ## renew requirements/ with the newest versions that pyproject.toml allows
 	@$(COMPILE) --extra dev --output-file requirements/dev.txt pyproject.toml

@@ -1,4 +1,5 @@
-# Three members, each on a machine of its own. Set your image below, then:
+# Three members, each on a machine of its own: the defaults of the Helm chart (docs/kubernetes.md).
+# Set your image below, then:
 #
 #     kubectl create namespace artemis
 #     kubectl -n artemis create secret generic artemis --from-literal=secret="$(head -c 32 /dev/urandom | base64)"

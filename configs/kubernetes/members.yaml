@@ -1,3 +1,4 @@
+# Generated from configs/helm/artemis by `make manifests`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -7,6 +8,7 @@ spec:
   replicas: 3  # as many as ARTEMIS_PEERS names
   serviceName: artemis-members
   podManagementPolicy: Parallel  # a new cluster forms when all members run
+  minReadySeconds: 15  # a new member votes after 10 s; the next pod must not be replaced sooner
   selector:
     matchLabels: {app.kubernetes.io/name: artemis}
   template:
@@ -14,7 +16,8 @@ spec:
       labels: {app.kubernetes.io/name: artemis}
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30  # the lead is handed over; above shutdown_timeout_s + 5
+      # Time to transfer leadership and finish requests: more than shutdown_timeout_s + 5.
+      terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -30,7 +33,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: artemis}
       containers:
         - name: artemis
-          image: artemis
+          image: "artemis:0.3.0"
           env:
             - name: ARTEMIS_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -41,7 +44,7 @@ spec:
                 artemis-0=artemis-0.artemis-members:9080,
                 artemis-1=artemis-1.artemis-members:9080,
                 artemis-2=artemis-2.artemis-members:9080
-            - {name: ARTEMIS_AUTO_REJOIN, value: "true"}  # a pod that returns with an empty volume takes the state again
+            - {name: ARTEMIS_AUTO_REJOIN, value: "true"}  # a pod that returns with an empty volume copies the state
             - {name: ARTEMIS_RAFT_LISTEN, value: "0.0.0.0:9080"}
             - {name: ARTEMIS_ADVERTISE, value: "http://$(ARTEMIS_NODE_ID).artemis-members.$(NAMESPACE).svc:8080"}
             - {name: ARTEMIS_SECRET_FILE, value: /etc/artemis/secret}
@@ -53,7 +56,7 @@ spec:
             httpGet: {path: /livez, port: probes}
             periodSeconds: 2
             failureThreshold: 60
-          livenessProbe:  # never /readyz: a restart brings no majority back
+          livenessProbe:  # never /readyz: a restart does not bring a quorum back
             httpGet: {path: /livez, port: probes}
             timeoutSeconds: 5
             failureThreshold: 6
@@ -61,10 +64,13 @@ spec:
             httpGet: {path: /readyz, port: probes}
             periodSeconds: 2
             timeoutSeconds: 2
-          # Enough for 100,000 instances. No limit for the processor: where it is reached, members stand still and lose the lead.
+          # Avoid a CPU limit: a throttled leader loses its leadership.
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 1Gi}
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: "1"
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -74,7 +80,7 @@ spec:
             - {name: secret, mountPath: /etc/artemis, readOnly: true}
       volumes:
         - name: secret
-          secret: {secretName: artemis, defaultMode: 0440}
+          secret: {secretName: "artemis", defaultMode: 0440}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -1,4 +1,15 @@
-# For clients: http://artemis.artemis.svc:8080 is any member that is ready.
+# Generated from configs/helm/artemis by `make manifests`.
+# Draining machines evicts one member at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: artemis
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: artemis}
+---
+# For clients: reaches any member that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +20,7 @@ spec:
   ports:
     - {name: http, port: 8080, targetPort: http}
 ---
-# Gives each member a name. The members find each other by it before one of them is ready.
+# Gives each member a DNS name, by which the members find each other before any of them is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,13 +34,3 @@ spec:
     - {name: http, port: 8080, targetPort: http}
     - {name: raft, port: 9080, targetPort: raft}
     - {name: probes, port: 8081, targetPort: probes}
----
-# Drains of machines take one member at a time.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: artemis
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: artemis}

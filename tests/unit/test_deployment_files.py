@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -20,23 +20,13 @@ import yaml
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import load
 from jepsen_lite.cluster import free_ports
+from tests.support.image import image_environment, instructions
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIGS = ROOT / "configs"
 KUBERNETES = "1.31"
 IMAGE_USER = 10001
 DEADLINE_S = 60
-
-
-def instructions() -> list[tuple[str, str]]:
-    """Those of the Dockerfile, each with its arguments."""
-    text = re.sub(r"^#.*\n", "", (ROOT / "Dockerfile").read_text("utf-8"), flags=re.MULTILINE).replace("\\\n", "")
-    return [(name, rest) for name, _, rest in (line.partition(" ") for line in text.splitlines()) if name]
-
-
-def image_environment() -> dict[str, str]:
-    (pairs,) = (rest for name, rest in instructions() if name == "ENV")
-    return dict(pair.split("=", 1) for pair in shlex.split(pairs))
 
 
 def documents(name: str) -> list[Any]:
@@ -70,7 +60,7 @@ def test_kubernetes_knows_every_field(name: str) -> None:
 
 
 def test_the_members_in_kubernetes_find_each_other() -> None:
-    (members,), (_, headless, _) = documents("kubernetes/members.yaml"), documents("kubernetes/services.yaml")
+    (members,), (_, _, headless) = documents("kubernetes/members.yaml"), documents("kubernetes/services.yaml")
     spec = members["spec"]["template"]["spec"]
     (container,) = spec["containers"]
     names = [f"{members['metadata']['name']}-{number}" for number in range(members["spec"]["replicas"])]
@@ -97,6 +87,12 @@ def test_the_members_in_kubernetes_find_each_other() -> None:
     }
     assert spec["terminationGracePeriodSeconds"] > config.shutdown_timeout_s + 5
     assert spec["securityContext"]["runAsUser"] == IMAGE_USER
+
+
+def test_the_chart_and_the_manifests_have_the_version_of_the_package() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+    (chart,), (kustomization,) = documents("helm/artemis/Chart.yaml"), documents("kubernetes/kustomization.yaml")
+    assert {chart["version"], chart["appVersion"], kustomization["images"][0]["newTag"]} == {version}
 
 
 @pytest.mark.skipif(
@@ -146,6 +142,8 @@ def test_the_steps_of_the_dockerfile_make_a_node_that_passes_its_health_check(
     program = shutil.which(start[0], path=environ["PATH"])
     assert program is not None
     assert program.startswith(str(tmp_path))
+    sync = Path(program).with_name("artemis-kubernetes")
+    assert subprocess.run([sync, "--version"], env=environ, capture_output=True, check=False).returncode == 0
     with subprocess.Popen([program, *flags], env=environ, cwd=tmp_path / "data", stderr=subprocess.DEVNULL) as node:
         try:
             deadline = time.monotonic() + DEADLINE_S
