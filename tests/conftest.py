@@ -45,6 +45,7 @@ def package_index() -> dict[str, str]:
 
 CLUSTERS = "tests/cluster/"
 RELEASES = "tests/releases/"
+KUBERNETES = "tests/kubernetes/"
 UNHURRIED = (
     "backups",
     "command_line",
@@ -73,6 +74,8 @@ class Scheduling(LoadScopeScheduling):
         path = nodeid.partition("::")[0]
         if path.startswith(RELEASES):
             return RELEASES  # they share session fixtures
+        if path.startswith(KUBERNETES):
+            return KUBERNETES  # they share one control plane
         if path.startswith(CLUSTERS):
             name = path.removeprefix(f"{CLUSTERS}test_").removesuffix(".py")
             return "unhurried" if name in UNHURRIED else CLUSTERS
@@ -104,7 +107,7 @@ def make_way() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if "PYTEST_XDIST_WORKER" in os.environ and not item.nodeid.startswith(CLUSTERS):
+    if "PYTEST_XDIST_WORKER" in os.environ and not item.nodeid.startswith((CLUSTERS, KUBERNETES)):
         make_way()
 
 

@@ -1,0 +1,152 @@
+"""Real nodes, started from the pods that the StatefulSet controller creates for the chart."""
+
+import base64
+import json
+import re
+import shlex
+
+import dns.message
+import dns.query
+import httpx
+import pytest
+
+from artemis.api.cli.authority import CertificateAuthority
+from tests.kubernetes import kubelet as pods
+from tests.kubernetes.helm import helm, refusal, succeeds
+from tests.support.waiting import until_equal
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def create_secret(namespace, name, files):
+    data = {key: base64.b64encode(content).decode() for key, content in files.items()}
+    namespace.plane.create(namespace.name, "secrets", {"metadata": {"name": name}, "data": data})
+
+
+@pytest.fixture
+def kubelet(namespace, tmp_path):
+    if not pods.is_supported():
+        pytest.skip("needs user and mount namespaces")
+    create_secret(namespace, "artemis", {"secret": b"the secret of all members"})
+    kubelet = pods.Kubelet(namespace, tmp_path)
+    yield kubelet
+    kubelet.close()
+
+
+def run_printed_commands(kubelet, text):
+    """Run each ``kubectl exec`` of a message of the chart. Return their outputs."""
+    commands = re.findall(rf"kubectl -n {kubelet.namespace} exec (\S+) -- (.*)", text)
+    return [kubelet.exec(pod, *shlex.split(command)) for pod, command in commands]
+
+
+class Writes:
+    """Registers instances through the first running pod, which succeeds only while there is a quorum."""
+
+    def __init__(self, kubelet):
+        self.kubelet = kubelet
+        self.acknowledged = set()
+
+    def call(self, path, body=None, pod=None):
+        url = f"http://{self.kubelet.containers[pod or min(self.kubelet.containers)].ip}:8080/api/{path}"
+        try:
+            response = self.kubelet.http.request("POST" if body else "GET", url, json=body)
+        except httpx.TransportError:
+            return {}
+        return response.json() if response.is_success else {}
+
+    def write(self):
+        name = f"write-{len(self.acknowledged)}"
+        body = {"instances": [{"service_id": "proof", "instance_id": name, "lease_ttl_ms": 3_600_000}]}
+        until_equal(lambda: self.call("registry/register", body).get("response_status", {}).get("status"), "success")
+        self.acknowledged.add(name)
+
+    def assert_all_are_voters_and_have_every_write(self, count):
+        names = {f"artemis-{ordinal}" for ordinal in range(count)}
+        until_equal(lambda: {m["node_id"] for m in self.call("status/report").get("members", ()) if m["votes"]}, names)
+        for pod in names:
+            until_equal(
+                lambda pod=pod: {each["instance_id"] for each in self.call("instances", pod=pod).get("instances", ())},
+                self.acknowledged,
+            )
+
+
+def test_upgrades_a_lost_volume_and_scaling_never_cost_the_quorum(plane, namespace, kubelet):
+    """Whenever pods have stopped, the others must commit a write before any is replaced."""
+    writes = Writes(kubelet)
+    notes = succeeds(helm(namespace, "install"))
+    kubelet.settle(3)
+    writes.write()
+    assert "artemis-2" in run_printed_commands(kubelet, notes)[0]
+
+    # All pods return under their names at other addresses.
+    addresses = {each.ip for each in kubelet.containers.values()}
+    for name in list(kubelet.containers):
+        plane.delete(namespace.name, f"pods/{name}", at_once=False)
+    kubelet.settle(3)
+    assert addresses.isdisjoint(each.ip for each in kubelet.containers.values())
+    writes.assert_all_are_voters_and_have_every_write(3)
+
+    # The first pod loses its volume, and a rolling upgrade follows as soon as it is ready.
+    kubelet.on_stopped = lambda: (writes.write(), kubelet.wipe("data-artemis-0"))
+    plane.delete(namespace.name, "persistentvolumeclaims/data-artemis-0")
+    plane.delete(namespace.name, "pods/artemis-0", at_once=False)
+    kubelet.settle(3)
+    kubelet.on_stopped, kubelet.stopped = writes.write, []
+    succeeds(helm(namespace, "upgrade", {"settings": {"log_level": "warning"}}))
+    kubelet.settle(3)
+    assert kubelet.stopped == ["artemis-2", "artemis-1", "artemis-0"]
+    writes.assert_all_are_voters_and_have_every_write(3)
+
+    steps = refusal(helm(namespace, "upgrade", {"replicas": 5}))
+    assert "first run `artemis member add`" in steps
+    assert len(run_printed_commands(kubelet, steps)) == 2
+    succeeds(helm(namespace, "upgrade", {"replicas": 5, "confirmReplicas": 5}))
+    kubelet.settle(5)
+    writes.assert_all_are_voters_and_have_every_write(5)
+
+    steps = refusal(helm(namespace, "upgrade", {"replicas": 3, "confirmReplicas": 3}))
+    assert "first run `artemis member remove`" in steps
+    assert "Still ready, and so not removed: artemis-4, artemis-3" in steps
+    assert len(run_printed_commands(kubelet, steps)) == 2
+    until_equal(lambda: [kubelet.containers[name].process.exit_code for name in ("artemis-3", "artemis-4")], [3, 3])
+    kubelet.settle(5, unready={"artemis-3", "artemis-4"})
+    succeeds(helm(namespace, "upgrade", {"replicas": 3, "confirmReplicas": 3}))
+    kubelet.settle(3)
+    writes.assert_all_are_voters_and_have_every_write(3)
+
+
+def test_with_tls_and_tokens_a_pod_is_found_in_dns(plane, new_namespace, namespace, kubelet):
+    """The members and the sync run with nothing but what the chart gives them, and the names that the manual lists."""
+    authority = CertificateAuthority.create("test")
+    names = [f"artemis.{namespace}.svc", f"*.artemis-members.{namespace}.svc", "artemis-0", "artemis-1", "artemis-2"]
+    issued = authority.issue("artemis", names)
+    files = {"tls.crt": issued.certificate, "tls.key": issued.key, "ca.crt": authority.issued.certificate}
+    create_secret(namespace, "tls", files)
+    shop = new_namespace()
+    values = {
+        "tls": {"existingSecret": "tls"},
+        "tokens": {"access": "enforce"},
+        "dns": {"enabled": True, "allowed": ["127.0.0.0/8"]},
+        "sync": {"enabled": True, "cluster": "prod", "import": {"namespaces": [shop.name]}},
+    }
+    notes = succeeds(helm(namespace, "install", values))
+    kubelet.settle(3)
+    _, token = run_printed_commands(kubelet, notes)
+    create_secret(namespace, "token", {"token": token.encode()})
+    succeeds(helm(namespace, "upgrade", {**values, "sync": {**values["sync"], "tokenSecret": "token"}}))
+    shop.service("orders")
+    shop.pod("orders-1", "192.0.2.1")
+    spec = namespace.items("deployments")["artemis-kubernetes"]["spec"]["template"]["spec"]
+    account = succeeds(plane.run("kubectl", "create", "token", spec["serviceAccountName"], f"--namespace={namespace}"))
+    kubeconfig = plane.kubeconfig_for("secure-sync", account.strip())
+    kubelet.start("sync", spec, replace={"--in-cluster": f"--kubeconfig={kubeconfig}"})
+
+    def addresses():
+        query = dns.message.make_query("orders.service.artemis.", "A")
+        response = dns.query.tcp(query, kubelet.containers["artemis-1"].ip, port=8600, timeout=30)
+        return [record.address for records in response.answer for record in records]
+
+    until_equal(addresses, ["192.0.2.1"])
+    until_equal(lambda: kubelet.probe("sync"), True)
+    first_line = kubelet.containers["sync"].process.log_path.read_text().splitlines()[0]
+    assert json.loads(first_line)["message"] == "syncing cluster prod"
