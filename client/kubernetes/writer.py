@@ -20,25 +20,25 @@ logger = logging.getLogger("artemis.kubernetes")
 
 
 class Writer:
-    """Writes to the namespace of its client, and updates ``cache`` at once. Methods raise one of ``API_ERRORS``."""
+    """Writes to the namespace of its client, and updates ``informer`` at once. Methods raise one of ``API_ERRORS``."""
 
     def __init__(self, client: AsyncClient, status: Status) -> None:
         self._client = client
         self._status = status
 
-    async def create(self, cache: Informer[R], resource: R) -> R:
+    async def create(self, informer: Informer[R], resource: R) -> R:
         created = await self._client.create(resource)
-        cache.store(created)
+        informer.store(created)
         self._record("create", created)
         return created
 
-    async def update(self, cache: Informer[R], resource: R) -> R:
+    async def update(self, informer: Informer[R], resource: R) -> R:
         updated = await self._client.replace(resource)
-        cache.store(updated)
+        informer.store(updated)
         self._record("update", updated)
         return updated
 
-    async def delete(self, cache: Informer[R], resource: R) -> None:
+    async def delete(self, informer: Informer[R], resource: R) -> None:
         name = meta_of(resource).name or ""
         try:
             # The library sends no preconditions with a deletion, so check that the cached object is still the current.
@@ -50,8 +50,8 @@ class Writer:
         except ApiError as exc:
             if exc.status.code != 404:
                 raise
-        if cache.objects.get(name) is resource:
-            del cache.objects[name]
+        if informer.objects.get(name) is resource:
+            del informer.objects[name]
 
     def _record(self, operation: str, resource: Resource) -> None:
         self._status.writes.labels("export", operation).inc()
@@ -73,13 +73,13 @@ class DryRunWriter(Writer):
         super().__init__(client, status)
         self._show = show
 
-    async def create(self, cache: Informer[R], resource: R) -> R:
+    async def create(self, informer: Informer[R], resource: R) -> R:
         self._show(self._describe("create", resource))
         return resource
 
-    async def update(self, cache: Informer[R], resource: R) -> R:
+    async def update(self, informer: Informer[R], resource: R) -> R:
         self._show(self._describe("update", resource))
         return resource
 
-    async def delete(self, cache: Informer[R], resource: R) -> None:
+    async def delete(self, informer: Informer[R], resource: R) -> None:
         self._show(self._describe("delete", resource))
