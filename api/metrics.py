@@ -346,6 +346,9 @@ def client_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSock
     text = "Requests and instances denied for a missing permission, or allowed with a warning."
     refused = CounterMetricFamily("artemis_access_refused", text, labels=("reason",))
     yield _labelled(refused, deps.layer.authorizer.refused.items())
+    text = "Warning headers sent for ignored fields and unusable values in registrations."
+    warnings = CounterMetricFamily("artemis_registration_warnings", text, labels=("reason",))
+    yield _labelled(warnings, deps.layer.registration.warnings.items())
     yield from _sessions(sessions)
     yield from _sockets(sockets)
     readers = "Subscriptions to the change feed: watches and pushes."

@@ -11,6 +11,7 @@ from artemis.api.service.check_text import status_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.discovery import has_instances
 from artemis.api.service.endpoints import address_of
+from artemis.api.service.input_warnings import warnings_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
@@ -45,6 +46,7 @@ FindingCode = Literal[
     "service",
     "failover",
     "link",
+    "registration-warning",
 ]
 
 
@@ -168,6 +170,7 @@ class Diagnosis:
             found.append(("listed", f"It is listed at {_address(instance)}, and is permanent."))
         elif not found:
             found.append(("listed", f"It is listed at {_address(instance)}, and last renewed its lease at {renewed}."))
+        found += [("registration-warning", each.text) for each in warnings_of(record)]
         yield from (Finding(code, text, key) for code, text in found)
 
     def _checks(self, record: Record) -> Iterator[tuple[FindingCode, str]]:

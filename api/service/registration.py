@@ -7,7 +7,8 @@ rejected items in their result. The ``*_one`` methods serve protocols that write
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 from msgspec import UNSET, Struct, UnsetType
@@ -18,6 +19,7 @@ from artemis.api.service.check_specs import CHECK_METADATA
 from artemis.api.service.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.context import CallContext
 from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, StateConflict
+from artemis.api.service.input_warnings import WarningReason, remember_ignored
 from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.renewals import RenewalBatcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -72,6 +74,8 @@ class RegistrationService:
         self._settings = settings
         self._validator = validator
         self._consistency = consistency
+        self.warnings = Counter[WarningReason]()
+        """How often each kind of warning was sent."""
         self._renewals = RenewalBatcher(node)
 
     async def register(
@@ -81,8 +85,13 @@ class RegistrationService:
         policy: WritePolicy,
         expected_revision: int | None = None,
         extras: Extras = NO_EXTRAS,
+        *,
+        ignored: Mapping[int, Sequence[str]] | None = None,
     ) -> WriteResult:
-        """Register or replace instances. Each gets a new epoch, and a new lease unless it is permanent."""
+        """Register or replace instances. Each gets a new epoch, and a new lease unless it is permanent.
+
+        ``ignored``: the names of the unknown fields that instances were sent with, by position. ``why`` reports them.
+        """
         accepted: list[InstanceSpec] = []
         failures: list[ItemFailure] = []
         registrations: list[Registration] = []
@@ -91,8 +100,16 @@ class RegistrationService:
             checked: Registration | ItemFailure | int
             if failure := validator.check(spec, policy, call.principal):
                 checked = failure
-            elif spec.checks or spec.permanent or extras is not NO_EXTRAS or CHECK_METADATA in (spec.metadata or ()):
-                checked = validator.checked_registration(spec, policy, call.principal, extras)
+            elif (
+                spec.checks
+                or spec.permanent
+                or ignored
+                or extras is not NO_EXTRAS
+                or CHECK_METADATA in (spec.metadata or ())
+            ):
+                names = ignored.get(len(accepted) + len(failures)) if ignored else None
+                own = Extras(native=remember_ignored(spec, names)) if names else extras
+                checked = validator.checked_registration(spec, policy, call.principal, own)
                 checked_count += 1
                 if not checked_count % HEAVY_BATCH_SIZE:
                     await asyncio.sleep(0)

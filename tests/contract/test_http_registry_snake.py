@@ -90,10 +90,10 @@ def test_instances_are_accepted_in_place_of_keys_and_failures_are_bare_instances
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        ({"service_id": ""}, "Exception: instance.serviceId is blank"),
-        ({"instance_id": ""}, "Exception: instance.instanceId is blank"),
-        ({"port": 70_000}, "Exception: instance.port must be 0 to 65535, not 70000"),
-        ({"port": -1}, "Exception: instance.port must be 0 to 65535, not -1"),
+        ({"service_id": ""}, "instance.serviceId is blank"),
+        ({"instance_id": ""}, "instance.instanceId is blank"),
+        ({"port": 70_000}, "instance.port must be 0 to 65535, not 70000"),
+        ({"port": -1}, "instance.port must be 0 to 65535, not -1"),
         ({"lease_ttl_ms": 5}, "instance.lease_ttl_ms: must be 1000 to 604800000 milliseconds, not 5"),
     ],
 )

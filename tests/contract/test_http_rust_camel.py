@@ -47,7 +47,7 @@ def test_failed_registrations_are_bare_instances_with_a_reason() -> None:
         "errorCode": "bad-request",
         "errorMessage": "Some registrations failed",
     }
-    reason = {"errorCode": "internal-service-error", "errorMessage": "Exception: instance.instanceId is blank"}
+    reason = {"errorCode": "bad-request", "errorMessage": "instance.instanceId is blank"}
     assert answer["failedInstances"] == [sent | reason]
 
 

@@ -133,6 +133,7 @@ BROAD_EXCEPTS = {
 
 
 CACHES = {
+    "api/service/input_warnings.py:likely_field": "256 names of at most 64 characters",
     "api/service/auth.py:__init__": "4,096 addresses",
     "api/jobs/checks/connections.py:__init__": "50,000 addresses",
     "api/service/limits.py:__init__": "4,096 addresses",

@@ -22,10 +22,12 @@ from artemis.api.protocols.common.list_cache import LineBatch, ListKey, Piece
 from artemis.api.protocols.common.selection import encode_lines, view_options, wait_for_read
 from artemis.api.protocols.common.single_writes import single_write, written
 from artemis.api.protocols.common.views import Views
+from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.applications import DELTA_CACHE_S, JSON, XML, Applications
 from artemis.api.protocols.eureka.decoding import decode_instance, signed_number
 from artemis.api.protocols.eureka.regions import Regions, read_regions
+from artemis.api.protocols.eureka.warnings import registration_warnings
 from artemis.api.service.eureka_fields import STATUSES, Status, status_named
 from artemis.api.service.registration import not_registered
 from artemis.api.service.text import shown
@@ -59,7 +61,9 @@ class EurekaRoutes:
             raise bad_request(f"{ROOT_FIELD}: is required")
         instance, fields = decode_instance(body[ROOT_FIELD], request.path_values[0], is_xml=request.is_xml)
         revision = await self._writes.register(single_write(self._deps, request), instance, fields)
-        return written(self._deps, revision, HTTPStatus.NO_CONTENT)
+        response = written(self._deps, revision, HTTPStatus.NO_CONTENT)
+        response.raw_headers += warning_headers(self._deps, registration_warnings(body[ROOT_FIELD]))
+        return response
 
     async def renew(self, request: ApiRequest) -> ApiResponse:
         """Renew the lease of one instance. As in Eureka, the parameters ``status`` and ``overriddenstatus`` have no

@@ -5,7 +5,7 @@ A body is first decoded against the exact ``schemas``. If that fails, it is pars
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -15,6 +15,7 @@ from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects import schemas
 from artemis.api.protocols.artemis.dialects.lenient_json import FieldName, JsonDocument, JsonObject, Naming, parse
 from artemis.api.service.check_specs import CheckSpec
+from artemis.api.service.input_warnings import WARNINGS_MAX
 from artemis.api.service.slicing import Slicer
 from artemis.api.service.text import shown
 from artemis.api.service.validation import INT32_MAX, INT32_MIN, INT64_MAX, InstanceRef, InstanceSpec, WriteItem
@@ -24,6 +25,8 @@ INT64_MIN = -(2**63)
 CHECKS_PARSED_MAX = 16
 """More checks in one instance fail the whole request unparsed. Fewer, but too many, fail only their instance."""
 
+_LISTS = frozenset(("instances", "instance_keys"))
+_INSTANCE_FIELDS = frozenset(InstanceSpec.__struct_fields__)
 _CHECK_FIELDS = {name.replace("_", ""): name for name in CheckSpec.__struct_fields__}
 _CHECK_TEXTS = ("type", "name", "url", "method", "address", "service", "tls_server_name", "initial")
 _CHECK_COUNTS = ("interval_ms", "timeout_ms", "failures", "passes", "remove_after_ms", "ttl_ms")
@@ -38,6 +41,10 @@ class WriteBody(msgspec.Struct, frozen=True):
     instances: Sequence[InstanceSpec | None] | None
     keys: Sequence[InstanceRef] | None
     naming: Naming | None
+    ignored: Mapping[int, Sequence[str]] | None = None
+    """The first unknown fields of each of ``items`` that has any, by its position."""
+    ignored_outside: Sequence[str] = ()
+    """The first unknown fields beside the lists."""
 
     @property
     def items(self) -> list[WriteItem]:
@@ -120,13 +127,19 @@ async def _read_write_leniently(body: BoundedJson) -> WriteBody:
     # Counted before any is converted, which costs many times as much.
     _check_number("instances", top.items("instances"), body)
     _check_number("instanceKeys", top.items("instance_keys"), body)
-    return WriteBody(
-        await _read_each(
-            top, "instances", lambda item, at: None if item is None else _instance(document.fields(item, at))
-        ),
-        await _read_each(top, "instance_keys", lambda item, at: _key(document.fields(item, at))),
-        document.naming,
+    ignored: list[Sequence[str]] = []
+
+    def noted(item: object, where: str) -> JsonObject:
+        fields = document.fields(item, where)
+        ignored.append(fields.ignored(_INSTANCE_FIELDS, WARNINGS_MAX))
+        return fields
+
+    instances = await _read_each(
+        top, "instances", lambda item, at: None if item is None else _instance(noted(item, at))
     )
+    keys = await _read_each(top, "instance_keys", lambda item, at: _key(noted(item, at)))
+    by_position = {position: names for position, names in enumerate(ignored) if names}
+    return WriteBody(instances, keys, document.naming, by_position, top.ignored(_LISTS, WARNINGS_MAX))
 
 
 async def _read_each(top: JsonObject, name: str, read: Callable[[Any, str], Item]) -> list[Item] | None:

@@ -1,8 +1,8 @@
 """Parses JSON as leniently as the Java server did (``java-http.md`` 2).
 
 Names match in any case, with or without underscores. If a name occurs in two spellings, the last one wins. Unknown
-names are ignored. Numbers may come as strings, strings as numbers or booleans. A value that cannot be converted (an
-object for a string, ``"abc"`` for a port) raises ``ValidationError``, which names the field.
+names are ignored, and writes warn of them. Numbers may come as strings, strings as numbers or booleans. A value that
+cannot be converted (an object for a string, ``"abc"`` for a port) raises ``ValidationError``, which names the field.
 
 One difference is deliberate: bytes after a complete JSON value are rejected. The Java server ignored them, but no
 client sends them, and half of a damaged request would be acknowledged.
@@ -11,13 +11,16 @@ client sends them, and half of a damaged request would be acknowledged.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from codecs import BOM_UTF8
+from collections.abc import Callable, Set
+from itertools import islice
 from typing import Literal, NamedTuple
 
 import msgspec
 import orjson
 from starlette.exceptions import HTTPException
 
+from artemis.api.config.text_files import is_utf16
 from artemis.api.http.errors import ValidationError, bad_request, too_large
 from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.artemis.dialects import schemas
@@ -116,6 +119,14 @@ class JsonObject:
         names = {sent: self._document.recognise(sent) for sent in self._source}
         spellings = [sent for sent, known in names.items() if known is not None and known.name == name]
         return f"{self._where}." * bool(self._where) + (spellings[-1] if spellings else name)
+
+    def ignored(self, used: Set[str], most: int) -> list[str]:
+        """The first names, as sent but truncated, that have a value and stand for none of the ``used`` fields."""
+        if len(self.values) == len(self._source) and self.values.keys() <= used:
+            return []
+        sent = (name for name, value in self._source.items() if value is not None)
+        unused = (name for name in sent if (known := self._document.recognise(name)) is None or known.name not in used)
+        return [name[:NAME_CHARACTERS_MAX] for name in islice(unused, most)]
 
     def get(self, name: str) -> object:
         """The value as decoded; None if absent or null."""
@@ -219,7 +230,7 @@ def parse(body: BoundedJson) -> object:
     ``1.10`` is not ``1.1``.
     """
     try:
-        return _decoder.decode(body.content)
+        return _decoder.decode(body.content.removeprefix(BOM_UTF8))
     except RecursionError as exc:
         raise bad_request("body: not valid JSON: nested too deeply") from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
@@ -228,8 +239,10 @@ def parse(body: BoundedJson) -> object:
 
 def _syntax_error(body: bytes, exc: ValueError | msgspec.DecodeError) -> Exception:
     """The syntax error in ``body``, with line and column if orjson finds one too."""
+    if is_utf16(body):
+        return ValueError("it is UTF-16; send UTF-8")
     try:
-        orjson.loads(body)
+        orjson.loads(body.removeprefix(BOM_UTF8))
     except orjson.JSONDecodeError as located:
         return located
     return exc

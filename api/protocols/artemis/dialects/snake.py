@@ -125,8 +125,8 @@ class Snake(Dialect):
     def _reason(self, failure: ItemFailure) -> dict[str, object]:
         names = self._names
         fields: dict[str, object] = {
-            names.error_code: FAILURE_CODES[failure.reason],
-            names.error_message: failure.message,
+            names.error_code: "bad-request" if failure.reason == "invalid" else FAILURE_CODES[failure.reason],
+            names.error_message: failure.message.removeprefix("Exception: "),
         }
         if failure.conflict is not None:
             fields[names.current_revision] = failure.conflict.revision

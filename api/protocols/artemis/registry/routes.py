@@ -10,7 +10,8 @@ the first and ``x-artemis-revision`` to the last. Both increase by one with each
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -20,11 +21,26 @@ from artemis.api.http.options import WriteOptions, call_context
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers, Refusal
 from artemis.api.protocols.artemis.dialects import Dialect, ResponseKind
 from artemis.api.protocols.artemis.dialects.bodies import WriteBody
+from artemis.api.protocols.artemis.dialects.snake import camel
 from artemis.api.protocols.artemis.parsing import DialectRequest, parse_write
+from artemis.api.protocols.common.warnings import warning_headers
+from artemis.api.service.input_warnings import (
+    WARNINGS_MAX,
+    InputWarning,
+    likely_field,
+    likely_spelling,
+    looks_usual,
+    spellings_of,
+    unknown_field,
+    value_warnings,
+)
 from artemis.api.service.registration import WriteResult
-from artemis.api.service.validation import PlacementRule, WritePolicy
+from artemis.api.service.validation import InstanceSpec, PlacementRule, WritePolicy
 
 NO_INSTANCES = "request.instances is null or empty."
+UNUSUAL_MAX = 200
+"""Instances of one request whose values are examined, at about 10 µs each."""
+_LISTS = spellings_of(("instances",), {"instances": "services items"})
 
 JAVA_POLICY = WritePolicy(require_url=True, check_port=False, ttl_field="leaseTtlMs")
 RUST_POLICY = WritePolicy(default_ttl="snake_ttl_ms")
@@ -51,13 +67,17 @@ class RegistryRoutes:
         call, policy = call_context(request, options), self._policies[request.dialect.strict]
         request.audit_fields = lambda: call.describe()
         specs = list(filter(None, body.instances))
-        result = await self._registration.register(call, specs, policy, _if_match(options, body))
+        result = await self._registration.register(call, specs, policy, _if_match(options, body), ignored=body.ignored)
         if result.first_epoch:
             headers = _record_headers(result.revision, result.first_epoch)
             if result.applied > 1:  # an ETag would describe only one of them
                 headers = headers[1:]
         else:
             headers = _conflict_headers(result)
+        for spec in specs:
+            if not looks_usual(spec):
+                headers += warning_headers(self._deps, _value_warnings(specs, result))
+                break
         return self._respond("register", request.dialect, body, result, headers)
 
     async def unregister(self, request: DialectRequest) -> ApiResponse:
@@ -84,7 +104,7 @@ class RegistryRoutes:
         if body.keys is not None or (body.instances is not None and dialect.strict):
             result = WriteResult((), self._deps.node.registry.revision, 0, committed=False)
             return self._respond(kind, dialect, body, result)
-        raise Refusal("bad-request", NO_INSTANCES)
+        raise Refusal("bad-request", NO_INSTANCES, headers=warning_headers(self._deps, _field_warnings(body)))
 
     def _respond(
         self,
@@ -94,6 +114,8 @@ class RegistryRoutes:
         result: WriteResult,
         headers: Sequence[tuple[bytes, bytes]] = (),
     ) -> ApiResponse:
+        if body.ignored or body.ignored_outside:
+            headers = [*headers, *warning_headers(self._deps, _field_warnings(body))]
         return ApiResponse(
             dialect.encode_write_result(kind, result.failures, by_key=bool(body.keys)),
             "partial_fail" if result.failures else "success",
@@ -102,6 +124,25 @@ class RegistryRoutes:
             "linearizable" if result.committed else None,
             (*NOT_APPLIED, *headers) if result.failures and not result.applied else headers,
         )
+
+
+def _field_warnings(body: WriteBody) -> Iterator[InputWarning]:
+    """A warning for each of the first distinct fields that were ignored, with a suggestion in the client's spelling."""
+    names = dict.fromkeys(name for names in (body.ignored or {}).values() for name in names)
+    for name in islice(names, WARNINGS_MAX):
+        likely = likely_field(name)
+        yield unknown_field(name, camel(likely) if likely and body.naming == "camel" else likely)
+    for name in body.ignored_outside:
+        is_list = likely_spelling(name, _LISTS) is not None
+        likely = "instances" if is_list else likely_field(name)
+        yield unknown_field(name, likely if is_list or likely is None else f"instances[].{likely}")
+
+
+def _value_warnings(specs: Sequence[InstanceSpec], result: WriteResult) -> Iterator[InputWarning]:
+    """The warnings of the first registered instances that get any."""
+    failed = {id(failure.item) for failure in result.failures}
+    unusual = (spec for spec in specs if id(spec) not in failed and not looks_usual(spec))
+    return (warning for spec in islice(unusual, UNUSUAL_MAX) for warning in value_warnings(spec))
 
 
 def _if_match(options: WriteOptions, body: WriteBody) -> int | None:
