@@ -23,7 +23,7 @@ from starlette.types import ASGIApp
 
 from artemis.api.app import create_app
 from artemis.api.config.addresses import Address
-from artemis.api.config.rules import port_mapping_warning, weaknesses
+from artemis.api.config.rules import port_mapping_warning, secret_warnings, weaknesses
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import LiveSettings
 from artemis.api.config.tls import check_import_certificate, config_error, load_certificates
@@ -111,7 +111,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
         raise _start_error(config, exc) from exc
     for weakness in weaknesses(config):
         logger.warning("insecure: %s", weakness)
-    for problem in certificates.problems() if certificates else ():
+    for problem in (*secret_warnings(config, live.secrets), *(certificates.problems() if certificates else ())):
         logger.warning("%s", problem)
     config = _fit_to_file_limit(config)
     audit = _open_audit_log(config)

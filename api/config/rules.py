@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import shlex
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from artemis.api.config.addresses import Address
@@ -160,6 +161,32 @@ def read_secret(path: Path) -> bytes:
         key = f"secret_file = {quote(str(path))}"
         raise ConfigError(f"{key}: has {len(secret)} bytes; must have {SECRET_BYTES_MIN} to 65536")
     return secret
+
+
+def secret_warnings(config: Config, secrets: Sequence[bytes]) -> list[str]:
+    """Return a warning for each secret with invisible characters, which a retyped copy on another member lacks.
+
+    They stay part of the secret: removing them would cut an upgraded member off from the others.
+    """
+    return [
+        f"secret_file = {quote(str(path))}: {problem}; that is part of the secret, so all members need the same bytes"
+        for path, secret in zip(config.secret_file, secrets, strict=True)
+        if (problem := _invisible_part(secret))
+    ]
+
+
+def _invisible_part(secret: bytes) -> str | None:
+    if secret.startswith(codecs.BOM_UTF8):
+        return "starts with a byte order mark"
+    if secret.count(0) * 3 > len(secret):
+        return "is UTF-16"
+    try:
+        text = secret.decode()
+    except UnicodeDecodeError:
+        return None  # random bytes, which nobody retypes
+    if text != text.strip():
+        return f"{'ends' if text[-1].isspace() else 'starts'} with white space"
+    return "has Windows line endings" if "\r" in text else None
 
 
 def read_private(setting: str, path: Path) -> bytes:

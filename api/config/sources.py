@@ -15,6 +15,7 @@ from artemis.api.config.addresses import Url
 from artemis.api.config.rules import check, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
+from artemis.api.config.text_files import decode_text
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:
@@ -101,13 +102,13 @@ def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, Explici
 
 def _from_file(path: Path) -> Iterator[tuple[str, ExplicitValue]]:
     try:
-        document = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+        document = tomllib.loads(decode_text(path.read_bytes()))
     except OSError as exc:
         raise ConfigError(f"{path}: cannot be read: {exc.strerror}") from exc
-    except UnicodeDecodeError as exc:
-        raise ConfigError(f"{path}: is not TOML: save it as UTF-8; byte {exc.start} is of another encoding") from exc
-    except ValueError as exc:
+    except tomllib.TOMLDecodeError as exc:
         raise ConfigError(f"{path}: is not TOML: {quote(str(exc))}") from exc
+    except ValueError as exc:
+        raise ConfigError(f"{path}: {quote(str(exc))}") from exc
     for key, value in _flatten_tables(document):
         source = f"{path}: {quote(key)}"
         text = quote(json.dumps(value, ensure_ascii=False, default=str))  # text keeps its quotes: "5" is not 5

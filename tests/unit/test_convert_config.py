@@ -223,7 +223,7 @@ def test_a_member_of_a_rust_cluster(convert: Convert) -> None:
 def test_a_lease_as_short_as_the_clients_renewals_is_not_taken(convert: Convert) -> None:
     made = convert(RUST.replace("120", "30"), name="old.toml")
     assert made.config.http.snake_ttl_ms == 90_000
-    assert "lease.ttl_secs: leases really end here" in made.out
+    assert "lease.ttl_secs: leases do expire here" in made.out
 
 
 def test_how_others_reach_a_rust_member_is_asked(convert: Convert) -> None:
@@ -283,7 +283,7 @@ def test_without_a_command_the_help_is_shown_as_it_is(capsys: pytest.CaptureFixt
     assert tools.main([]) == 2
     lines = capsys.readouterr().err.splitlines()
     assert lines[0] == "Usage: artemis [OPTIONS] COMMAND [ARGS]..."
-    assert "Every day:" in lines
+    assert "Inspect:" in lines
 
 
 def test_the_command_is_installed_under_its_name() -> None:

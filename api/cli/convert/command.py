@@ -17,7 +17,7 @@ _PATH = click.Path(path_type=Path)
 _FORMATS = {".properties": "Java .properties", ".toml": "Rust TOML"}
 
 
-@click.command("convert-config", cls=CliCommand, short_help="Convert the settings of an earlier server.")
+@click.command("convert-config", cls=CliCommand, short_help="Convert the settings of the Java or Rust server.")
 @click.argument("source", metavar="INPUT", type=_PATH)
 @click.argument("target", metavar="OUTPUT", type=_PATH)
 @click.option("--also", multiple=True, type=_PATH, help="Another .properties file of the same server.")
@@ -34,7 +34,7 @@ def convert_config(
     raft_port_offset: int | None,
     force: bool,
 ) -> None:
-    """Convert the settings of an earlier Artemis server into a file for artemis-node.
+    """Convert the settings of the Java or Rust server into a file for artemis-node.
 
     INPUT is a .properties file of a Java server or a .toml file of the Rust server. A Java server has two files:
     application.properties and --also artemis.properties.
@@ -56,7 +56,12 @@ def convert_config(
                 raise ConvertError(f"--also {also[0]}: only .properties files can be combined")
             convert_rust(draft, files[0], url, raft_port_offset)
         elif source.suffix.lower() == ".properties":
-            keys = {key: value for data in files for key, value in read_properties(data).items()}
+            keys: dict[str, str] = {}
+            for path, data in zip((source, *also), files, strict=True):
+                try:
+                    keys |= read_properties(data)
+                except ValueError as exc:
+                    raise ConvertError(f"{path}: {exc}") from exc
             convert_java(draft, keys, url, raft_port_offset)
         else:
             raise ConvertError(f"{source}: must end in .properties (Java server) or .toml (Rust server)")

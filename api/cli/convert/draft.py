@@ -17,7 +17,7 @@ from artemis.api.config.table import ConfigError, ExplicitValue, format_value, q
 RAFT_PORT_OFFSET = 1_000
 SECRET_LINE = '# secret_file = "/etc/artemis/secret"  # the members need a common secret: see docs/configuration.md'
 SECRET_REMARK = (
-    "set secret_file before the first start: the members need a common secret, which the earlier servers did not have:"
+    "set secret_file before the first start: the members need a common secret, which the Java and Rust servers lack:"
     " head -c 32 /dev/urandom | base64 > /etc/artemis/secret && chmod 600 /etc/artemis/secret, the same file on all"
 )
 
@@ -121,14 +121,14 @@ class Draft:
     def finish(self, secret_file: str | None) -> str:
         """Return the text of the file. Raises ``ConvertError`` if the settings conflict."""
         listens = [self.settings[key].value for key in ("listen", "raft_listen") if key in self.settings]
-        lines = [f"# Made from {self.source} by artemis convert-config."]
+        lines = [f"# Generated from {self.source} by artemis convert-config."]
         if secret_file is not None:
             self.set("secret_file", secret_file, "--secret-file")
         elif not all(address.is_loopback for address in listens):
             lines.append(SECRET_LINE)
             self.remarks.append(SECRET_REMARK)
         if not self.settings["listen"].value.is_loopback:
-            self.set("access", "warn", "the earlier servers asked for no tokens")
+            self.set("access", "warn", "the Java and Rust servers required no tokens")
         given = {
             key: ExplicitValue(line.value, f"{self.source}: {line.origin} makes {key}", quote(format_value(line.value)))
             for key, line in self.settings.items()

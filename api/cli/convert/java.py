@@ -11,6 +11,7 @@ from artemis.api.cli.convert.draft import RAFT_PORT_OFFSET, ConvertError, Draft
 from artemis.api.config.addresses import Url
 from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.table import quote
+from artemis.api.config.text_files import decode_text
 
 SERVICE = "artemis.service."
 LEASES = SERVICE + "registry.{}.lease-manager."
@@ -43,7 +44,7 @@ LIMITERS = {
 
 SKIP_REASONS = {
     "replicat": "members share one log",
-    "clean-task": "leases end when they expire, without a sweep",
+    "clean-task": "leases expire on time, without a sweep",
     "cluster.node": "the health of a node is measured, not set",
     "safe-checker": "protection counts leases, not renewals",
 }
@@ -52,10 +53,7 @@ SKIP_REASONS = {
 
 def read_properties(data: bytes) -> dict[str, str]:
     """Parse a file in UTF-8 or, as before Java 9, in ISO 8859-1. Raises ``ValueError``."""
-    try:
-        text = data.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        text = data.decode("latin-1")
+    text = decode_text(data, fallback="latin-1")
     return {key: value.strip() for key, value in javaproperties.loads(text).items()}
 
 
@@ -87,7 +85,7 @@ def convert_java(draft: Draft, given: Mapping[str, str], advertise: Url | None, 
     _convert_addresses(draft, keys, advertise, host, offset or RAFT_PORT_OFFSET)
     zones = [_pop_boolean(draft, keys, key) for key in OTHER_ZONES]
     if "region" in draft.settings:
-        draft.set("any_region", False, "the earlier server refused other regions")
+        draft.set("any_region", False, "the Java server refused other regions")
     if "zone" in draft.settings:
         draft.set("any_zone", any(zones), "allow-from-other-zone", OTHER_ZONES)
     for key in keys:

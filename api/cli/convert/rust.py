@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 
 from artemis.api.cli.convert.draft import RAFT_PORT_OFFSET, ConvertError, Draft
 from artemis.api.config.addresses import Address, Url
 from artemis.api.config.table import quote
+from artemis.api.config.text_files import decode_text
 
 SECTIONS = {"server", "cluster", "replication", "lease", "cache", "ratelimit", "logging", "database", "registry"}
 RENEWAL_S = 30
@@ -16,9 +18,9 @@ LEVELS = {"trace": "debug", "warn": "warning", "off": "error"}
 SKIP_REASONS = {
     "replication": "members share one log",
     "database": "the state is in the replicated log",
-    "ratelimit": "the earlier server limited nothing; see rate_limits",
-    "lease": "leases end when they expire, without a sweep",
-    "cache": "an answer is replaced when its service changes; see cache_bytes_max",
+    "ratelimit": "the Rust server did not enforce its limit; see rate_limits",
+    "lease": "leases expire on time, without a sweep",
+    "cache": "a cached response is replaced when its service changes; see cache_bytes_max",
 }
 """Why a key has no counterpart, by section."""
 
@@ -26,8 +28,8 @@ SKIP_REASONS = {
 def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int | None) -> None:
     """Fill ``draft`` from the contents of the file. Raises ``ConvertError``."""
     try:
-        document = tomllib.loads(data.decode("utf-8-sig"))
-    except ValueError as exc:  # TOMLDecodeError and UnicodeDecodeError
+        document = tomllib.loads(decode_text(data))
+    except tomllib.TOMLDecodeError as exc:
         raise ConvertError(f"{draft.source}: is not TOML: {quote(str(exc))}") from exc
     if not SECTIONS & document.keys():
         raise ConvertError(f"{draft.source}: is not a file of the Rust server: it has none of its sections")
@@ -47,13 +49,13 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
         draft.set(
             "log_format", "json" if str(keys.pop("logging.format")).lower() == "json" else "text", "logging.format"
         )
-    ttl_s = keys.pop("lease.ttl_secs", None)
-    if isinstance(ttl_s, int) and ttl_s > RENEWAL_S:
+    ttl_s = _pop_integer(draft, keys, "lease.ttl_secs")
+    if ttl_s is not None and ttl_s > RENEWAL_S:
         for setting in ("default_ttl_ms", "snake_ttl_ms"):
             draft.set(setting, ttl_s * 1_000, "lease.ttl_secs")
     elif ttl_s is not None:
         draft.skipped["lease.ttl_secs"] = (
-            f"leases really end here, and clients renew every {RENEWAL_S} s: the default is kept"
+            f"leases do expire here, and clients renew only every {RENEWAL_S} s: the default is kept"
         )
     _convert_addresses(draft, keys, advertise, offset)
     for key in keys:
@@ -63,9 +65,7 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
 def _convert_addresses(draft: Draft, keys: dict[str, object], advertise: Url | None, offset: int | None) -> None:
     draft.set("listen", keys.pop("server.listen_addr", "0.0.0.0:8080"), "server.listen_addr")
     listen: Address = draft.settings["listen"].value
-    peers, peer_port = keys.pop("cluster.peers", []), keys.pop("server.peer_port", None)
-    if not keys.pop("cluster.enabled", False) or not isinstance(peers, list):
-        peers = []
+    peers, peer_port = _pop_peers(draft, keys), _pop_integer(draft, keys, "server.peer_port")
     if not peers and "server.node_id" in keys:
         draft.set("node_id", keys.pop("server.node_id"), "server.node_id")
     if advertise is None and listen.is_unspecified and not peers:
@@ -75,12 +75,34 @@ def _convert_addresses(draft: Draft, keys: dict[str, object], advertise: Url | N
             f"{draft.source}: server.listen_addr = {listen}: does not show the URL of this node: add --advertise"
         )
     try:
-        others = [_address(str(peer)) for peer in peers]
+        others = [_address(peer) for peer in peers]
     except ValueError as exc:
         raise ConvertError(f"{draft.source}: cluster.peers: {exc}") from exc
-    if offset is None and isinstance(peer_port, int):
+    if offset is None and peer_port is not None:
         offset = peer_port - listen.port
     draft.set_membership(advertise or Url(f"http://{listen}"), others, offset or RAFT_PORT_OFFSET, "cluster.peers")
+
+
+def _pop_integer(draft: Draft, keys: dict[str, object], key: str) -> int | None:
+    """Remove ``key`` and read it as an integer. Templates often quote numbers. Raises ``ConvertError``."""
+    if key not in keys:
+        return None
+    text = str(keys.pop(key)).strip()
+    if not re.fullmatch(r"[0-9][0-9_]{0,18}(\.0+)?", text):
+        raise ConvertError(f"{draft.source}: {key} = {quote(text)}: must be a whole number without a unit")
+    return int(text.partition(".")[0].replace("_", ""))
+
+
+def _pop_peers(draft: Draft, keys: dict[str, object]) -> list[str]:
+    """Remove and return the peers, or none if the cluster is not enabled. Raises ``ConvertError``."""
+    enabled, given = str(keys.pop("cluster.enabled", False)).strip().lower(), keys.pop("cluster.peers", [])
+    if enabled not in ("true", "false"):
+        raise ConvertError(f"{draft.source}: cluster.enabled = {quote(enabled)}: must be true or false")
+    listed = given if isinstance(given, list) else str(given).split(",")
+    peers = [text for peer in listed if (text := str(peer).strip())]
+    if peers and enabled == "false":
+        draft.skipped["cluster.peers"] = "cluster.enabled is not true"
+    return peers if enabled == "true" else []
 
 
 def _address(peer: str) -> Address:

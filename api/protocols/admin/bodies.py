@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar, get_args
 
@@ -28,7 +29,7 @@ async def parse_body(
     Unknown fields are errors: with a misspelled ``dry_run``, a pull-out would be executed. With ``camel_schema``,
     the spelling of ``service_id`` selects the schema and the dialect of the response.
     """
-    content = (await request.read_json(settings.body_bytes_max)).content
+    content = (await request.read_json(settings.body_bytes_max)).content.removeprefix(BOM_UTF8)
     if camel_schema is not None:
         is_camel = b'"serviceId"' in content and b'"service_id"' not in content
         select_dialect(request, "camel" if is_camel else "snake")
