@@ -44,7 +44,7 @@ from artemis.client.results import (
     WatchState,
 )
 from artemis.client.sync import ArtemisClient, Registration
-from artemis.client.traffic import CoveredService, Effect, Event, Group, History, Machine, Reason, Zone
+from artemis.client.traffic import CoveredService, Effect, EffectWarning, Event, Group, History, Machine, Reason, Zone
 from artemis.client.transports import AsyncServiceTransport, ServiceTransport
 from artemis.client.views import ServiceView
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
@@ -64,6 +64,7 @@ __all__ = [
     "Consistency",
     "CoveredService",
     "Effect",
+    "EffectWarning",
     "Event",
     "Group",
     "History",

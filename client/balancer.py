@@ -183,18 +183,19 @@ class RouteBalancer:
             )
             for group in groups
         ]
-        self._choices = [Balancer(found) for _, found in members if found]
-        weights = [weight for weight, found in members if found]
-        self._weights = weights if any(weights) else None
+        self._listed = [(weight, Balancer(found)) for weight, found in members if found]
+        self._available = [each for each in self._listed if any(map(is_available, each[1].by_key.values()))]
 
-    def draw(self) -> Balancer | None:
-        """Pick a group at random by weight, or return None if all groups are empty."""
-        return random.choices(self._choices, self._weights)[0] if self._choices else None
+    def draw(self, *, any_status: bool = False) -> Balancer | None:
+        """Pick a group at random by weight, or return None if no group has an instance to pick."""
+        groups = self._listed if any_status else self._available
+        weights = [weight for weight, _ in groups]
+        return random.choices(groups, weights if any(weights) else None)[0][1] if groups else None
 
 
 def _group_path(instance: Instance) -> str:
     parts = (instance.service_id, instance.region_id, instance.zone_id, (instance.group_id or "").strip() or "default")
-    return "/".join(canonical(part).strip() for part in parts)
+    return "/".join(filter(None, (canonical(part).strip() for part in parts)))
 
 
 def _least_recently_failed(instances: Iterable[Instance], failures: FailureTracker) -> Instance | None:

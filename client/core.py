@@ -252,10 +252,10 @@ class ClientCore:
         what = f"{path.rpartition('/')[2]} of {target!r}"
         return self._call(what, path, traffic.parse_effect, body, changes=not dry_run)
 
-    def get(self, path: str, parameters: Mapping[str, str | int | None], parse: Parser[T]) -> Call[T]:
+    def get(self, path: str, parameters: Mapping[str, str | int | Sequence[str] | None], parse: Parser[T]) -> Call[T]:
         """Build a GET request. Parameters that are None are omitted."""
         merged = {name: value for name, value in parameters.items() if value is not None}
-        return self._call(f"request for {path}", f"{path}?{urlencode(merged)}", parse, interruptible=True)
+        return self._call(f"request for {path}", f"{path}?{urlencode(merged, doseq=True)}", parse, interruptible=True)
 
     def post(self, path: str, body: Mapping[str, object], *, changes: bool, request_id: str | None) -> Call[Reply]:
         """Build a POST request. A write without ``request_id`` gets a new one."""

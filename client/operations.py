@@ -200,6 +200,8 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
     ) -> tuple[Reason, ...]:
         """Explain why an instance is missing from lookups. Identify it by its IDs or by the ``ip`` of its machine.
 
+        With only ``service_id``, explain each instance of the service that is not available.
+
         Raises ``InvalidInput`` or ``Unavailable``.
         """
         self._check_usable()
@@ -214,7 +216,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
     async def request(
         self,
         path: str,
-        query: Mapping[str, str | int | None] | None = None,
+        query: Mapping[str, str | int | Sequence[str] | None] | None = None,
         *,
         body: Mapping[str, object] | None = None,
         changes: bool = True,
@@ -223,7 +225,7 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         """Call an endpoint that has no method of its own, with the usual retries.
 
         - ``path``: a path below ``/api/`` whose responses are in snake_case.
-        - ``query``: parameters of a GET request. Those that are None are omitted.
+        - ``query``: parameters of a GET request. Those that are None are omitted, and a sequence is repeated.
         - ``body``: makes it a POST request.
         - ``changes``: False for a POST request that is read-only.
         - ``request_id``: the ID of an earlier attempt, to retrieve its outcome.

@@ -19,16 +19,16 @@ WHY_PATH = "/artemis/api/why"
 
 
 class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All instances with this IP address, of any service. ``region_id`` defaults to the client's region."""
+    """All instances with this ``ip``, or else this host in their URL. ``region_id`` defaults to the client's region."""
 
     ip: str
     region_id: str | None = None
 
 
 class Zone(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The instances of a service in one zone."""
+    """The instances of a service in one zone. With None as ``service_id``, those of all services."""
 
-    service_id: str
+    service_id: str | None
     zone_id: str
     region_id: str | None = None
 
@@ -55,15 +55,31 @@ class CoveredService(msgspec.Struct, frozen=True, rename="camel"):
     registered: int
     """All registered instances of the service."""
     in_traffic: int
-    """Instances that lookups return afterwards."""
+    """Instances that lookups return afterwards, whatever their status."""
+    changed: int | None = None
+    """Instances that leave lookups, or that become available. None from nodes before 0.3.0, like the next two."""
+    available_before: int | None = None
+    available: int | None = None
+    """Instances that should receive requests afterwards."""
 
 
-class Effect(msgspec.Struct, frozen=True):
+class EffectWarning(msgspec.Struct, frozen=True):
+    """Something about a pull-out or bring-back that the caller may not expect."""
+
+    code: str
+    """Such as ``no-match``, ``none-available`` or ``still-out``."""
+    text: str
+
+
+class Effect(msgspec.Struct, frozen=True, rename="camel"):
     """The effect of a pull-out or bring-back."""
 
     summary: str
     """Human-readable, such as ``3 of 5 instances of orders``."""
     services: tuple[CoveredService, ...]
+    warnings: tuple[EffectWarning, ...] = ()
+    needs_confirmation: bool = False
+    """True if a service loses its last available instance."""
 
 
 class Event(msgspec.Struct, frozen=True, rename="camel"):
@@ -137,6 +153,9 @@ def encode_override(
         }
     else:
         fields = msgspec.to_builtins(target)
+        if isinstance(target, Zone) and target.service_id is None:
+            del fields["service_id"]
+            fields["all_services"] = True
         if region_id is not None:
             fields = {"region_id": region_id, **fields}
     override = {type(target).__name__.lower(): fields, "by": by, "reason": reason, "dry_run": dry_run}

@@ -97,7 +97,7 @@ class ServiceView:
         self._ensure_watcher()
         service = self._service
         groups = service.groups.get(canonical(rule)) if rule else None
-        for balancer in ((groups and groups.draw()), service.balancer):
+        for balancer in ((groups and groups.draw(any_status=self._any_status)), service.balancer):
             found = balancer and balancer.pick(
                 strategy, prefer_zone, service.failures, self._clock(), any_status=self._any_status, tried=tried
             )

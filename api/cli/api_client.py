@@ -13,6 +13,7 @@ import click
 
 from artemis.api.cli.options import options
 from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error
+from artemis.api.config.text_files import decode_text, parse_token
 from artemis.errors import ArtemisError, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -21,18 +22,29 @@ if TYPE_CHECKING:  # imported lazily, to keep --help fast
     from artemis.client import ArtemisClient, Reply
 
 TIMEOUT_S = 5.0
+DEFAULT_PORT = 8080
 
 _CONSISTENCY = "artemis.consistency"
 
 REQUEST_ID = click.option(
-    "--request-id", metavar="ID", help="Repeat an attempt whose outcome is unknown. It is applied once."
+    "--request-id", metavar="ID", help="Retry an attempt whose outcome is unknown. It is applied at most once."
 )
 """The option for commands that call ``write``."""
 
 
 def servers() -> list[str]:
     """Return the URLs of ``--server``."""
-    return [url for given in options().server for url in given.split(",") if url]
+    return [_url_of(each.strip()) for given in options().server for each in given.split(",") if each.strip()]
+
+
+def _url_of(server: str) -> str:
+    """Complete ``HOST`` or ``HOST:PORT`` to a URL. The options for TLS imply https."""
+    if "://" in server:
+        return server
+    scheme = "https" if options().cacert or options().cert else "http"
+    address, slash, path = server.partition("/")
+    port = "" if ":" in address.rpartition("]")[2] else f":{DEFAULT_PORT}"
+    return f"{scheme}://{address}{port}{slash}{path}"
 
 
 def timeout_s() -> float:
@@ -43,12 +55,15 @@ def timeout_s() -> float:
 def token() -> str | None:
     """Return the token from ``--token-file`` or ``ARTEMIS_TOKEN``, if any."""
     path = options().token_file
-    if path is None:
-        return os.environ.get("ARTEMIS_TOKEN") or None
+    source = "ARTEMIS_TOKEN" if path is None else f"--token-file = {path}"
     try:
-        return path.read_text("utf-8").strip()
-    except (OSError, UnicodeDecodeError) as exc:
-        raise CommandError(f"--token-file = {path}: cannot be read: {exc}", EXIT_USAGE) from exc
+        if path is not None:
+            return parse_token(decode_text(path.read_bytes()))
+        return parse_token(text) if (text := os.environ.get("ARTEMIS_TOKEN")) else None
+    except OSError as exc:
+        raise CommandError(f"{source}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
+    except ValueError as exc:
+        raise CommandError(f"{source}: {exc}", EXIT_USAGE) from exc
 
 
 def connect(
@@ -93,7 +108,7 @@ def _tls() -> tuple[str | bool, tuple[str, ...] | None]:
     return str(given.cacert or "") or True, tuple(str(path) for path in (given.cert, given.key) if path) or None
 
 
-def read(path: str, **query: str | int | None) -> dict[str, Any]:
+def read(path: str, **query: str | int | Sequence[str] | None) -> dict[str, Any]:
     """GET ``/api/<path>`` and merge all pages of the result.
 
     Without a leader, this falls back to a stale read from one member and prints a hint, unless ``need_leader`` was
@@ -115,7 +130,7 @@ def read(path: str, **query: str | int | None) -> dict[str, Any]:
                 raise exc from None
             meta[_CONSISTENCY] = "stale"  # so that this command's next read does not wait for a leader
             age = "of unknown age" if reply.age_ms is None else f"at most {duration(reply.age_ms)} old"
-            hint(f"There is no leader. This is what {reply.node} knows, {age}.")
+            hint(f"There is no leader. This is the local state of {reply.node}, {age}.")
         content = dict(reply.content)
         after = content.pop("next", None)
         while after:
@@ -142,5 +157,5 @@ def write(path: str, body: Mapping[str, object], request_id: str | None = None) 
             if exc.definite:
                 raise
             takes_id = "request_id" in click.get_current_context().params
-            again = f"it with --request-id {request_id}" if takes_id else "the command, which changes nothing twice"
+            again = f"it with --request-id {request_id}" if takes_id else "the command, which is idempotent"
             raise CommandError(f"{to_command_error(exc).message}; to find out, repeat {again}", EXIT_UNKNOWN) from exc

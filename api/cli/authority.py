@@ -45,7 +45,7 @@ class CertificateAuthority:
         """Load an existing CA. Raises ``ValueError``."""
         key = serialization.load_pem_private_key(issued.key, None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise ValueError("the key of the authority is no elliptic curve key")
+            raise ValueError("the key of the CA is not an elliptic curve key")
         return cls(x509.load_pem_x509_certificate(issued.certificate), key)
 
     @property
@@ -73,7 +73,7 @@ class CertificateAuthority:
         ``ValueError``."""
         revoked = x509.load_pem_x509_certificate(certificate)
         if revoked.issuer != self._certificate.subject:
-            raise ValueError("another authority has signed the certificate")
+            raise ValueError("the certificate was signed by another CA")
         now = datetime.datetime.now(datetime.UTC)
         builder = x509.CertificateRevocationListBuilder().issuer_name(self._certificate.subject)
         builder = builder.last_update(now).next_update(now + datetime.timedelta(days=CA_DAYS))

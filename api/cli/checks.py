@@ -31,7 +31,7 @@ check_options = combine(
         help="A health check: http[=PATH or URL], tcp[=HOST:PORT], grpc[=[HOST:PORT][/SERVICE]] or ttl=TIME.",
     ),
     click.option("--check-interval", metavar="TIME", type=seconds, help="Time between probes. [default: 10s]"),
-    click.option("--remove-after", metavar="TIME", type=seconds, help="Unregister it when a check fails this long."),
+    click.option("--remove-after", metavar="TIME", type=seconds, help="Unregister it after a check fails this long."),
 )
 """The options that ask for checks, for ``check_fields``."""
 
@@ -81,7 +81,7 @@ class _ListByDefault(CliGroup):
 @click.group(cls=_ListByDefault, invoke_without_command=True, short_help="List or run health checks.")
 @click.pass_context
 def checks(context: click.Context) -> None:
-    """List health checks, or probe an instance now. Without a command, the arguments are those of list.
+    """List health checks, or probe an instance now. The default command is list.
 
     Example: artemis checks orders
     """

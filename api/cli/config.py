@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from artemis.api.cli.api_client import connect, servers
-from artemis.api.cli.options import FILE, CliGroup
+from artemis.api.cli.options import FILE, CliGroup, combine
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show, table
 
 if TYPE_CHECKING:
@@ -18,12 +18,15 @@ if TYPE_CHECKING:
     from artemis.api.config.settings import Config
     from artemis.api.config.table import ExplicitValue
 
-_FILE = click.argument("file", type=FILE, required=False)
+_FILE = combine(
+    click.argument("file", type=FILE, required=False),
+    click.option("--config", "config_file", metavar="PATH", type=FILE, help="The same as FILE, as for artemis-node."),
+)
 
 
 @click.group("config", cls=CliGroup, short_help="Check, print and reload settings of a node.")
 def config() -> None:
-    """Check and print settings without starting a node, or let a running one read them again.
+    """Check and print settings without starting a node, or make a running node reload them.
 
     Example: artemis config check /etc/artemis/member.toml
     """
@@ -31,28 +34,29 @@ def config() -> None:
 
 @config.command(short_help="Check the settings of a node.")
 @_FILE
-def check(file: Path | None) -> None:
-    """Read FILE and the environment as artemis-node --config FILE does here, and the secret and key that they name. The
-    exit code is 2 if a node would refuse them.
+def check(file: Path | None, config_file: Path | None) -> None:
+    """Validate FILE, the environment, and the secrets and certificates that they name, as artemis-node would.
+
+    The exit code is 2 if a node would refuse to start.
 
     Example: artemis config check /etc/artemis/member.toml
     """
     from artemis.api.config.legacy import ACCESS_WARNING
-    from artemis.api.config.rules import port_mapping_warning, read_secrets, weaknesses
+    from artemis.api.config.rules import port_mapping_warning, read_secrets, secret_warnings, weaknesses
     from artemis.api.config.sources import uses_legacy_access
     from artemis.api.config.table import ConfigError
     from artemis.api.config.tls import load_certificates, read_check_cas
 
-    found, given = _read(file)
+    found, given = _read(file, config_file)
     try:
-        read_secrets(found)
+        secrets = read_secrets(found)
         read_check_cas(found)
         certificates = load_certificates(found)
     except ConfigError as exc:
         raise CommandError(str(exc), EXIT_USAGE) from exc
     others = [f"{name}={address}" for name, address in found.peers.items() if name != found.node_id]
-    size = f"a member of {found.cluster_name} with {', '.join(others)}" if others else "a cluster of its own"
-    open_to = [*weaknesses(found), *(certificates.problems() if certificates else ())]
+    size = f"a member of {found.cluster_name} with {', '.join(others)}" if others else "a single-node cluster"
+    open_to = [*weaknesses(found), *secret_warnings(found, secrets), *(certificates.problems() if certificates else ())]
     if warning := port_mapping_warning(found):
         open_to.append(warning)
     if uses_legacy_access(found, given):
@@ -67,14 +71,14 @@ def check(file: Path | None) -> None:
 
 @config.command("print", short_help="Print each setting and where it comes from.")
 @_FILE
-def print_settings(file: Path | None) -> None:
+def print_settings(file: Path | None, config_file: Path | None) -> None:
     """Print every setting with its value, and the variable or key that set it.
 
     Example: artemis config print /etc/artemis/member.toml | grep -v default
     """
     from artemis.api.config.table import flatten, format_value
 
-    found, given = _read(file)
+    found, given = _read(file, config_file)
     rows = [
         (key, format_value(value), given[key].source if key in given else "default")
         for key, value in flatten(found).items()
@@ -83,28 +87,31 @@ def print_settings(file: Path | None) -> None:
     show({"settings": settings}, table(("SETTING", "VALUE", "SOURCE"), *rows))
 
 
-@config.command()
+@config.command(short_help="Apply changed settings without a restart.")
 def reload() -> None:
-    """Let the node at --server take over changed settings and certificates. It names the settings that need a restart.
+    """Apply changed settings and certificates on the node at --server, and list the changes that need a restart.
 
     Example: artemis config reload --server https://10.0.0.1:8443 --token-file data/admin-token
     """
     if len(servers()) > 1:
-        raise click.UsageError("it is for one node: name that with --server")
+        raise click.UsageError("this command applies to one node: choose it with --server")
     with connect(attempts=1) as client:  # a retry could reach a different node
         found = client.request("/api/status/reload", body={}).content
     changed = [*found["changed"], *(["certificates"] if found["certificates"] else [])]
     waiting = [f"need a restart: {', '.join(found['waiting'])}"] if found["waiting"] else []
-    show(found, [f"in force now: {', '.join(changed) or 'nothing has changed'}", *waiting])
+    show(found, [f"applied: {', '.join(changed) or 'nothing has changed'}", *waiting])
     if found.get("error"):
-        raise CommandError(f"the earlier certificates stay: {found['error']}", EXIT_USAGE)
+        raise CommandError(f"the previous certificates remain in use: {found['error']}", EXIT_USAGE)
 
 
-def _read(file: Path | None) -> tuple[Config, Mapping[str, ExplicitValue]]:
+def _read(file: Path | None, config_file: Path | None) -> tuple[Config, Mapping[str, ExplicitValue]]:
     """Return the complete configuration and the settings that were set explicitly. Raises ``CommandError``."""
     from artemis.api.config.sources import complete, read
     from artemis.api.config.table import ConfigError
 
+    if file and config_file and file != config_file:
+        raise click.UsageError("give either FILE or --config")
+    file = file or config_file
     try:
         given = read({}, os.environ, str(file) if file is not None else None)
         return complete(given), given

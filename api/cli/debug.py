@@ -29,12 +29,12 @@ FILES = {
 """The path to fetch from each member, by file name in the archive."""
 
 
-@click.command(cls=CliCommand, short_help="Collect what helps to find a fault.")
+@click.command(cls=CliCommand, short_help="Collect diagnostics from all members.")
 @click.argument("file", type=FILE, required=False)
 def debug(file: Path | None) -> None:
     """Write an archive with the state, metrics, settings, recent log and tasks of each member.
 
-    Secrets are left out, but it has addresses and names of services. FILE is artemis-debug-TIME.tar.gz by default.
+    It contains addresses and service names, but no secrets. The default FILE is artemis-debug-TIME.tar.gz.
 
     Example: artemis debug before-restart.tar.gz
     """
@@ -50,7 +50,7 @@ def debug(file: Path | None) -> None:
             for name, content in _fetch_files(client, url.rstrip("/"), missing)
         }
     if not found:
-        raise CommandError(f"no member answers: {missing[0]}", EXIT_UNAVAILABLE)
+        raise CommandError(f"no node responds: {missing[0]}", EXIT_UNAVAILABLE)
     found["missing.txt"] = "\n".join(missing).encode()
     try:
         with tarfile.open(target, "x:gz") as archive:

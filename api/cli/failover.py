@@ -8,15 +8,15 @@ from typing import Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, read
+from artemis.api.cli.changes import submit
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import CliGroup, combine
 from artemis.api.cli.output import hint, printable, show, table, time_of
-from artemis.api.cli.traffic import _submit as submit
 
 _change_options = combine(
     click.argument("service", shell_complete=service_names),
-    click.option("--reason", metavar="TEXT", default="", help="Why. The list of policies shows it."),
-    click.option("--by", metavar="NAME", help="Name to record. [default: your user name]"),
+    click.option("--reason", metavar="TEXT", default="", help="The reason, for the list of policies."),
+    click.option("--by", metavar="NAME", help="Your name, for the record. [default: your user name]"),
     click.option("--dry-run", is_flag=True, help="Only report the effect."),
     REQUEST_ID,
 )

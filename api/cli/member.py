@@ -17,9 +17,9 @@ from artemis.errors import ArtemisError, InvalidInput
 
 @click.group("member", cls=CliGroup, short_help="Add, replace and remove members.")
 def member() -> None:
-    """List the members of the cluster, and change them, one at a time.
+    """List the members of the cluster, and change them one at a time.
 
-    Changes need an admin token. Each member has one of its own: admin-token in its data_dir.
+    Changes require the admin permission. Each node writes an admin token to admin-token in its data_dir.
 
     Example: artemis member list
     """
@@ -27,7 +27,7 @@ def member() -> None:
 
 @member.command("list")
 def list_members() -> None:
-    """List all members. BEHIND is how many log entries a member lacks; only the leader knows it.
+    """List all members. BEHIND is the number of log entries that a member lacks; only the leader knows it.
 
     Example: artemis member list
     """
@@ -54,11 +54,11 @@ def _role(each: Mapping[str, Any]) -> str:
 @member.command()
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--read-replica", is_flag=True, help="It never gets a vote.")
+@click.option("--read-replica", is_flag=True, help="Keep it a non-voter permanently.")
 def add(node_id: str, address: str, read_replica: bool) -> None:
-    """Add a member, and print how to start it. The others reach it at HOST:PORT.
+    """Add a member, and print how to start it. The other members connect to it at HOST:PORT.
 
-    It takes the state, and has no vote before it has kept up for ten seconds.
+    It joins as a learner, and becomes a voter once it has kept up with the log for ten seconds.
 
     Example: artemis member add n4 10.0.0.4:9080
     """
@@ -86,17 +86,19 @@ def _bootstrap_warnings() -> list[str]:
 @member.command()
 @click.argument("node_id", metavar="ID")
 def promote(node_id: str) -> None:
-    """Give a new member its vote now. It gets one by itself when it has kept up for ten seconds.
+    """Make a learner a voter now. Otherwise it is promoted once it has kept up for ten seconds.
 
     Example: artemis member promote n4
     """
-    _change("promote", node_id, "has a vote")
+    _change("promote", node_id, "is a voter")
 
 
 @member.command()
 @click.argument("node_id", metavar="ID")
 def remove(node_id: str) -> None:
-    """Remove the member ID. It stops when it hears of it. The ID can be added again, with an empty data directory.
+    """Remove the member ID.
+
+    Its node stops when it learns of the removal. The ID can be added again, with an empty data directory.
 
     Example: artemis member remove n2
     """
@@ -110,7 +112,7 @@ def remove(node_id: str) -> None:
 def replace(old: str, new: str, address: str) -> None:
     """Remove the dead member OLD_ID, add NEW_ID, and print how to start it.
 
-    To replace one that runs, add the new member first, and remove the old one when the new one has its vote.
+    To replace a running member, add the new one first, and remove the old one once the new one is a voter.
 
     Example: artemis member replace n2 n5 10.0.0.5:9080
     """
@@ -135,20 +137,20 @@ def _check_replacement(old: str, new: str, address: str) -> None:
         raise InvalidInput("address", str(exc)) from exc
     found = read("status/report")
     if new in (old, *found["removed"]) and not found.get("cluster_id"):
-        rule = "can be used again once all members run version 0.3.0 or later; until then take another id"
+        rule = "can be used again once all members run version 0.3.0 or later; until then use another id"
         raise InvalidInput("NEW_ID", f"{new} {rule}")
     for each in found["members"]:
         name, current_address = each["node_id"], each.get("address")
         if name == old:
             if each["connected"]:
                 raise CommandError(
-                    f"{old} runs: add {new} first, and remove {old} when {new} has its vote"
+                    f"{old} is running: add {new} first, and remove {old} once {new} is a voter"
                     if new != old
-                    else f"{old} runs: stop it first"
+                    else f"{old} is running: stop it first"
                 )
         elif (name == new) != (current_address == wanted):  # if both match, this is a retry
             raise InvalidInput(
-                "NEW_ID" if name == new else "address", f"{name} is a member already, at {current_address}"
+                "NEW_ID" if name == new else "address", f"{name} is already a member, at {current_address}"
             )
 
 
@@ -156,7 +158,7 @@ def _check_replacement(old: str, new: str, address: str) -> None:
 @click.argument("node_id", metavar="ID")
 @click.argument("address", metavar="HOST:PORT")
 def move(node_id: str, address: str) -> None:
-    """Tell the members that ID will listen at HOST:PORT. Then start it there.
+    """Change the Raft address of the member ID to HOST:PORT. Then start it there.
 
     Example: artemis member move n2 10.0.0.9:9080
     """
@@ -164,9 +166,9 @@ def move(node_id: str, address: str) -> None:
     show({"id": node_id, "address": address}, [f"{node_id} is at {address}"])
 
 
-@click.group("leader", cls=CliGroup, short_help="Hand the lead over.")
+@click.group("leader", cls=CliGroup, short_help="Transfer leadership.")
 def leader() -> None:
-    """Choose the member that leads: it orders all writes.
+    """Choose the leader, the member that orders all writes.
 
     Example: artemis leader move n3
     """
@@ -175,7 +177,7 @@ def leader() -> None:
 @leader.command("move")
 @click.argument("node_id", metavar="[ID]", default="")
 def transfer_leadership(node_id: str) -> None:
-    """Let the member ID lead. Without it, any other that is connected.
+    """Transfer leadership to the member ID, or to any other connected voter.
 
     Example: artemis leader move n3
     """

@@ -24,8 +24,8 @@ Relative paths are relative to the working directory."""
 EXIT_CODES = f"""Exit codes: 0 stopped by a signal; {EXIT_START} could not start (address in use; data directory in
 use, damaged or not writable); {EXIT_USAGE} invalid flag or setting; {EXIT_REMOVED} was removed from the
 cluster; {EXIT_FATAL} stopped itself because its data is lost or damaged, or its state can no longer be trusted. SIGTERM
-and SIGINT stop the node. A second signal ends it at once, with 128 + the signal's number. SIGHUP reads settings and
-certificate files again, but stops a node whose log goes to a terminal."""
+and SIGINT stop the node. A second signal terminates it immediately, with 128 + the signal's number. SIGHUP reloads
+settings and certificates, but stops a node whose log goes to a terminal."""
 
 
 def help_line(setting: Setting) -> str:

@@ -56,34 +56,32 @@ def _remember(context: click.Context, option: click.Parameter, value: Any) -> No
         context.meta.setdefault(_KEY, {})[option.name] = value
 
 
-def _common_options(*, hidden: bool) -> list[click.Option]:
-    def option(*names: str, env: str | None = None, **kwargs: Any) -> click.Option:
+def _common_options(*, top_level: bool) -> list[click.Option]:
+    def option(*names: str, env: str | None = None, help: str, **kwargs: Any) -> click.Option:
         # Only the top level reads the environment, so that a flag at any level overrides it.
-        env = None if hidden else env
-        return click.Option(
-            names, envvar=env, show_envvar=True, hidden=hidden, expose_value=False, callback=_remember, **kwargs
-        )
+        text, envvar = f"{help} [env: {env}]" if env else help, env if top_level else None
+        return click.Option(names, envvar=envvar, help=text, expose_value=False, callback=_remember, **kwargs)
 
-    server = "A member. Repeat it, or use commas, for more. [default: http://127.0.0.1:8080]"
-    token = "File with a token. Or put the token itself into ARTEMIS_TOKEN."
-    timeout = "How long to try, such as 500ms, 30s or 5m. [default: 5s]"
+    server = "A node, as URL or HOST:PORT. Repeat it or use commas for several. [default: http://127.0.0.1:8080]"
+    token = "File with an access token. Or set ARTEMIS_TOKEN to the token itself."
+    timeout = "Timeout, including retries, such as 500ms, 30s or 5m. [default: 5s]"
     return [
         option("--server", metavar="URL", multiple=True, env="ARTEMIS_SERVERS", help=server),
         option("--token-file", metavar="PATH", type=FILE, env="ARTEMIS_TOKEN_FILE", help=token),
-        option("--cacert", metavar="PATH", type=FILE, env="ARTEMIS_CACERT", help="CA of the members' certificates."),
+        option("--cacert", metavar="PATH", type=FILE, env="ARTEMIS_CACERT", help="CA of the nodes' certificates."),
         option("--cert", metavar="PATH", type=FILE, env="ARTEMIS_CERT", help="Client certificate."),
-        option("--key", metavar="PATH", type=FILE, env="ARTEMIS_KEY", help="Its key, if that is in another file."),
+        option("--key", metavar="PATH", type=FILE, env="ARTEMIS_KEY", help="Client key, if it is in a separate file."),
         option("--timeout", metavar="TIME", type=seconds, help=timeout),
-        option("--json", is_flag=True, help="Print JSON, with the names of the HTTP API. Errors too."),
-        option("--quiet", "-q", is_flag=True, help="Print errors only; the exit code has the answer."),
+        option("--json", is_flag=True, help="Print results and errors as JSON, with the field names of the HTTP API."),
+        option("--quiet", "-q", is_flag=True, help="Print only errors. The exit code gives the result."),
     ]
 
 
-_VISIBLE, _HIDDEN = _common_options(hidden=False), _common_options(hidden=True)
+_TOP_LEVEL, _NESTED = _common_options(top_level=True), _common_options(top_level=False)
 
 
 class CliCommand(click.Command):
-    """A command that accepts the common options. Only the top-level help lists them."""
+    """A command that accepts the common options, and lists them in a separate section of its help."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -95,7 +93,14 @@ class CliCommand(click.Command):
         return super().get_short_help_str(sys.maxsize)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *(_HIDDEN if ctx.parent else _VISIBLE)]
+        return [*super().get_params(ctx), *(_NESTED if ctx.parent else _TOP_LEVEL)]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, params in (("Options", super().get_params(ctx)), ("Common options", _NESTED)):
+            with formatter.section(title):
+                formatter.write_dl([row for each in params if (row := each.get_help_record(ctx))])
+        if isinstance(self, click.Group):
+            self.format_commands(ctx, formatter)
 
 
 class CliGroup(CliCommand, click.Group):

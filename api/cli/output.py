@@ -58,7 +58,8 @@ def to_command_error(error: ArtemisError) -> CommandError:
         exit_code = EXIT_USAGE
     else:
         exit_code = EXIT_NO if code else EXIT_UNAVAILABLE
-    return CommandError(error.message, exit_code, code if exit_code == EXIT_NO else None)
+    advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
+    return CommandError(error.message + advice, exit_code, code if exit_code == EXIT_NO else None)
 
 
 def error_line(program: str, error: CommandError, *, as_json: bool) -> str:
@@ -82,6 +83,11 @@ def hint(text: str) -> None:
     """Print a remark on stderr, unless ``--quiet`` is set."""
     if not options().quiet:
         click.echo(text, err=True)
+
+
+def warn(text: str) -> None:
+    """Print a warning on stderr, unless ``--quiet`` is set."""
+    hint(f"warning: {printable(text)}")
 
 
 def table(*rows: Sequence[object]) -> Iterator[str]:

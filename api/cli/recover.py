@@ -17,13 +17,14 @@ PREVIOUS_DATA_DIR = "before-recovery"
 
 
 @click.command(cls=CliCommand, context_settings={"ignore_unknown_options": True})
-@click.option("--confirm", metavar="CLUSTER", help="The name of the cluster. Without it you are asked.")
+@click.option("--confirm", metavar="CLUSTER", help="The name of the cluster, instead of typing it at the prompt.")
 @click.argument("settings", metavar="[SETTING]…", nargs=-1, type=click.UNPROCESSED)
 def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
-    """Make a new cluster of this stopped member, after a majority was lost for good.
+    """Bootstrap a new cluster from this stopped member after a permanent loss of quorum.
 
-    It has all that this member has. Writes that only the lost members had are gone. The others must join it with empty
-    data directories. SETTING: the flags with which artemis-node is started, such as --config.
+    The new cluster has this member's state. Writes that only the lost members had are lost, including deletions of
+    tokens. Other members must join with empty data directories. SETTING stands for the flags of artemis-node, such as
+    --config.
 
     Example: artemis recover --config /etc/artemis/member.toml
     """
@@ -35,8 +36,8 @@ def recover(confirm: str | None, settings: tuple[str, ...]) -> None:
 
     config = load_node_config(settings)
     name, data_dir = config.cluster_name, config.data_dir
-    hint(f"A new cluster begins with what {config.node_id} has in {data_dir}. Members of the former one cannot join.")
-    if (confirm or click.prompt(f"Type its name, {name}, to go on", err=True)) != name:
+    hint(f"This creates a new cluster from the state of {config.node_id} in {data_dir}. Old members cannot join it.")
+    if (confirm or click.prompt(f"Type its name, {name}, to continue", err=True)) != name:
         raise CommandError(f"the name of the cluster is {name}", EXIT_USAGE)
     now_ms = int(time.time() * 1000)
     try:

@@ -26,9 +26,11 @@ from artemis.api.cli.output import (
     duration,
     show,
     time_of,
+    warn,
 )
 from artemis.api.cli.services import fail_not_found
-from artemis.errors import Unavailable
+from artemis.errors import ArtemisError, Unavailable
+from artemis.model import canonical
 
 WAIT_S = 60.0
 POLL_S = 0.05
@@ -36,13 +38,14 @@ POLL_S = 0.05
 _KEY = ("region_id", "service_id", "instance_id")
 
 instance_options = combine(
-    click.option("--port", type=click.IntRange(1, 65_535), help="Where it accepts clients."),
-    click.option("--ip", metavar="IP", help="Its address. [default: that of this machine]"),
-    click.option("--url", metavar="URL", help="Where clients reach it. [default: http://IP:PORT/]"),
+    click.option("--port", type=click.IntRange(1, 65_535), help="The port on which the instance listens."),
+    click.option("--ip", metavar="IP", help="Its IP address. [default: the address of this machine]"),
+    click.option("--url", metavar="URL", help="The URL at which clients reach it. [default: http://IP:PORT/]"),
     click.option("--region", metavar="REGION", default="", envvar="ARTEMIS_REGION", help="Its region."),
     click.option("--zone", metavar="ZONE", default="", envvar="ARTEMIS_ZONE", help="Its zone."),
     click.option("--group", metavar="GROUP", help="Its group, for route rules."),
-    click.option("--metadata", metavar="NAME=VALUE", multiple=True, help="Anything that clients should know."),
+    click.option("--tag", metavar="TAG", multiple=True, help="A tag. May be repeated."),
+    click.option("--metadata", metavar="NAME=VALUE", multiple=True, help="A metadata entry. May be repeated."),
 )
 """The options that describe an instance, for ``instance_fields``."""
 
@@ -52,13 +55,16 @@ def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> di
     url, pairs = given["url"], given["metadata"]
     if wrong := [pair for pair in pairs if "=" not in pair]:
         raise click.BadParameter(f"must be NAME=VALUE, not {wrong[0]!r}", param_hint="--metadata")
+    metadata = dict(pair.split("=", 1) for pair in pairs)
+    if given["tag"]:
+        metadata["tags"] = ",".join(filter(None, (metadata.get("tags"), *given["tag"])))
     try:
         parts = urlsplit(url or "")
         port = given["port"] or parts.port or 0
     except ValueError as exc:
         raise click.BadParameter(str(exc), param_hint="--url") from exc
     if not port and url is None:
-        raise click.UsageError("name --port or --url, where clients reach the instance")
+        raise click.UsageError("give --port or --url, so that clients can reach the instance")
     host = parts.hostname or ""
     ip = given["ip"] or (_local_address() if url is None else host if re.fullmatch(r"[\d.]+|.*:.*", host) else "")
     return {
@@ -71,7 +77,7 @@ def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> di
         "url": url or f"http://{f'[{ip}]' if ':' in ip else ip}:{port}/",
         "status": "up",
         "group_id": given["group"],
-        "metadata": dict(pair.split("=", 1) for pair in pairs) or None,
+        "metadata": metadata or None,
     }
 
 
@@ -85,22 +91,22 @@ def _local_address() -> str:
             probe.connect(address)
             return str(probe.getsockname()[0])
     except OSError as exc:
-        raise click.UsageError(f"name --ip, because the address of this machine cannot be found: {exc}") from exc
+        raise click.UsageError(f"give --ip, because the address of this machine cannot be found: {exc}") from exc
 
 
 @click.command(cls=CliCommand, short_help="Register an instance.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("instance", default="")
 @instance_options
-@click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="How long it stays.")
+@click.option("--ttl", metavar="TIME", type=seconds, default="24h", show_default=True, help="Lease TTL.")
 @click.option("--permanent", is_flag=True, help="Keep it until it is unregistered, instead of for --ttl.")
 @check_options
 @REQUEST_ID
 def register(service: str, instance: str, ttl: float, permanent: bool, request_id: str | None, **given: Any) -> None:
-    """Register an INSTANCE of SERVICE that cannot do it itself. Its default name is HOSTNAME-PORT.
+    """Register an INSTANCE of SERVICE that cannot register itself. The default id is HOSTNAME-PORT.
 
-    It stays for --ttl or is --permanent. With --check, it is listed only while its checks pass.
-    For a program that runs here, see artemis run.
+    It expires after --ttl unless it is --permanent. With --check, it is listed only while its checks pass.
+    For a program on this machine, see artemis run.
 
     Example: artemis register database db-1 --url postgres://10.0.0.9:5432/ --permanent --check tcp
     """
@@ -124,7 +130,7 @@ def register(service: str, instance: str, ttl: float, permanent: bool, request_i
 def unregister(service: str, instance: str, request_id: str | None) -> None:
     """Remove an INSTANCE of SERVICE from the registry.
 
-    A program that still runs registers again. To keep it out of traffic, use artemis pull-out.
+    A program that is still running will register again. To keep it out of traffic, use artemis pull-out.
 
     Example: artemis unregister database db-1
     """
@@ -138,8 +144,13 @@ def unregister(service: str, instance: str, request_id: str | None) -> None:
     lines = [f"unregistered {instance} of {service} (revision {reply.revision})"]
     renewed_at = max(row["renewed_at"] for row in rows)
     if renewed_at > min(row["registered_at"] for row in rows):
-        lines.append(f"It renewed its lease at {time_of(renewed_at)}. If it still runs, it will register again.")
+        lines.append(f"It renewed its lease at {time_of(renewed_at)}. If it is still running, it will register again.")
     show({"instance_keys": keys, "revision": reply.revision}, lines)
+    with suppress(ArtemisError):  # the instance is removed, so the command has succeeded
+        counts = read("services", text=service, limit=1000)["services"]
+        left = sum(row["up"] for row in counts if canonical(row["service_id"]) == canonical(service))
+        if not left and any(row.get("available") for row in rows):
+            warn(f"This leaves {service} without an available instance.")
 
 
 def _raise_if_rejected(response: Mapping[str, Any]) -> None:
@@ -154,9 +165,9 @@ def _raise_if_rejected(response: Mapping[str, Any]) -> None:
 @click.argument("service", shell_complete=service_names)
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Instances to wait for.")
 def wait(service: str, count: int) -> None:
-    """Wait until --count instances of SERVICE are up, for one minute or --timeout.
+    """Wait until --count instances of SERVICE are up. The default --timeout is one minute.
 
-    The exit code is 1 if they are not in time, and 3 if no member could tell.
+    The exit code is 1 after a timeout, and 3 if no node responded.
 
     Example: artemis wait orders --count 3 --timeout 5m
     """
@@ -177,5 +188,5 @@ def _timeout_error(service: str, up: int, count: int, *, known: bool) -> Command
     if known:
         return CommandError(f"{counted(up, 'instance')} of {service} up, not {count}", code="not-in-time")
     return CommandError(
-        f"no member could tell how many instances of {service} are up; see artemis status", EXIT_UNAVAILABLE
+        f"no node reported how many instances of {service} are up; see artemis status", EXIT_UNAVAILABLE
     )

@@ -40,23 +40,23 @@ _FORWARDED_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGU
 @click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--instance", metavar="NAME", default="", help="Its name. [default: HOSTNAME-PORT]")
+@click.option("--instance", metavar="NAME", default="", help="The instance id. [default: HOSTNAME-PORT]")
 @instance_options
 @check_options
-@click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Its lease.")
+@click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Lease TTL.")
 @click.option(
     "--drain",
     metavar="TIME",
     type=seconds,
     default="3s",
     show_default=True,
-    help="After SIGTERM, time for clients to leave before the program is told.",
+    help="Delay between unregistering and forwarding SIGTERM, so that clients can move away.",
 )
 def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain: float, **given: Any) -> int:
     """Run COMMAND, and keep it registered as an instance of SERVICE once it accepts connections at its port.
 
     After SIGTERM, the instance is unregistered first. The exit code is that of COMMAND, or 128 + the number of the
-    signal that ended it. If no member answers, the program goes on.
+    signal that ended it. The program keeps running if no node responds.
 
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """

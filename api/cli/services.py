@@ -1,4 +1,4 @@
-"""``artemis services``, ``instances``, ``find``, ``describe`` and ``listeners``: read-only views of the registry."""
+"""``artemis services``, ``instances``, ``machines``, ``find``, ``describe`` and ``listeners``."""
 
 from __future__ import annotations
 
@@ -9,66 +9,111 @@ import click
 
 from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import CliCommand
+from artemis.api.cli.history import event_table
+from artemis.api.cli.options import CliCommand, combine
 from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
-from artemis.api.cli.traffic import event_table
 
 EVENTS_SHOWN = 10
 
 Row = Mapping[str, Any]
 
 
+_HEALTH = ("healthy", "unhealthy", "unavailable", "up", "down", "pulled-out", "starting", "failing", "warning", "held")
+
+_filter_options = combine(
+    click.option("--metadata", metavar="NAME[=VALUE]", multiple=True, help="Only instances with this metadata."),
+    click.option("--tag", metavar="TAG", multiple=True, help="Only instances with this tag."),
+    click.option("--group", metavar="GROUP", help="Only instances in this group."),
+    click.option("--zone", metavar="ZONE", help="Only instances in this zone."),
+    click.option(
+        "--health",
+        metavar="STATE",
+        type=click.Choice(_HEALTH, case_sensitive=False),
+        help=f"Only instances in this state: {', '.join(_HEALTH)}. unhealthy is unavailable, but not pulled out.",
+    ),
+)
+"""Options that are query parameters of the same name. An instance must meet all of them."""
+
+
 @click.command(cls=CliCommand, short_help="List the services.")
 @click.argument("text", default="")
-def services(text: str) -> None:
-    """List the services whose name contains TEXT, or all.
+@_filter_options
+def services(text: str, **filters: Any) -> None:
+    """List the services whose name contains TEXT, or all. With filters, those that have a matching instance.
 
-    UP are the instances that clients find and should use. The rest is pulled out, failing, silent or not up.
+    UP is the number of available instances. The others are pulled out, failing, silent or not up.
 
-    Example: artemis services pay
+    Example: artemis services pay --health unhealthy
     """
-    result = read("services", text=text, limit=1000)
+    result = read("services", text=text, limit=1000, **filters)
     rows = [(each["service_id"], each["up"], each["registered"], each["zones"]) for each in result["services"]]
+    if not rows and any(filters.values()):
+        raise CommandError("no service matches the filters", code="not-found")
     if text and not rows:
         raise CommandError(f"no service has {text!r} in its name", code="not-found")
     show(result, table(("SERVICE", "UP", "REGISTERED", "ZONES"), *rows))
 
 
 @click.command(cls=CliCommand, short_help="List the instances of a service.")
-@click.argument("service", shell_complete=service_names)
-def instances(service: str) -> None:
-    """List the instances of SERVICE, also those that clients do not see.
+@click.argument("service", default="", shell_complete=service_names)
+@_filter_options
+def instances(service: str, **filters: Any) -> None:
+    """List the instances of SERVICE, including those that are hidden from clients. With filters, SERVICE is optional.
 
-    LEASE is the time that is left until the instance must renew.
+    LEASE is the time until the lease expires unless it is renewed.
 
-    Example: artemis instances orders
+    Example: artemis instances orders --metadata version=2 --health healthy
     """
-    result = read("instances", service=service, limit=1000)
+    if not service and not any(filters.values()):
+        raise click.UsageError("give SERVICE or a filter")
+    result = read("instances", service=service or None, limit=1000, **filters)
     if not result["instances"]:
-        fail_not_found(service, "-")
-    show(result, _table(result["instances"]))
+        if service and (not any(filters.values()) or read("why", service=service)["reasons"][0]["code"] != "service"):
+            fail_not_found(service, "-")
+        raise CommandError("no instance matches the filters", code="not-found")
+    show(result, _table(result["instances"], service=not service))
 
 
 @click.command(cls=CliCommand, short_help="Find instances of all services.")
 @click.argument("text")
-def find(text: str) -> None:
+@_filter_options
+def find(text: str, **filters: Any) -> None:
     """Find instances by id, address, machine or URL, in all services.
 
-    A colon after an address excludes longer ones: 10.0.0.7: is not 10.0.0.70.
+    A colon after an address excludes longer ones: 10.0.0.7: does not match 10.0.0.70.
 
     Example: artemis find 10.0.0.7
     """
-    result = read("instances", text=text, limit=1000)
+    result = read("instances", text=text, limit=1000, **filters)
     if not result["instances"]:
-        raise CommandError(f"no instance has {text!r} in its id, address, machine or URL", code="not-found")
+        subject = "no instance that matches the filters" if any(filters.values()) else "no instance"
+        raise CommandError(f"{subject} has {text!r} in its id, address, machine or URL", code="not-found")
     show(result, _table(result["instances"], service=True))
 
 
-@click.command(cls=CliCommand, short_help="Show all about a service or instance.")
+@click.command(cls=CliCommand, short_help="List the machines on which instances run.")
+@click.argument("text", default="")
+@click.option("--zone", metavar="ZONE", help="Only machines with instances in this zone.")
+def machines(text: str, zone: str | None) -> None:
+    """List the machines whose address or name contains TEXT, or all. OUT means that the machine is pulled out.
+
+    Example: artemis machines 10.0.0.
+    """
+    result = read("machines", text=text, zone=zone, limit=1000)
+    rows = [
+        (row["ip"], row["up"], row["registered"], "yes" if row["pulled_out"] else "no", row["zones"], row["services"])
+        for row in result["machines"]
+    ]
+    if (text or zone) and not rows:
+        raise CommandError("no machine matches", code="not-found")
+    show(result, table(("ADDRESS", "UP", "REGISTERED", "OUT", "ZONES", "SERVICES"), *rows))
+
+
+@click.command(cls=CliCommand, short_help="Show the details of a service or instance.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
 def describe(service: str, instance: str) -> None:
-    """Show everything about SERVICE, or about one INSTANCE of it, with the last changes and who made them.
+    """Show the details of SERVICE, or of one INSTANCE of it, with recent changes and who made them.
 
     Example: artemis describe orders orders-1
     """
@@ -81,7 +126,7 @@ def describe(service: str, instance: str) -> None:
     if instance:
         result["reasons"] = read("why", **query)["reasons"]
         lines = [line for row in rows for line in _fields(row)]
-        lines += ["", *(reason["text"] for reason in result["reasons"])]
+        lines += ["", *(printable(reason["text"]) for reason in result["reasons"])]
     else:
         zones = sorted({row["zone_id"] for row in rows if row.get("zone_id")})
         up = sum(_state(row) == "up" for row in rows)
@@ -101,15 +146,28 @@ def fail_not_found(service: str, instance: str) -> NoReturn:
 
 
 def _table(rows: Sequence[Row], *, service: bool = False) -> Iterator[str]:
-    heading = ("SERVICE", "INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE", "CHECKS")
-    columns = slice(0 if service else 1, None if any("checks" in row for row in rows) else -1)
-    return table(*(cells[columns] for cells in (heading, *map(_cells, rows))))
+    """Format instances. The columns after LEASE appear only if an instance has a value for them."""
+    heading = ("SERVICE", "INSTANCE", "ADDRESS", "ZONE", "STATUS", "LEASE", "GROUP", "VERSION", "TAGS", "CHECKS")
+    cells = list(map(_cells, rows))
+    optional = heading.index("GROUP")
+    shown = [at for at in range(0 if service else 1, len(heading)) if at < optional or any(row[at] for row in cells)]
+    return table(*([row[at] for at in shown] for row in (heading, *cells)))
 
 
 def _cells(row: Row) -> tuple[object, ...]:
     left = "permanent" if row.get("permanent") else duration(row["lease_left_ms"])
     checks = "; ".join(map(_check_text, row.get("checks", ())))
-    return row["service_id"], row["instance_id"], address_of(row), row.get("zone_id"), _state(row), left, checks
+    labels = row.get("group_id"), row.get("metadata", {}).get("version"), row.get("tags")
+    return (
+        row["service_id"],
+        row["instance_id"],
+        address_of(row),
+        row.get("zone_id"),
+        _state(row),
+        left,
+        *labels,
+        checks,
+    )
 
 
 def _check_text(check: Row) -> str:
@@ -138,18 +196,20 @@ def _fields(row: Row) -> Iterator[str]:
     for name, value in row.items():
         if isinstance(value, dict):
             yield from (printable(f"{name}.{key}: {text}") for key, text in value.items())
+        elif name == "tags":
+            continue  # they are part of the metadata
         elif name == "checks":
             yield from (printable(f"check: {_check_text(check)}") for check in value)
         elif value not in (None, ""):
             yield printable(f"{name}: {time_of(value) if name in times else value}")
 
 
-@click.command(cls=CliCommand, short_help="Who listens to changes?")
+@click.command(cls=CliCommand, short_help="List the clients that watch for changes.")
 @click.argument("service", default="", shell_complete=service_names)
 def listeners(service: str) -> None:
-    """List the clients that listen to changes of SERVICE, or of anything, at the node that answers.
+    """List the clients that watch SERVICE, or any service, on the node that responds.
 
-    BEHIND is the number of changes that a client has not taken yet.
+    BEHIND is the number of changes that a client has not received yet.
 
     Example: artemis listeners orders --server http://10.0.0.2:8080
     """

@@ -6,22 +6,37 @@ import os
 import random
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import click
 
 from artemis.api.cli.api_client import http, servers
 from artemis.api.cli.options import FILE, CliGroup
-from artemis.api.cli.output import EXIT_FORBIDDEN, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError, printable, show, time_of
+from artemis.api.cli.output import (
+    EXIT_FORBIDDEN,
+    EXIT_UNAVAILABLE,
+    EXIT_USAGE,
+    CommandError,
+    counted,
+    printable,
+    show,
+    time_of,
+    warn,
+)
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
     from artemis.api.config.settings import Config
     from artemis.backup import Backup
 
+TOKENS_WARNING = (
+    "the backup contains {}. Any that was deleted or replaced after the backup is valid again:"
+    " check artemis token list after the start."
+)
+
 
 @click.group("snapshot", cls=CliGroup)
 def snapshot() -> None:
-    """Back up the cluster, and begin a new one from a backup.
+    """Back up the cluster, or restore a backup into a new one.
 
     Example: artemis snapshot save artemis.backup
     """
@@ -29,11 +44,11 @@ def snapshot() -> None:
 
 @snapshot.command()
 @click.argument("file", type=FILE)
-@click.option("--stale", is_flag=True, help="Save what the member has, also if there is no leader.")
+@click.option("--stale", is_flag=True, help="Save the node's local state, even without a leader.")
 def save(file: Path, stale: bool) -> None:
-    """Save the state of the cluster in FILE, and read it again.
+    """Save the state of the cluster in FILE, and verify the file.
 
-    It has all instances with their metadata, and hashes of all tokens. Only you may read FILE.
+    FILE contains all instances with their metadata, and the hashes of all tokens. Only its owner can read it.
 
     Example: artemis snapshot save artemis.backup --token-file /var/lib/artemis/admin-token
     """
@@ -47,7 +62,7 @@ def save(file: Path, stale: bool) -> None:
 @snapshot.command()
 @click.argument("file", type=FILE)
 def inspect(file: Path) -> None:
-    """Show what is in FILE. The exit code is 1 if it is damaged.
+    """Summarize the backup FILE. The exit code is 1 if it is damaged.
 
     Example: artemis snapshot inspect artemis.backup
     """
@@ -59,10 +74,10 @@ def inspect(file: Path) -> None:
 @click.argument("file", type=FILE)
 @click.argument("settings", metavar="[SETTING]…", nargs=-1, type=click.UNPROCESSED)
 def restore(file: Path, settings: tuple[str, ...]) -> None:
-    """Let a member of a new cluster begin with FILE.
+    """Initialize a member of a new cluster from the backup FILE.
 
-    Do this with the same FILE on each member, then start all of them. SETTING: the flags with which artemis-node will
-    be started, such as --config. Its data_dir must be empty.
+    Restore the same FILE on each member, then start all of them. SETTING stands for the flags of artemis-node, such as
+    --config. The data_dir must be empty. Tokens that were deleted after the backup become valid again.
 
     Example: artemis snapshot restore artemis.backup --config /etc/artemis/member.toml
     """
@@ -78,7 +93,10 @@ def restore(file: Path, settings: tuple[str, ...]) -> None:
     lines = [f"restored {config.data_dir}: revision {summary['revision']}, digest {summary['digest']}"]
     if others:
         lines.append(f"Restore the same file on {others} too, and then start all members.")
-    show(summary, lines)
+    warnings = [TOKENS_WARNING.format(counted(cast(int, summary["tokens"]), "token"))] if summary["tokens"] else []
+    show({**summary, "warnings": warnings}, lines)
+    for warning in warnings:
+        warn(warning)
 
 
 def load_node_config(settings: tuple[str, ...]) -> Config:
@@ -123,6 +141,7 @@ def restore_data_dir(file: Path, config: Config) -> dict[str, object]:
         "node_id": config.node_id,
         "revision": registry.revision,
         "digest": digest,
+        "tokens": len(registry.tokens),
     }
 
 
@@ -144,7 +163,7 @@ def _download(file: Path, consistency: str) -> Backup:
                     return write(file, response.iter_bytes(), lambda temporary: backup.decode(temporary.read_bytes()))
                 response.read()
                 can_be_stale = response.status_code == httpx.codes.SERVICE_UNAVAILABLE and consistency != "stale"
-                advice = "; --stale saves what it has" if can_be_stale else ""
+                advice = "; --stale saves its local state" if can_be_stale else ""
                 failures.append(f"{url}: {response.json()['message']}{advice}")
                 if response.status_code in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):
                     exit_code = EXIT_FORBIDDEN

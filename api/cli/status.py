@@ -30,12 +30,12 @@ Report = Mapping[str, Any]
 """The response of ``/api/status/report``."""
 
 
-@click.command(cls=CliCommand, short_help="Is the cluster well?")
+@click.command(cls=CliCommand, short_help="Show the health of the cluster.")
 def status() -> int:
-    """Say whether the cluster is well, and show each member.
+    """Show the health of the cluster and of each member.
 
-    It needs no leader. The exit code is 0 if all members are well, 1 if not, and 3 if none answers. It asks every
-    member, and ends with 4 if some refuse the token and the others are well.
+    This works without a leader. The exit code is 0 if all members are healthy, 1 if not, 3 if none responds, and 4 if
+    some reject the token and the others are healthy.
 
     Example: artemis status --server http://10.0.0.1:8080
     """
@@ -45,7 +45,7 @@ def status() -> int:
             if to_command_error(error).exit_code != EXIT_UNAVAILABLE:
                 raise error
         reasons = "; ".join(f"{url}: {_reason(error)}" for url, error in errors.items())
-        raise CommandError(f"no member answers: {reasons}", EXIT_UNAVAILABLE)
+        raise CommandError(f"no node responds: {reasons}", EXIT_UNAVAILABLE)
     cluster_id = next((report["cluster_id"] for report in reports.values() if "cluster_id" in report), None)
     foreign = _take_foreign(reports, cluster_id)
     newest = max(reports.values(), key=lambda report: (report["term"], report["committed_index"]))
@@ -55,7 +55,7 @@ def status() -> int:
     foreign |= _take_foreign(more, cluster_id)
     reports, errors = reports | more, errors | failed
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
-    problems = [f"the node that answers as {name} belongs to another cluster" for name in sorted(foreign)]
+    problems = [f"the node that responds as {name} belongs to another cluster" for name in sorted(foreign)]
     ours = [member for member in members if member["node_id"] not in foreign]
     problems += [problem for member in ours for problem in _problems(member, reports, errors)]
     refusing = [each for each in members if each["node_id"] not in reports and _is_forbidden(errors.get(each["url"]))]
@@ -121,11 +121,11 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
         reasons = report["reasons"] or ([] if report["ready"] else ["not ready"])
         yield from (f"{node_id}: {reason}" for reason in reasons)
     elif _is_forbidden(errors.get(url)):
-        yield f"{node_id} refuses to tell: {errors[url]}"
+        yield f"{node_id} denies access: {errors[url]}"
     elif url in errors:
-        yield f"{node_id} does not answer at {url}: {_reason(errors[url])}"
+        yield f"{node_id} does not respond at {url}: {_reason(errors[url])}"
     else:
-        yield f"{node_id} has never been heard of"
+        yield f"{node_id} has never started"
 
 
 def _region_warnings(report: Report) -> Iterator[str]:
@@ -148,7 +148,7 @@ def _member_fields(report: Report | None) -> dict[str, Any]:
 def _lines(found: Report, newest: Report) -> Iterator[str]:
     members, leader_id = found["members"], found["leader_id"]
     ready = sum(member["ready"] for member in members)
-    leads = "there is no leader, so nothing can change" if leader_id is None else f"{leader_id} leads"
+    leads = "there is no leader, so writes fail" if leader_id is None else f"{leader_id} leads"
     size = f"{counted(newest['services'], 'service')}, {counted(newest['instances'], 'instance')}"
     least, not_ready = ("at least ", None) if found["health"] == "unknown" else ("", "no")
     yield f"{found['health']}: {least}{ready} of {len(members)} members are ready, {leads}; {size}"

@@ -40,11 +40,11 @@ access = "enforce"
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 
 
-@click.group("tls", cls=CliGroup, short_help="Make certificates for a cluster.")
+@click.group("tls", cls=CliGroup, short_help="Issue certificates for a cluster.")
 def tls() -> None:
-    """Make certificates for those who have no authority of their own. They are valid for a year, the authority for ten.
+    """Issue certificates if you have no certificate authority (CA). They are valid for one year, and the CA for ten.
 
-    Keep DIRECTORY/ca-key.pem on a machine that others cannot reach: whoever has it can join the cluster.
+    Keep DIRECTORY/ca-key.pem on a protected machine: anyone who has it can join the cluster.
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """
@@ -54,9 +54,9 @@ def tls() -> None:
 @click.argument("directory", type=_DIRECTORY)
 @click.argument("members", metavar="ID=HOST:PORT…", nargs=-1, required=True)
 def init(directory: Path, members: tuple[str, ...]) -> None:
-    """Make an authority, and the certificate and settings of each member.
+    """Create a CA, and the certificate and settings of each member.
 
-    HOST:PORT is where the member accepts clients. It accepts the other members at PORT + 1000.
+    The member listens for clients at HOST:PORT, and for other members at PORT + 1000.
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """
@@ -92,11 +92,11 @@ def init(directory: Path, members: tuple[str, ...]) -> None:
 @click.argument("directory", type=_DIRECTORY)
 @click.argument("name")
 @click.argument("hosts", metavar="[HOST]…", nargs=-1)
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long it is valid.")
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="Days until it expires.")
 def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None:
-    """Make a certificate in DIRECTORY/NAME, for a client or again for a member.
+    """Issue a certificate in DIRECTORY/NAME for a client, or renew a member's.
 
-    DIRECTORY is that of init. NAME is the node id of a member. HOST is where others reach it.
+    DIRECTORY was created by init. For a member, NAME is its node id and HOST its address.
 
     Example: artemis tls issue cluster n1 10.0.0.1
     """
@@ -110,7 +110,7 @@ def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None
 def revoke(directory: Path, name: str) -> None:
     """Add the certificate in DIRECTORY/NAME to the revocation list DIRECTORY/crl.pem.
 
-    Members refuse it when their setting tls_crl_file names a copy of the list.
+    Nodes reject it once their setting tls_crl_file points to a copy of the list.
 
     Example: artemis tls revoke cluster orders
     """
@@ -144,7 +144,7 @@ def _load_ca(directory: Path) -> Iterator[CertificateAuthority]:
             KeyPair((directory / "ca.pem").read_bytes(), (directory / "ca-key.pem").read_bytes())
         )
     except OSError as exc:
-        raise CommandError(f"{exc.filename}: {exc.strerror}; artemis tls makes it", EXIT_USAGE) from exc
+        raise CommandError(f"{exc.filename}: {exc.strerror}; artemis tls creates it", EXIT_USAGE) from exc
     except ValueError as exc:
         raise CommandError(f"{directory}: {exc}", EXIT_USAGE) from exc
 

@@ -10,11 +10,11 @@ from artemis.api.cli.output import show, table, time_of
 from artemis.auth.tokens import PERMISSIONS
 
 
-@click.group("token", cls=CliGroup, short_help="Give clients rights.")
+@click.group("token", cls=CliGroup, short_help="Manage access tokens.")
 def token() -> None:
-    """Create, list and delete the tokens with which clients show their rights.
+    """Create, list and delete the tokens that grant permissions to clients.
 
-    This needs an admin token. Each member has one of its own: admin-token in its data_dir.
+    This requires the admin permission. Each node writes an admin token to admin-token in its data_dir.
 
     Example: artemis token list --token-file data/admin-token
     """
@@ -22,12 +22,14 @@ def token() -> None:
 
 @token.command()
 @click.argument("name")
-@click.option("--right", type=click.Choice(PERMISSIONS), required=True, help="Each right includes those before it.")
-@click.option("--service", "services", multiple=True, metavar="PREFIX", help="Limit register to these services.")
-@click.option("--days", type=int, help="How long it is valid. [default: for ever]")
-@click.option("--certificate", is_flag=True, help="For clients that show a certificate for NAME. It has no secret.")
+@click.option(
+    "--right", type=click.Choice(PERMISSIONS), required=True, help="The permission. Each includes the previous ones."
+)
+@click.option("--service", "services", multiple=True, metavar="PREFIX", help="Services that it may register.")
+@click.option("--days", type=int, help="Days until it expires. [default: no expiry]")
+@click.option("--certificate", is_flag=True, help="Identify clients by a certificate for NAME, not by a secret.")
 def create(name: str, right: str, services: tuple[str, ...], days: int | None, certificate: bool) -> None:
-    """Print a new token. It cannot be shown again. It replaces the one with this NAME.
+    """Create a token and print it. It cannot be shown again, and replaces any token with this NAME.
 
     Example: artemis token create orders --right register --service orders
     """
@@ -60,7 +62,7 @@ def list_tokens() -> None:
 @token.command()
 @click.argument("name")
 def delete(name: str) -> None:
-    """Delete the token NAME. Its holders are refused at once.
+    """Delete the token NAME. Clients that use it are denied immediately.
 
     Example: artemis token delete orders
     """

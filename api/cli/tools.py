@@ -13,32 +13,35 @@ from artemis.api.cli.config import config
 from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.debug import debug
 from artemis.api.cli.failover import failover
+from artemis.api.cli.history import history, why
 from artemis.api.cli.member import leader, member
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_INTERRUPTED, EXIT_USAGE, CommandError, error_line, to_command_error
 from artemis.api.cli.recover import recover
 from artemis.api.cli.region import region
 from artemis.api.cli.register import register, unregister, wait
+from artemis.api.cli.rules import canary, release, rule
 from artemis.api.cli.run import run
-from artemis.api.cli.services import describe, find, instances, listeners, services
+from artemis.api.cli.services import describe, find, instances, listeners, machines, services
 from artemis.api.cli.snapshots import snapshot
 from artemis.api.cli.status import status
 from artemis.api.cli.tls import tls
 from artemis.api.cli.token import token
-from artemis.api.cli.traffic import bring_back, history, pull_out, release, traffic, why
+from artemis.api.cli.traffic import bring_back, pull_out, traffic
 from artemis.api.cli.watch import watch
 from artemis.errors import ArtemisError
 
 PROGRAM = "artemis"
-EXIT_CODES = """Exit codes: 0 success; 1 not healthy or not found; 2 wrong command line or file; 3 no member answered,
-or no leader; 4 not allowed; 5 unknown, the change may still happen; 130 ended by Ctrl-C."""
+EXIT_CODES = """Exit codes: 0 success; 1 not healthy or not found; 2 invalid arguments or file; 3 no node responded,
+or no leader; 4 permission denied; 5 unknown outcome, the change may still be applied; 130 interrupted by Ctrl-C."""
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
-    "Every day": (status, services, instances, find, describe, watch, wait, run, pull_out, bring_back),
-    "Instances": (register, unregister, checks, history, why, traffic, release, listeners),
-    "The cluster": (member, leader, snapshot, recover, token, tls, debug),
+    "Inspect": (status, services, instances, machines, find, describe, why, history, checks, watch, wait, listeners),
+    "Register": (run, register, unregister),
+    "Manage traffic": (traffic, pull_out, bring_back, canary, rule, release),
+    "Manage the cluster": (member, leader, snapshot, recover, token, tls, debug),
     "Regions": (region, failover),
-    "This machine": (config, convert_config, completion),
+    "Configure": (config, convert_config, completion),
 }
 """All commands, grouped and ordered as in the help."""
 
@@ -60,9 +63,9 @@ class _Program(CliGroup):
 )
 @click.version_option(package_name="artemis-registry", prog_name=PROGRAM)
 def command() -> None:
-    """Ask and change a cluster of Artemis, a service registry. artemis-node runs a node.
+    """Inspect and manage a cluster of Artemis, a service registry. To run a node, use artemis-node.
 
-    The options may stand before or after the command.
+    The common options may come before or after the command.
 
     Example: artemis status --server http://10.0.0.1:8080
     """

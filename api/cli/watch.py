@@ -24,14 +24,14 @@ _CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
 
 @click.command(cls=CliCommand, short_help="Print changes as they happen.")
 @click.argument("services", nargs=-1, shell_complete=service_names)
-@click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Begin after this revision.")
+@click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Start after this revision.")
 @click.option(
-    "--exec", "command", metavar="COMMAND", help="Run this in a shell for each batch, which it gets on stdin."
+    "--exec", "command", metavar="COMMAND", help="Shell command to run for each batch, with the changes on stdin."
 )
 def watch(services: tuple[str, ...], since: int | None, command: str | None) -> None:
-    """Print what is registered in SERVICES or in all, and then every change, until Ctrl-C.
+    """Print the instances of SERVICES, or of all services, and then every change until Ctrl-C.
 
-    With --since it begins with the changes after that revision. --exec gets the lines of --json.
+    With --since, print only the changes after that revision. --exec receives the lines of --json.
 
     Example: artemis watch orders --exec 'systemctl reload haproxy'
     """
@@ -43,14 +43,14 @@ def watch(services: tuple[str, ...], since: int | None, command: str | None) -> 
             match event:
                 case WatchState():
                     if event.because != "start":
-                        hint("Some changes were missed. This is the present state:")
+                        hint("Some changes were missed. This is the current state:")
                     _emit(*_format_state(event), command)
                 case WatchChanges():
                     _emit(*_format_changes(event), command)
                 case WatchInterrupted(error=error):
                     if not connected:
                         raise error
-                    hint(f"No member answers. The watch goes on from revision {event.revision} when one does.")
+                    hint(f"No node responds. The watch will resume from revision {event.revision}.")
             connected = True
 
 
@@ -92,7 +92,7 @@ def _emit(objects: list[JsonObject], lines: list[str], command: str | None) -> N
             command, shell=True, input="".join(f"{line}\n" for line in encoded).encode(), check=False
         )
         if result.returncode:
-            hint(f"{command}: ended with exit code {result.returncode}")
+            hint(f"{command}: exited with code {result.returncode}")
     elif not options().quiet:
         for line in encoded if options().json else lines:
             click.echo(line)

@@ -142,5 +142,6 @@ class OpenSockets:
             try:
                 self._authorize(socket.scope, permission)
             except HTTPException as error:
-                socket.connection.fail(CloseCode.POLICY_VIOLATION, error.detail)
+                reason = error.detail.partition(". ")[0]  # a close frame has no room for advice
+                socket.connection.fail(CloseCode.POLICY_VIOLATION, reason)
         self._schedule_check()

@@ -60,6 +60,7 @@ PREFIX = "artemis_"
 """Lets secret scanners recognise a token that was published by mistake."""
 OWN_FILE = "admin-token"
 """Name of the file in the data directory that holds the node's own token."""
+OWN_TOKEN_HINT = f"Each node has an admin token in the file {OWN_FILE} in its data directory"
 
 
 class ClientCredentials(Struct, frozen=True, gc=False):
@@ -144,6 +145,10 @@ class Authorizer:
             principal = self._authenticate(credentials)
         except (Unauthenticated, Unavailable) as exc:
             self._log_denial(credentials.address, "token", exc.message, refused=enforced)
+            if enforced and isinstance(exc, Unauthenticated):
+                raise Unauthenticated(
+                    f"{exc.message}. This requires the {permission} permission. {OWN_TOKEN_HINT}"
+                ) from None
             if enforced:
                 raise
             principal = self._anonymous(credentials.address)
@@ -158,7 +163,11 @@ class Authorizer:
         logged = f"{message} ({resource[:RESOURCE_CHARACTERS_MAX]})"
         self._log_denial(principal.address, "right", logged, refused=enforced)
         if enforced:
-            raise Unauthenticated(message) if principal.token is None else PermissionDenied(message)
+            raise (
+                Unauthenticated(f"{message}. {OWN_TOKEN_HINT}")
+                if principal.token is None
+                else PermissionDenied(message)
+            )
         return principal
 
     def service_denial(self, principal: Principal | None, service_id: str | None) -> str | None:

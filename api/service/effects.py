@@ -62,7 +62,7 @@ class Effect(Struct, frozen=True):
 
 
 async def measure(
-    registry: Registry, filters: DiscoveryFilters | None, target: Target, *, was_out: bool, is_out: bool, dry_run: bool
+    registry: Registry, filters: DiscoveryFilters | None, target: Target, *, was_out: bool, is_out: bool
 ) -> Effect:
     """Compare what clients get with ``target`` in its old and its new state, and all else as it is now."""
     key = target.canonical
@@ -79,7 +79,7 @@ async def measure(
         service = _count(registry, service_id, before, after, covered)
         services.append(service)
         if is_out and not service.available:
-            urgent.append(none_available(registry, service.service_id, dry_run=dry_run))
+            urgent.append(none_available(registry, service.service_id))
         elif is_out and not was_out:
             others += await _emptied_groups(registry, service, before, after)
         if not (is_out and was_out):
@@ -97,9 +97,9 @@ async def measure(
     return Effect(summary, services[:SERVICES_MAX], bounded(chain(urgent, others)), needs_confirmation)
 
 
-def none_available(registry: Registry, service_id: str, *, dry_run: bool) -> TrafficWarning:
+def none_available(registry: Registry, service_id: str) -> TrafficWarning:
     """The warning for a service that is left without an available instance."""
-    text = f"{service_id} {'would have' if dry_run else 'has'} no available instance"
+    text = f"This leaves {service_id} without an available instance"
     if registry.failover.policy_of(canonical(service_id)) is not None:
         text += " in this region, so its failover policy applies"
     return TrafficWarning("none-available", f"{text}.")

@@ -56,7 +56,7 @@ class ServiceLayer:
         self.imports = ImportReads(node, self.clock)
         self.discovery = DiscoveryService(node, self.consistency, placement, self.imports)
         self.watches = WatchService(node, self.feed)
-        self.traffic = TrafficService(node, self.clock, filters)
+        self.traffic = TrafficService(node, self.consistency, self.clock, filters)
         self.rules = RuleService(node, self.traffic, filters, settings.region_id)
         self.eureka = EurekaService(node, self.registration, self.traffic, validator, self.authorizer, self.clock)
         self.inventory = InventoryService(node, self.clock)

@@ -90,7 +90,7 @@ class RuleService:
         stage: bool = False,
     ) -> RuleEffect:
         """Create a rule or replace its weights. With ``stage``, they take effect only after ``release``."""
-        await self._traffic.catch_up(call)
+        await self._traffic.prepare(call, intent)
         rule = self._find(service_id, name)
         if stage and rule is None:
             raise Rejected("stage: a new rule has no weights to keep until the release; create it first")
@@ -103,7 +103,7 @@ class RuleService:
 
     async def release(self, call: CallContext, service_id: str, name: str, intent: Intent) -> RuleEffect:
         """Activate the staged weights of a rule. In a dry run, ``rule`` in the result is the unchanged rule."""
-        await self._traffic.catch_up(call)
+        await self._traffic.prepare(call, intent)
         rule = await self._require(service_id, name)
         staged = [link for link in rule.links if link.weight != link.unreleased_weight]
         edits: list[Edit] = [ReleaseLink(rule.name, link.group) for link in staged]
@@ -116,7 +116,7 @@ class RuleService:
         self, call: CallContext, service_id: str, name: str, group_id: str | None, intent: Intent
     ) -> RuleEffect:
         """Withdraw a canary group: give it no weight and pull it out. Without a group, restore the previous weights."""
-        await self._traffic.catch_up(call)
+        await self._traffic.prepare(call, intent)
         rule = await self._require(service_id, name)
         management = self._node.registry.management
         if group_id is None:
@@ -137,7 +137,7 @@ class RuleService:
 
     async def delete(self, call: CallContext, service_id: str, name: str, intent: Intent) -> RuleEffect:
         """Delete a rule, so that callers treat all instances alike. Groups that were rolled back stay out."""
-        await self._traffic.catch_up(call)
+        await self._traffic.prepare(call, intent)
         rule = self._find(service_id, name, deleted=self._traffic.is_retry(call, intent))
         rule = rule or await self._require(service_id, name)
         return await self._change(call, service_id, name, _Plan([DeleteRule(rule.service_id, rule.name)]), intent)
@@ -191,7 +191,7 @@ class RuleService:
         loses_all = count_available(before) > 0 == count_available(after)
         warnings = list(plan.warnings)
         if loses_all:
-            warnings.append(none_available(registry, service_id, dry_run=intent.dry_run))
+            warnings.append(none_available(registry, service_id))
         if new.rules[key].deleted:
             summary = f"callers choose among the {counted(count_available(after), 'available instance')}"
         else:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from artemis.api.service.clock import WallClock
+from artemis.api.service.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.context import CallContext
 from artemis.api.service.edit_limits import bounded_edits, check_cost
 from artemis.api.service.effects import Effect, TrafficWarning, measure
@@ -45,6 +46,8 @@ class Intent(NamedTuple):
     by: Author
     request: object = None
     dry_run: bool = False
+    read: ReadOptions | None = None
+    """How current the state of a dry run must be. By default, as current as for a change."""
     strict: bool = False
     """Reject the change if a name in it matches nothing."""
 
@@ -52,8 +55,11 @@ class Intent(NamedTuple):
 class TrafficService:
     """The writes of operators. They raise ``ArtemisError``, and return once lookups on this node show the change."""
 
-    def __init__(self, node: ReplicatedRegistry, clock: WallClock, filters: DiscoveryFilters | None) -> None:
+    def __init__(
+        self, node: ReplicatedRegistry, consistency: ReadConsistency, clock: WallClock, filters: DiscoveryFilters | None
+    ) -> None:
         self._node = node
+        self._consistency = consistency
         self._filters = filters
         self._clock = clock
         self._editing = asyncio.Lock()
@@ -97,7 +103,7 @@ class TrafficService:
         self, call: CallContext, target: Target, intent: Intent, *, out: bool, duration_ms: int | None = None
     ) -> Effect:
         """Pull a target out or bring it back, and report what that changes for clients."""
-        await self.catch_up(call)
+        await self.prepare(call, intent)
         registry = self._node.registry
         if out:
             self._reject_failover_target(target.canonical)  # also in a dry run
@@ -112,7 +118,7 @@ class TrafficService:
 
         async def effect() -> Effect:
             state = self._node.registry  # a snapshot may have replaced it
-            return await measure(state, self._filters, target, was_out=was_out, is_out=out, dry_run=intent.dry_run)
+            return await measure(state, self._filters, target, was_out=was_out, is_out=out)
 
         if intent.dry_run or intent.strict:
             expected = await effect()
@@ -124,6 +130,13 @@ class TrafficService:
         else:
             await self.bring_back(call, target, intent.by, request=intent.request)
         return await effect()
+
+    async def prepare(self, call: CallContext, intent: Intent) -> None:
+        """Wait until the applied state is current enough to plan a change."""
+        if intent.dry_run and intent.read is not None:
+            await self._consistency.wait(intent.read)
+        else:
+            await self.catch_up(call)
 
     async def catch_up(self, call: CallContext) -> None:
         """Wait until this node has applied every acknowledged write."""

@@ -69,6 +69,8 @@ VERBS = {
     "pull-out {service} a --reason test": (0, 3, 3),
     "bring-back {service} a --reason test": (0, 3, 3),
     "traffic {service}": (0, 0, 3),
+    "machines": (0, 0, 3),
+    "canary set {service} default 100 --reason test": (0, 3, 3),
     "release {service} nothing --reason test": (2, 3, 3),
     "unregister {service} a": (0, 3, 3),
     "unregister {service} nobody": (1, 3, 3),
@@ -135,7 +137,7 @@ def test_lists_show_what_clients_see_and_what_they_do_not(artemis: Artemis, serv
     assert "was pulled out by ann at" in told
     assert artemis("why --ip 10.0.0.8").out.startswith(f"{service}/b: The instance was pulled out by ann at")
     assert "metadata.v: 1" in artemis(f"describe {service} a").out
-    newest = artemis(f"history {service} b").out.splitlines()[1:]
+    newest = artemis(f"history {service} b --no-collapse").out.splitlines()[1:]
     assert [line.split()[1] for line in newest] == ["pulled-out", "pull-out", "registered"]
     assert json.loads(artemis(f"--json why {service} b").out)["reasons"][0]["code"] == "pulled-out"
     assert artemis(f"--json services {service}").out == artemis(f"services {service} --json").out
@@ -154,12 +156,14 @@ def test_new_weights_of_a_route_rule_are_shown_and_released(artemis: Artemis, cl
     assert cluster.probe(
         cluster.leader(), "POST", "/api/management/group/create-route-rule.json", json.dumps(body).encode()
     )
-    rows = [line.split()[1:] for line in artemis(f"traffic {service}").out.splitlines()[-2:]]
+    for group in ("stable", "next"):
+        assert artemis(f"register {service} {group} --port 80 --region lab --zone a --group {group}").code == 0
+    rows = [line.split()[1:6] for line in artemis(f"traffic {service}").out.splitlines()[-2:]]
     assert rows == [["canary", "stable", "50%", "-", "90"], ["canary", "next", "50%", "-", "10"]]
-    line = f"release {service} canary --reason 'no errors'"
-    assert artemis(f"{line} --dry-run").out == f"would have released canary of {service}: stable 90, next 10\n"
-    assert artemis(line).out.startswith(f"released canary of {service}: stable 90, next 10 (revision ")
-    rows = [line.split()[2:] for line in artemis(f"traffic {service}").out.splitlines()[-2:]]
+    line, effect = f"release {service} canary --reason 'no errors'", "stable 50% -> 90%, next 50% -> 10%"
+    assert artemis(f"{line} --dry-run").out == f"would have released canary of {service}: {effect}\n"
+    assert artemis(line).out.startswith(f"released canary of {service}: {effect} (revision ")
+    rows = [line.split()[2:6] for line in artemis(f"traffic {service}").out.splitlines()[-2:]]
     assert rows == [["stable", "90%", "90", "-"], ["next", "10%", "10", "-"]]
 
 

@@ -184,7 +184,7 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
             file.seek(0)
             file.write(f'log_level = "warning"\nzone = "z1"\n{settings}')
         assert tools.main(["config", *admin[1:], "reload"]) == 0
-        assert capsys.readouterr().out == "in force now: log_level\nneed a restart: zone\n"
+        assert capsys.readouterr().out == "applied: log_level\nneed a restart: zone\n"
         (home / "n1" / "key.pem").write_text("no key")
         assert tools.main(["config", *admin[1:], "reload"]) == 2
         assert "the earlier certificates stay: tls_key_file: is not a PEM key" in capsys.readouterr().err

@@ -41,7 +41,7 @@ def test_a_token_is_accepted_in_several_headers(name: str, value: str) -> None:
     answer = site.ask(SERVICES, {}, **{name: value.format(secret + "x")})
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"].startswith("Bearer")
-    assert answer.json()["message"] == auth.UNKNOWN_TOKEN
+    assert answer.json()["message"].startswith(auth.UNKNOWN_TOKEN)
 
 
 def test_a_token_is_accepted_as_a_password_and_nowhere_in_the_url() -> None:
@@ -89,7 +89,11 @@ def test_a_token_ends_at_its_time_or_when_it_is_deleted() -> None:
     passing, deleted = bearer(site.token("read", token_id="passing", days=1)), bearer(site.token("read"))
     assert site.ask(SERVICES, {}, **passing).status_code == site.ask(SERVICES, {}, **deleted).status_code == 200
     site.now_ms += DAY_MS
-    assert site.ask(SERVICES, {}, **passing).json()["message"] == "token passing has expired"
+    assert (
+        site.ask(SERVICES, {}, **passing)
+        .json()["message"]
+        .startswith("token passing has expired. This requires the read permission. Each node has an admin")
+    )
     asyncio.run(site.node.propose(DeleteToken("read"), timeout_ms=1_000))
     assert site.ask(SERVICES, {}, **deleted).status_code == 401
 

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from artemis.api.cli import services, tools, traffic
+from artemis.api.cli import history, services, tools, traffic
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.admin import reports
 from artemis.api.protocols.admin import traffic as traffic_routes
@@ -73,8 +73,6 @@ def test_each_target_goes_out_and_returns(target: dict[str, Any], summary: str, 
     told = done(api.post("/api/pull-out", {**target, **ANN, "dry_run": True}).json())
     assert told["summary"] == summary
     assert (len(cluster.log), listed(api)) == (entries, ["a", "b", "c", "d"])
-    for warning in told["warnings"]:
-        warning["text"] = warning["text"].replace("would have", "has")
     assert done(api.post("/api/pull-out", {**target, **ANN}).json()) == told
     assert len(cluster.log) == entries + 1
     assert listed(Api(cluster["n2"])) == left
@@ -274,7 +272,7 @@ def test_a_list_that_is_cut_says_so(
         given = {name: value for name, value in query.items() if value is not None}
         return done(api.get(f"/api/{path}?{urlencode(given)}").json())
 
-    for module in (services, traffic):
+    for module in (history, services, traffic):
         monkeypatch.setattr(module, "read", read)
     for most, hint in ((2, f"{told}\n"), (100, "")):
         for module, bound in ((traffic_routes, "ROWS_MAX"), (watchers, "ROWS_MAX"), (reports, "FINDINGS_MAX")):

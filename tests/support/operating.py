@@ -35,8 +35,6 @@ class Lab:
         assert len(self.cluster.log) == entries
         effect = succeeded(self.api.post(f"/api/{path}", {**body, **ANN}))
         assert len(self.cluster.log) <= entries + 1, "a change is one log entry"
-        for warning in expected["warnings"]:
-            warning["text"] = warning["text"].replace("would have", "has")
         if path == "release":
             expected["rule"] = effect["rule"]
         assert effect == expected

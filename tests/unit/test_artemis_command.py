@@ -41,6 +41,7 @@ def test_each_command_has_a_summary_and_an_example(path: str, capsys: pytest.Cap
     assert tools.main([*path.split()[1:], "--help"]) == 0
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
     example = next(number for number, line in enumerate(lines) if line.startswith(f"Example: {path}"))
+    assert any(line.startswith("--server URL") for line in lines[lines.index("Common options:") :])
     assert not lines[example + 1], "an example is one line, to be pasted"
     assert COMMANDS[path].get_short_help_str().endswith((".", "?"))
     assert not COMMANDS[path].get_short_help_str().endswith("...")
@@ -84,9 +85,9 @@ def test_common_options_stand_before_or_after_the_command(
     ("line", "told"),
     [
         ("status --timeout soon", "must be a duration such as 500ms, 30s, 5m, 2h or 7d, not 'soon'"),
-        ("status --server n1:8080", "is not a URL such as"),
-        ("pull-out orders --reason x", "name SERVICE and INSTANCE, or --ip, or SERVICE and --zone"),
-        ("register orders", "name --port or --url"),
+        ("status --server ftp://n1:8080", "is not a URL such as"),
+        ("pull-out orders --reason x", "give SERVICE and INSTANCE, --ip, --zone with or without SERVICE"),
+        ("register orders", "give --port or --url"),
         ("register orders --port 1 --metadata x", "must be NAME=VALUE, not 'x'"),
         ("status --token-file /nowhere", "--token-file = /nowhere: cannot be read"),
         ("status --cacert /nowhere --server https://a:1", "verify: /nowhere: No such file"),

@@ -287,3 +287,12 @@ def test_a_restored_cluster_finishes_a_sweep() -> None:
     while replica.registry.unfinished:
         replica.entry()
     assert (replica.registry.service("orders"), replica.registry.instance_count) == (None, 2_500)
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+def test_a_restore_warns_that_deleted_tokens_come_back(has_token, tmp_path, capsys) -> None:
+    replica = Replica()
+    replica.propose(PutToken(Token("ci", b"digest", "admin"))) if has_token else replica.register(instance())
+    (tmp_path / "backup").write_bytes(saved(replica.registry))
+    assert tools.main(["snapshot", "restore", str(tmp_path / "backup"), f"--data-dir={tmp_path / 'data'}"]) == 0
+    assert ("deleted or replaced after the backup is valid again" in capsys.readouterr().err) == has_token

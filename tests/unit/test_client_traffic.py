@@ -92,8 +92,8 @@ def test_wrong_orders_name_the_field(memory: MemoryRegistry) -> None:
             client.pull_out("orders", **ANN)  # type: ignore[arg-type]
         with pytest.raises(InvalidInput, match="until: must be a time within the next 366 days"):
             client.pull_out(Machine("10.0.0.7"), until=datetime(2020, 1, 1, tzinfo=UTC), **ANN)
-        with pytest.raises(InvalidInput, match="must have either service and instance, or ip"):
-            client.why("orders")
+        with pytest.raises(InvalidInput, match="must have either service, with or without instance, or ip"):
+            client.why()
 
 
 def manage(memory: MemoryRegistry, *edits: Edit) -> None:

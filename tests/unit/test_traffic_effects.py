@@ -30,7 +30,7 @@ def vault(**v2):
 
 def assert_loses_the_last(effect):
     assert effect["needs_confirmation"]
-    assert warnings_of(effect)[0] == ("none-available", "vault has no available instance.")
+    assert warnings_of(effect)[0] == ("none-available", "This leaves vault without an available instance.")
     assert (effect["services"][0]["available_before"], effect["services"][0]["available"]) == (1, 0)
 
 
@@ -175,3 +175,10 @@ def test_warnings_are_bounded() -> None:
     effect = lab.change("pull-out", zone={"all_services": True, "zone_id": "a"})
     assert effect["summary"].endswith(", and 20 instances of 20 other services")
     assert [code for code, _ in warnings_of(effect)] == ["none-available"] * 20 + ["more"]
+
+
+def test_a_stale_dry_run_needs_no_leader() -> None:
+    lab = vault()
+    lab.cluster["n1"].cut_off = True
+    response = lab.api.post("/api/pull-out", {**V1, **ANN, "dry_run": True}, x_artemis_consistency="stale")
+    assert succeeded(response)["summary"] == "1 of 2 instances of vault"

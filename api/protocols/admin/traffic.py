@@ -206,7 +206,8 @@ def intent_of(
         raise bad_request("If-Match, If-None-Match: must not be sent; an operation has no conditions")
     call = call_context(request, options)
     by = deps.layer.traffic.author(call, body.by, body.reason, label)
-    return call, Intent(by, (action, body), body.dry_run, strict=body.strict is True)
+    read = deps.options.read(request) if body.dry_run else None
+    return call, Intent(by, (action, body), body.dry_run, read, strict=body.strict is True)
 
 
 def target_fields(target: Target) -> schemas.TargetFields:

@@ -231,7 +231,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             {
                 "summary": "1 of 1 instances of orders",
                 "services": [{**_COVERED, "in_traffic": 0, "available_before": 1, "available": 0}],
-                "warnings": [{"code": "none-available", "text": "orders has no available instance."}],
+                "warnings": [{"code": "none-available", "text": "This leaves orders without an available instance."}],
                 "needs_confirmation": True,
             },
             _WRITE,

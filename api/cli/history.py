@@ -1,0 +1,115 @@
+"""``artemis history`` and ``why``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from artemis.api.cli.api_client import read
+from artemis.api.cli.completion import instance_names, service_names
+from artemis.api.cli.options import CliCommand, options, seconds
+from artemis.api.cli.output import counted, hint, printable, show, table, time_of
+
+
+def _past_time(text: str) -> int:
+    """Parse a time, or a duration before now, into Unix milliseconds. Raises ``BadParameter``."""
+    if len(text) in (10, 13) and text.isascii() and text.isdigit():
+        return int(text.ljust(13, "0"))
+    with suppress(ValueError):
+        at = datetime.fromisoformat(text.removesuffix(" UTC"))
+        return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp() * 1000))
+    with suppress(click.BadParameter):
+        return max(0, int((time.time() - seconds(text)) * 1000))
+    raise click.BadParameter(f"must be a duration such as 2h, or a time such as 2026-03-02T09:14Z, not {text!r}")
+
+
+@click.command(cls=CliCommand, short_help="Show what happened, and who did it.")
+@click.argument("service", default="", shell_complete=service_names)
+@click.argument("instance", default="", shell_complete=instance_names)
+@click.option(
+    "--since",
+    "--last",
+    metavar="TIME",
+    type=_past_time,
+    help="Only events of this period (2h), or from this time on (2026-03-02T09:14; UTC unless it has an offset).",
+)
+@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum number of events.")
+@click.option(
+    "--collapse/--no-collapse",
+    default=None,
+    help="One row for each action of an operator, including rule changes. [default: yes, unless --json is given]",
+)
+def history(service: str, instance: str, since: int | None, limit: int, collapse: bool | None) -> None:
+    """Show the events of a SERVICE, of one INSTANCE of it, or of all services, newest first.
+
+    Example: artemis history orders --since 2h
+    """
+    collapsed = "true" if (not options().json if collapse is None else collapse) else None
+    query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit}
+    found = read("history", **query, collapse=collapsed)
+    show(found, event_table(found["events"]))
+    if found["truncated"]:
+        hint(f"These are the newest {limit} events. There are older ones.")
+    elif since is not None and since < found["complete_since"]:
+        hint(f"Before {time_of(found['complete_since'])}, only removals and the actions of operators are retained.")
+
+
+@click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
+@click.argument("service", default="", shell_complete=service_names)
+@click.argument("instance", default="", shell_complete=instance_names)
+@click.option("--ip", metavar="IP", help="All instances that are or were at this address.")
+@click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
+@click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
+def why(service: str, instance: str, **place: str | None) -> None:
+    """Explain why clients do not get an INSTANCE of SERVICE. Without INSTANCE, explain all that are unavailable.
+
+    Example: artemis why orders
+    """
+    if bool(service) == bool(place["ip"]):
+        raise click.UsageError("give SERVICE, with or without INSTANCE, or --ip")
+    found = read("why", service=service or None, instance=instance or None, **place)
+    show(found, [printable(("" if instance else _prefix(each)) + each["text"]) for each in found["reasons"]])
+    if found["truncated"]:
+        hint("There are more. Name one INSTANCE of a SERVICE.")
+
+
+def _prefix(reason: Mapping[str, Any]) -> str:
+    return f"{reason['service_id']}/{reason['instance_id']}: " if "instance_id" in reason else ""
+
+
+def event_table(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Format history events as a table."""
+    rows = [
+        (
+            time_of(event["at"]),
+            event["event"],
+            event.get("service_id"),
+            subject_of(event),
+            event.get("by") or event.get("address"),
+            _explanation(event),
+        )
+        for event in events
+    ]
+    return table(("TIME", "EVENT", "SERVICE", "INSTANCE", "BY", "REASON"), *rows)
+
+
+def _explanation(event: Mapping[str, Any]) -> str | None:
+    details = [event.get("detail"), counted(event["instances"], "instance") if "instances" in event else None]
+    detail = "; ".join(filter(None, details))
+    return f"{event['reason']} ({detail})" if event.get("reason") and detail else event.get("reason") or detail
+
+
+def subject_of(event: Mapping[str, Any]) -> str | None:
+    """Return the instance, machine, zone, group or rule that an event or a pull-out is about."""
+    match event.get("target"):
+        case "machine":
+            return f"ip={event['ip']}"
+        case "zone" | "group":
+            return "/".join([f"zone={event.get('zone_id', '')}", *([event["group_id"]] if "group_id" in event else [])])
+        case _:
+            return f"rule={event['rule']}" if "rule" in event else event.get("instance_id")

@@ -1,0 +1,208 @@
+"""The commands for everyday jobs, against a registry in this process."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import shlex
+from typing import NamedTuple
+
+import click
+import pytest
+
+from artemis.api.cli import api_client, changes, tools
+from artemis.api.cli.history import _past_time
+from artemis.client import Instance, Machine, Zone
+from artemis.client.testing import registry
+
+
+class Done(NamedTuple):
+    code: int
+    out: str
+    err: str
+
+    def column(self, name):
+        header, *rows = (line.split() for line in self.out.splitlines())
+        return [row[header.index(name)] for row in rows]
+
+
+@pytest.fixture(autouse=True)
+def _clean_environment(monkeypatch) -> None:
+    for name in [name for name in os.environ if name.startswith("ARTEMIS_")]:
+        monkeypatch.delenv(name)
+
+
+@pytest.fixture
+def memory(monkeypatch):
+    with registry() as memory:
+        for module in (api_client, changes):
+            monkeypatch.setattr(module, "connect", lambda **_: memory.client())
+        yield memory
+
+
+@pytest.fixture
+def client(memory):
+    def vault(name, **fields):
+        return Instance(service_id="vault", instance_id=name, **fields)
+
+    with memory.client() as client:
+        client.register_all(
+            [
+                vault("v1", url="http://10.30.0.7:8200/", zone_id="east", group_id="blue", metadata={"tags": "tls"}),
+                vault("v2", url="http://[2001:db8::7]/", zone_id="west", status="down", metadata={"version": "2"}),
+                Instance(service_id="web", instance_id="w1", url="http://web-1.test/", zone_id="east", region_id="eu"),
+            ],
+            600_000,
+        )
+        yield client
+
+
+@pytest.fixture
+def artemis(client, capsys):
+    def run(line):
+        code = tools.main(shlex.split(line))
+        return Done(code, *capsys.readouterr())
+
+    return run
+
+
+def test_the_command_and_the_python_client_show_the_same_effect(artemis, client) -> None:
+    effect = client.pull_out(Machine("10.30.0.7"), by="ann", reason="x", dry_run=True)
+    assert (effect.needs_confirmation, effect.services[0].available) == (True, 0)
+    done = artemis("pull-out --ip 10.30.0.7 --reason x --dry-run")
+    assert done == (0, f"would have pulled out {effect.summary}\n", f"warning: {effect.warnings[0].text}\n")
+    assert (
+        artemis("pull-out --ip 10.30.0.7 --reason x").err
+        == "warning: This leaves vault without an available instance.\n"
+    )
+    artemis("pull-out vault v1 --reason x")
+    done = artemis("bring-back vault v1 --reason x")
+    assert done.out.startswith("brought back 0 of 2 instances of vault")
+    assert done.err == "warning: Instance 'v1' of 'vault' is still out: machine '10.30.0.7' is pulled out.\n"
+
+
+@pytest.mark.parametrize(("typed", "flag", "code"), [("vault", "", 0), ("y", "", 1), ("", "", 1), ("", "--yes", 0)])
+def test_a_person_must_type_the_name_to_remove_the_last_instance(artemis, monkeypatch, typed, flag, code) -> None:
+    monkeypatch.setattr(changes, "is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{typed}\n"))
+    assert "Type" not in artemis("pull-out vault v2 --reason x").err
+    done = artemis(f"pull-out vault v1 --reason x {flag}")
+    assert (done.code, "Type vault to continue" in done.err) == (code, not flag)
+    assert artemis("instances vault").column("STATUS")[0] == ("up" if code else "pulled-out")
+
+
+def test_unregistering_the_last_available_instance_warns(artemis) -> None:
+    assert artemis("unregister vault v1").err == "warning: This leaves vault without an available instance.\n"
+
+
+@pytest.mark.parametrize(
+    ("target", "instance"),
+    [("--ip 2001:DB8:0::7", "v2"), ("--ip Web-1.test", "w1"), ("vault --group blue", "v1"), ("--zone west", "v2")],
+)
+def test_the_command_finds_region_and_zone_of_a_target(artemis, target, instance) -> None:
+    assert artemis(f"pull-out {target} --reason x --strict").code == 0
+    assert artemis("instances --health pulled-out").column("INSTANCE") == [instance]
+    assert artemis(f"bring-back {target} --reason x --strict").code == 0
+    assert json.loads(artemis("traffic --json").out)["out"] == []
+
+
+def test_a_pull_out_is_brought_back_in_its_region_after_its_instance_has_gone(artemis) -> None:
+    for line in ("pull-out web w1 --reason x", "unregister web w1", "bring-back web w1 --reason x --strict"):
+        assert artemis(line).code == 0
+    assert json.loads(artemis("traffic --json").out)["out"] == []
+
+
+def test_a_zone_is_drained_for_all_services_only_on_request(artemis, client) -> None:
+    assert artemis("pull-out '' --zone west --reason x").code == 2
+    assert "choose one with --region" in artemis("pull-out --zone east --reason x").err
+    client.register(Instance(service_id="mail", instance_id="m1", url="http://m/", zone_id="west"))
+    expected = "1 of 1 instances of mail, 1 of 2 instances of vault"
+    assert client.pull_out(Zone(None, "west"), by="ann", reason="x", dry_run=True).summary == expected
+    assert artemis("pull-out --zone west --reason x").out.startswith(f"pulled out {expected}")
+    assert artemis("history").column("EVENT")[:2] == ["pull-out", "registered"]
+    assert "pulled-out" in [each["event"] for each in json.loads(artemis("history --json").out)["events"]]
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [("pull-out valut v1", "'vault'"), ("pull-out vault --zone eats", "'east'"), ("canary set vault bleu 5", "'blue'")],
+)
+def test_a_typo_is_a_warning_unless_strict(artemis, line, hint) -> None:
+    strict = artemis(f"{line} --reason x --strict")
+    assert (strict.code, strict.out) == (2, "")
+    assert strict.err.endswith(f"Did you mean {hint}? Nothing was changed.\n")
+    lenient = artemis(f"{line} --reason x")
+    assert (lenient.code, f"Did you mean {hint}?\n" in lenient.err) == (0, True)
+
+
+def test_callers_get_the_shares_that_the_rule_commands_report(artemis, client) -> None:
+    client.register_all(
+        Instance(service_id="shop", instance_id=name, url="http://a/", group_id=name, status=status)
+        for name, status in (("a", "up"), ("b", "up"), ("c", "down"))
+    )
+
+    assert artemis("rule set shop r a=1 b=0 c=9 --reason x").out.startswith("set r of shop: a 100%, b 0%, c 0%")
+    shop = client.follow("shop")
+    assert {shop.pick(rule="r").instance_id for _ in range(200)} == {"a"}
+    assert "b 0% -> 100%, a 100% -> 0%" in artemis("rule set shop r a=0 b=1 c=0 --reason x").out
+    assert "a 0% -> 100%, b 100% -> 0%" in artemis("rule rollback shop r --reason x").out
+    assert "among the 2 available instances" in artemis("rule delete shop r --reason x").out
+    assert artemis("history shop").column("EVENT")[:3] == ["rule-deleted", "rule-rolled-back", "rule-changed"]
+
+
+@pytest.mark.parametrize(
+    ("line", "column", "found"),
+    [
+        ("instances vault --metadata version=2", "INSTANCE", ["v2"]),
+        ("instances vault --tag tls --tag TLS --group blue", "TAGS", ["tls"]),
+        ("instances --health healthy", "SERVICE", ["vault", "web"]),
+        ("services --health unhealthy", "SERVICE", ["vault"]),
+        ("find : --zone east --group default", "INSTANCE", ["w1"]),
+        ("machines --zone east", "ADDRESS", ["10.30.0.7", "web-1.test"]),
+        ("history vault --since 2000-01-01", "EVENT", ["registered"] * 2),
+        ("history vault --since 2999-01-01T00:00+02:00", "EVENT", []),
+    ],
+)
+def test_filters(artemis, line, column, found) -> None:
+    assert artemis(line).column(column) == found
+
+
+def test_a_filter_without_a_match_is_not_a_missing_service(artemis) -> None:
+    assert artemis("instances vault --tag none") == (1, "", "artemis: error: no instance matches the filters\n")
+    assert "Did you mean 'vault'?" in artemis("instances vaul --tag tls").err
+
+
+@pytest.mark.parametrize(
+    "text", ["2026-03-02T09:14:05Z", "2026-03-02 09:14:05 UTC", "2026-03-02T10:14:05+01:00", "1772442845", "2h"]
+)
+def test_since_takes_times_as_they_are_printed(text, monkeypatch) -> None:
+    monkeypatch.setattr("time.time", lambda: 1_772_442_845 + 7_200)
+    assert _past_time(text) == 1_772_442_845_000
+
+
+def test_why_needs_no_instance(artemis) -> None:
+    first, second = artemis("why vault").out.splitlines()
+    assert first == "'vault' has 2 registered instances, 1 available."
+    assert second.startswith("vault/v2: Its status is 'down'")
+
+
+@pytest.mark.parametrize(
+    ("given", "urls"),
+    [
+        ({"server": ("127.0.0.1:8081, n2:1/ctx",)}, ["http://127.0.0.1:8081", "http://n2:1/ctx"]),
+        ({"server": ("[::1]", "n1", "https://n1")}, ["http://[::1]:8080", "http://n1:8080", "https://n1"]),
+        ({"server": ("n1:8443",), "cacert": "ca.pem"}, ["https://n1:8443"]),
+    ],
+)
+def test_a_server_needs_no_scheme(given, urls) -> None:
+    with click.Context(tools.command) as context:
+        context.meta["artemis.options"] = given
+        assert api_client.servers() == urls
+
+
+def test_a_missing_token_names_the_permission_and_the_admin_token(artemis) -> None:
+    done = artemis("token list")
+    assert done.code == 4
+    for part in ("requires the admin permission", "admin-token in its data directory", "--token-file"):
+        assert part in done.err
