@@ -41,11 +41,11 @@ from artemis.regions.imports import Imports
 FAILBACK_AFTER_MS = 30_000
 REVIEW_MS = 1_000
 """Interval of lease time for what causes no change: leases that are held or released, and the end of a wait."""
-READS_MAX = 10_000
+READS_MAX = 2_500
 """Records that the decisions of one entry read. The decision that reaches this is completed."""
 DECISION_READS = 10
 """What a decision costs in addition to the records that it reads."""
-MIRRORED_MAX = 1_000
+MIRRORED_MAX = 250
 """``weight`` of the imported records that one entry mirrors for regions that came or left."""
 
 

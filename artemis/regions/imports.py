@@ -33,7 +33,7 @@ from artemis.regions.commands import (
 
 STALE_AFTER_MS = 15_000
 """Lease time after its last confirmation at which a link becomes stale. Part of the log format."""
-REMOVALS_MAX = 1_000
+REMOVALS_MAX = 250
 """Records of deleted imports that one entry removes. Part of the log format."""
 
 LinkState = Literal["current", "stale", "syncing"]
