@@ -134,6 +134,8 @@ def _idle_faults(events: Sequence[Event], operations: Sequence[Operation]) -> It
             done = operation.ok
             if done is None or done.node != fault.node or (ENDS[fault.kind] == "heal" and done.f == "read"):
                 continue
+            if fault.kind == "pause" and operation.invoke.consistency == "stale":
+                continue  # workers serve these while their consensus process is stopped
             if fault.end is None or done.time < fault.end:
                 yield f"{fault.node} answered operation {done.op} after its {fault.kind}: the fault did nothing"
                 break
