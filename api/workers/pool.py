@@ -93,7 +93,7 @@ class WorkerPool(Processes):
         self.procedures: dict[str, Procedure] = {}
         self.copying = asyncio.Lock()
         self.ticks = 0
-        self.workers = [Worker(self, row) for row in range(1, config.readers + 1)]
+        self.workers = [WorkerProcess(self, row) for row in range(1, config.readers + 1)]
         self.children = [worker.child for worker in self.workers]
         deployment.children.extend(self.children)
 
@@ -211,7 +211,7 @@ class WorkerPool(Processes):
             await asyncio.sleep(TICK_SECONDS)
 
 
-class Worker:
+class WorkerProcess:
     """One worker process, across its restarts."""
 
     task: asyncio.Task[None]

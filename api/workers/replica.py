@@ -124,6 +124,8 @@ class Replica:
         address: str | None = None,
         linger_ms: int = 0,
     ) -> Awaitable[Outcome]:
+        if self._silent_s() > BEHIND_SECONDS:  # the client can then safely try another node
+            raise Unavailable(SILENT, definite=True)
         return self._call("propose", (command, request, address, linger_ms), _OUTCOME, timeout_ms, writes=True)
 
     def barrier(self, *, timeout_ms: int) -> Awaitable[None]:

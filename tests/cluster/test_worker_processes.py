@@ -327,6 +327,7 @@ def test_a_frozen_consensus_process(cluster: Cluster, both: list[Connection], se
         until(lambda: status_of(both[0].ask(get("/readyz"))) == 503)
         assert status_of(both[0].ask(get("/livez"))) == 503
         assert b"not ready" in both[1].ask(lookup(service, STALE))
+        assert NOT_APPLIED in both[1].ask(register(service, "later"))
     until(lambda: SUCCESS in both[0].ask(register(service, "new")), seconds=SETTLE_S)
     assert b"late" not in both[1].ask(lookup(service))
 
