@@ -66,14 +66,16 @@ def test_the_copy_follows_what_lookups_list(world):
     assert [record.instance.port for record in us.node.registry.service("orders@eu").records] == [1]
 
 
-def test_a_change_is_listed_within_two_round_trips_and_100_ms(world):
-    world.round_trip_s = 0.08
+@pytest.mark.parametrize(("round_trip_s", "worst_s"), [(0.0, 0.05), (0.08, 0.12)])
+def test_a_change_is_listed_within_two_round_trips_and_100_ms(world, round_trip_s, worst_s):
+    """In fact within one and a half round trips, or the interval between two batches."""
+    world.round_trip_s = round_trip_s
     eu, us, rng = world.region("eu"), world.region("us"), Random(1)
     world.link(eu, us)
-    for number in range(30):
+    for number in range(20):
         world.run(rng.choice((0, 0.01, 0.05, 1.95, 2.0, 2.05)))
         eu.register(DB1 | {"instance_id": f"i{number}"})
-        world.until(lambda: len(us.ids("orders@eu")) > number, seconds=0.26, step_s=0.01)  # noqa: B023
+        world.until(lambda: len(us.ids("orders@eu")) > number, seconds=worst_s + 0.005, step_s=0.01)  # noqa: B023
 
 
 def test_an_idle_link_costs_one_request_and_one_entry_in_two_seconds(world):

@@ -93,6 +93,7 @@ class Follower:
         self._client: ExporterClient | None = None
         self._backoff_s = BACKOFF_SECONDS_MIN
         self._next_batch_s = self._loop.time()
+        self._round_trip_s = 0.0
 
     @property
     def failure(self) -> LinkFailure | None:
@@ -156,7 +157,8 @@ class Follower:
 
     async def _poll(self, current: Import, cursor: str, client: ExporterClient, url: str) -> None:
         """Commit the next page of changes. Also an empty one, because it confirms the copy."""
-        await self._throttle()
+        # Ask just in time for the next batch. A page that has to wait for the throttle delays the changes after it.
+        await self._throttle(early_s=self._round_trip_s)
         sent = self._clocks()
         head = await client.changes(url, cursor, WAIT_MS if self._is_continuing else 0)
         if isinstance(head, Resync):
@@ -167,6 +169,7 @@ class Follower:
             return
         if head.revision < current.revision:
             raise LinkError("malformed", f"{url}: the revision falls from {current.revision} to {head.revision}")
+        self._round_trip_s = max(0.0, self._loop.time() - sent.loop_s - max(0, head.current_ms) / 1000)
         converter = Converter(self._node.registry.quota.instance_bytes)
         changes = list(map(converter.change, head.changes))
         await self._commit(current, changes, head, self._confirmation(sent, head), self._learned(head.urls, url))
@@ -279,8 +282,8 @@ class Follower:
         self._backoff_s = min(2 * self._backoff_s, BACKOFF_SECONDS_MAX)
         return pause_s
 
-    async def _throttle(self) -> None:
-        if (pause_s := self._next_batch_s - self._loop.time()) > 0:
+    async def _throttle(self, early_s: float = 0.0) -> None:
+        if (pause_s := self._next_batch_s - early_s - self._loop.time()) > 0:
             await asyncio.sleep(pause_s)
 
     async def _pause(self, seconds: float) -> None:
