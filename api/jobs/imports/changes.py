@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator
-from itertools import chain
+from collections.abc import AsyncIterator, Iterator
 
 import msgspec
 
@@ -19,6 +18,8 @@ RESYNC_BATCH_CHANGES = 250
 """Every node applies a batch without yielding, so its size decides how long local lookups wait."""
 RESYNC_BATCH_BYTES = 256 * 1024
 
+_Step = tuple[RemoteChange | None, int]
+"""One comparison: the change that it has found, if any, and the bytes that it has handled."""
 _put_decoder = msgspec.msgpack.Decoder(RemotePut)
 
 
@@ -84,10 +85,9 @@ class ReceivedExport:
         """
         slicer, size = Slicer(MEDIUM_BATCH_SIZE), 0
         batch: list[RemoteChange] = []
-        for change, change_size in self._candidates(node, region, deletes_first=deletes_first):
+        for change, change_size in self._differences(node, region, deletes_first=deletes_first):
             await slicer.spend(1 + change_size // INSTANCE_BYTES)
-            imports = node.registry.imports
-            if change is None or region not in imports.by_name or not imports.would_change(region, change):
+            if change is None:
                 continue
             if len(batch) == RESYNC_BATCH_CHANGES or (batch and size + change_size > RESYNC_BATCH_BYTES):
                 yield batch
@@ -96,21 +96,24 @@ class ReceivedExport:
             size += change_size
         yield batch
 
-    def _candidates(
-        self, node: ReplicatedRegistry, region: str, *, deletes_first: bool
-    ) -> Iterator[tuple[RemoteChange | None, int]]:
-        """The changes that may be needed, with their sizes. None stands for a step of work that has found nothing."""
+    def _differences(self, node: ReplicatedRegistry, region: str, *, deletes_first: bool) -> Iterator[_Step]:
         for service_id in map(plain_id, node.registry.imports.service_ids(region)):
             yield None, 0
             if deletes_first or service_id not in self._services:
                 yield from self._deletes(node, region, service_id)
-        for service_id, service in self._services.items():
-            puts = ((_put_decoder.decode(packed), len(packed)) for packed in service.values())
-            yield from chain(puts, () if deletes_first else self._deletes(node, region, service_id))
+        for service_id in self._services:
+            yield from self._puts(node, region, service_id)
+            if not deletes_first:
+                yield from self._deletes(node, region, service_id)
 
-    def _deletes(
-        self, node: ReplicatedRegistry, region: str, service_id: str
-    ) -> Iterable[tuple[RemoteChange | None, int]]:
+    def _puts(self, node: ReplicatedRegistry, region: str, service_id: str) -> Iterator[_Step]:
+        is_new = node.registry.whole_service(f"{service_id}@{region}") is None  # saves comparisons in a first copy
+        for packed in self._services[service_id].values():
+            put, imports = _put_decoder.decode(packed), node.registry.imports
+            differs = is_new or (region in imports.by_name and imports.would_change(region, put))
+            yield put if differs else None, len(packed)
+
+    def _deletes(self, node: ReplicatedRegistry, region: str, service_id: str) -> Iterator[_Step]:
         listed = self._services.get(service_id, {})
         copy = node.registry.frozen_service(f"{service_id}@{region}")
         for record in () if copy is None else copy.all_records:

@@ -31,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 WAIT_MS = 2_000
 TAKEOVER_SECONDS = 5.0
+FIRST_COPY_TAKEOVER_SECONDS = 10.0
+"""Longer, because the first voter reads the whole export before its first batch. Others would only slow it down."""
 TAKEOVER_STAGGER_SECONDS = 1.0
 """What a voter waits in addition, for each voter before it."""
 TICK_SECONDS = 0.25
@@ -41,6 +43,7 @@ RESTORED_PAUSE_SECONDS = 30.0
 COMMIT_TIMEOUT_MS = 5_000
 BATCHES_PER_SECOND = 20
 CHANGES_PER_SECOND = 5_000
+CATCH_UP_SECONDS = 0.05
 
 _RESYNC_REASONS = ("history", "scope", "compacted")
 
@@ -132,7 +135,10 @@ class Follower:
         rank = voters.index(status.node_id)
         if current.member is None and rank == 0:
             return True
-        return self._loop.time() - self._step_seen_s >= TAKEOVER_SECONDS + rank * TAKEOVER_STAGGER_SECONDS
+        patience_s = (
+            FIRST_COPY_TAKEOVER_SECONDS if current.member is None and current.cursor is None else TAKEOVER_SECONDS
+        )
+        return self._loop.time() - self._step_seen_s >= patience_s + rank * TAKEOVER_STAGGER_SECONDS
 
     async def _attempt(self, current: Import) -> None:
         link = current.link
@@ -222,7 +228,9 @@ class Follower:
     ) -> None:
         """Commit a batch that continues the step of this follower. ``head``: the position that it reaches."""
         await self._throttle()
-        self._next_batch_s = self._loop.time() + max(1 / BATCHES_PER_SECOND, len(changes) / CHANGES_PER_SECOND)
+        # A resync makes up for a late batch, so that it reaches the full rate.
+        due_s = max(self._next_batch_s, self._loop.time() - (CATCH_UP_SECONDS if head is None else 0))
+        self._next_batch_s = due_s + max(1 / BATCHES_PER_SECOND, len(changes) / CHANGES_PER_SECOND)
         cursor, revision = (None, 0) if head is None else (head.cursor, head.revision)
         member, new_urls = self._node.status().node_id, () if urls == current.link.urls else urls
         batch = ImportBatch(self._name, self._step, member, tuple(changes), cursor, revision, confirmed, new_urls)
