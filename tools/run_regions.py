@@ -10,7 +10,8 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tools.local_cluster import ARTEMIS_NODE, ClusterError, Interrupted, LocalCluster, interruptible
+from artemis.api.cli.output import EXIT_UNAVAILABLE
+from tools.local_cluster import ARTEMIS_NODE, READY_S, ClusterError, Interrupted, LocalCluster, interruptible
 
 PORTS = {"eu": ((8181, 8182, 8183), (9181, 9182, 9183)), "us": ((8281, 8282, 8283), (9281, 9282, 9283))}
 """The HTTP and Raft ports of each region."""
@@ -24,12 +25,16 @@ def _as_admin(cluster: LocalCluster, *arguments: str, given: str = "") -> str:
     node = cluster.nodes["n1"]
     access = ["--server", node.url, "--token-file", str(node.data_dir / "admin-token"), "--timeout", "30s"]
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
-    done = subprocess.run(
-        [ARTEMIS, *arguments, *access], input=given, capture_output=True, text=True, env=clean, check=False
-    )
-    if done.returncode:
-        raise ClusterError(done.stderr.strip())
-    return done.stdout
+    deadline = time.monotonic() + READY_S
+    while True:
+        done = subprocess.run(
+            [ARTEMIS, *arguments, *access], input=given, capture_output=True, text=True, env=clean, check=False
+        )
+        if not done.returncode:
+            return done.stdout
+        # A new cluster refuses links until its members have told each other their versions.
+        if done.returncode != EXIT_UNAVAILABLE or time.monotonic() > deadline:
+            raise ClusterError(done.stderr.strip())
 
 
 def lines_to_try(clusters: Mapping[str, LocalCluster]) -> list[str]:

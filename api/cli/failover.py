@@ -76,6 +76,8 @@ def _change(done: str, policy: Mapping[str, object], params: Mapping[str, Any]) 
     reply = submit("failover", policy, params)
     found = {**reply.content, "revision": reply.revision}
     action = f"{'would have ' if params['dry_run'] else ''}{done} the policy of {policy['service_id']}"
+    if not policy["regions"] and not found["existed"]:
+        action = f"there is no policy of {policy['service_id']}"
     lines = [printable(f"{action}: {found['summary']}")]
     if policy["service_id"] == "*" and found["services"]:
         lines += table(("SERVICE", "NEEDS"), *[(each["service_id"], each["regions"]) for each in found["services"]])

@@ -133,7 +133,7 @@ def _add_errors_of_all_members(found: dict[str, Any]) -> None:
     reports, _ = fetch_reports(servers())
     members = {member["node_id"]: member["url"] for report in reports.values() for member in report["members"]}
     others = [url for node_id, url in members.items() if url and node_id != found["node_id"]]
-    responses, failed = fetch_reports(others, "/api/regions?consistency=stale")
+    responses, failed = fetch_reports(others, "/api/regions", consistency="stale")
     for url, error in failed.items():
         hint(printable(f"The errors of {url} are missing: {error.message}"))
     theirs = [link for _, response in sorted(responses.items()) for link in response["imports"]]

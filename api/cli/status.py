@@ -95,14 +95,14 @@ def _is_forbidden(error: ArtemisError | None) -> bool:
 
 
 def fetch_reports(
-    urls: Iterable[str], path: str = "/api/status/report"
+    urls: Iterable[str], path: str = "/api/status/report", **query: str
 ) -> tuple[dict[str, Report], dict[str, ArtemisError]]:
     """Query all ``urls`` concurrently. Returns the reports by node id and the errors by URL."""
     clients = {url.rstrip("/"): connect([url], min(timeout_s(), MEMBER_TIMEOUT_S), attempts=1) for url in urls}
     reports: dict[str, Report] = {}
     errors: dict[str, ArtemisError] = {}
     with ThreadPoolExecutor(len(clients) or 1) as pool:
-        futures = {url: pool.submit(client.request, path) for url, client in clients.items()}
+        futures = {url: pool.submit(client.request, path, query) for url, client in clients.items()}
     for url, future in futures.items():
         clients[url].close()
         try:

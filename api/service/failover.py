@@ -27,6 +27,8 @@ class Effect(NamedTuple):
     """The regions of each service that needs any, by canonical id."""
     offered: int
     """Number of the services under the policy that its regions export."""
+    replaced: bool = False
+    """There was a policy with this id before."""
 
 
 class FailoverService:
@@ -50,6 +52,7 @@ class FailoverService:
         await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
         if names:
             self._check(service_id, names)
+        replaced = service_id in self._node.registry.failover.policies
         if not dry_run:
             key = idempotency_key(call.request_id, ("failover", service_id, names, min_up, by.reason))
             command = SetFailover(service_id, names, min_up, by)
@@ -57,7 +60,7 @@ class FailoverService:
         fallback = self._node.registry.failover.policies.get(ALL_SERVICES)
         if not names and service_id != ALL_SERVICES and fallback is not None:
             names, min_up = fallback.regions, fallback.min_up
-        return await self._effect(service_id, names, min_up)
+        return (await self._effect(service_id, names, min_up))._replace(replaced=replaced)
 
     def service_ids(self, after: str, count: int) -> list[str]:
         """The next ids, in order, of the services that have a policy of their own or are in failover."""

@@ -72,7 +72,8 @@ def test_the_commands_link_two_regions_and_fail_over_and_no_output_has_the_secre
         until(lambda: "token: https://" in us("region", "list"), "the list has the error")
         assert 'artemis_import_errors_total{reason="token",region="eu"}' in importer.text("n1", "/metrics")
         us("debug", tmp_path / "debug.tar.gz")
-        us("failover", "unset", "orders")
+        assert us("failover", "unset", "ordres").startswith("there is no policy of ordres")
+        assert us("failover", "unset", "orders").startswith("deleted the policy of orders")
         assert us("region", "remove", "eu") == "removed the import of eu\n"
     with tarfile.open(tmp_path / "debug.tar.gz") as archive:
         texts = [archive.extractfile(member).read().decode() for member in archive]

@@ -109,16 +109,16 @@ def delete_nothing_in_a_resync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ReceivedExport, "_deletes", lambda *_: ())
 
 
-@mutant("R1", "changes.ReceivedExport._candidates", two_regions("equal on both sides", "restore", "change-scope"))
+@mutant("R1", "changes.ReceivedExport._differences", two_regions("equal on both sides", "restore", "change-scope"))
 def empty_the_copy_before_a_resync(patch: pytest.MonkeyPatch) -> None:
-    guarded = ReceivedExport._candidates
+    guarded = ReceivedExport._differences
 
     def careless(self, node, region, **options):
         records = [record for view in node.registry.imports.frozen_services(region) for record in view]
         yield from ((RemoteDelete(exported_key(record.key)), 0) for record in records)
         yield from guarded(self, node, region, **options)
 
-    patch.setattr(ReceivedExport, "_candidates", careless)
+    patch.setattr(ReceivedExport, "_differences", careless)
 
 
 # The state

@@ -55,6 +55,7 @@ class PolicyEffect(Struct):
     summary: str
     services: list[NeededRegions]
     truncated: Truncated
+    existed: bool
 
 
 class UsedRegion(Struct, kw_only=True):
@@ -110,7 +111,7 @@ class FailoverRoutes:
         by = layer.traffic.author(call, body.by, body.reason or None, "failover")
         effect = await layer.failover.set_policy(call, body.service_id, body.regions, min_up, by, dry_run=body.dry_run)
         rows = [NeededRegions(*each) for each in islice(effect.needed.items(), EFFECT_ROWS_MAX)]
-        found = PolicyEffect(_summary(body, effect), rows, len(rows) < len(effect.needed))
+        found = PolicyEffect(_summary(body, effect), rows, len(rows) < len(effect.needed), effect.replaced)
         return respond(self._deps.node, request, to_fields(found), "linearizable")
 
     def _row(self, service_id: str) -> ServiceFailover:

@@ -493,11 +493,13 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 failover.PolicyEffect.__doc__,
                 summary=str,
                 services=list[failover.NeededRegions],
+                existed=described(bool, "Whether there was a policy with this id before."),
                 truncated=admin.Truncated,
             ),
             {
                 "summary": "orders needs eu now",
                 "services": [{"service_id": "orders", "regions": ["eu"]}],
+                "existed": False,
                 "truncated": False,
             },
             _WRITE,
