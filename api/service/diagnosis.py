@@ -98,7 +98,7 @@ class Diagnosis:
                 available += is_available(
                     record.instance, pulled_out=record.lease_id in hidden, silent=record.lease_id in held
                 )
-                if len(findings) <= FINDINGS_MAX and (current := self._registry.find(record.key)):
+                if len(findings) <= FINDINGS_MAX and (current := self._registry.find_any(record.key)):
                     findings += [each for each in self._of_record(current, {}) if each.code != "listed"]
         if not available:
             findings += reversed(await self._removals(lambda key, _: key.service_id == service_id))
@@ -123,9 +123,10 @@ class Diagnosis:
 
     async def _unknown(self, service: str, instance: str | None) -> Finding:
         """The finding for a service or instance without any trace. Its name may be misspelled."""
-        view = self._registry.whole_service(service)
+        view, region = self._registry.whole_service(service), self._registry.reserved.region_of(canonical(service))
         if view is None or instance is None:
-            names = [each.service_id for each in self._registry.frozen_services() if has_instances(each)]
+            views = self._registry.imports.frozen_services(region) if region else self._registry.frozen_services()
+            names = [each.service_id for each in views if has_instances(each)]
             wanted, what = service, "service"
         else:
             names = [record.instance_id for record in view.all_records]
@@ -133,6 +134,8 @@ class Diagnosis:
         if similar := await closest_name(wanted, names):
             return Finding("other-spelling", f"No {what} named {wanted!r}. Did you mean {similar!r}?")
         named = "" if instance is None else f" {instance!r}"
+        if region:
+            return Finding("never-seen", f"The copy of region {region} has no instance{named} of {service!r}.")
         return self._never_seen(f"No instance{named} of {service!r} has registered")
 
     def _never_seen(self, sentence: str) -> Finding:
@@ -145,7 +148,7 @@ class Diagnosis:
         """The findings for registered instances."""
         chunk = dict.fromkeys(keys[: FINDINGS_MAX + 1])
         moves = await self._latest_moves(set(chunk)) if chunk else {}
-        records = filter(None, map(self._registry.find, chunk))  # some may have ended meanwhile
+        records = filter(None, map(self._registry.find_any, chunk))  # some may have ended meanwhile
         return [finding for record in records for finding in self._of_record(record, moves)]
 
     def _of_record(self, record: Record, moves: Mapping[InstanceKey, str]) -> Iterator[Finding]:
@@ -159,9 +162,13 @@ class Diagnosis:
             found.append(("not-up", text))
         listed = "It is listed, " if not found else "It is registered, "
         term = self._registry.lease(record.lease_id)
-        assert term is not None
-        renewed = self._time(term.renewed_ms)
-        if self._registry.is_held(record.lease_id):
+        renewed = "" if term is None else self._time(term.renewed_ms)
+        if (region := record.imported_from) is not None:
+            if self._registry.imports.by_name[region].stale:
+                found.append(("held", f"{listed}but the link to its region {region} is stale: it may be gone."))
+            elif not found:
+                found.append(("listed", f"It is listed at {_address(instance)}, and is imported from {region}."))
+        elif self._registry.is_held(record.lease_id):
             text = f"{listed}but silent since {renewed}. Protection against mass eviction keeps it for now."
             found.append(("held", text))
         elif key in moves:

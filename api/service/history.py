@@ -21,7 +21,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import Slicer, slices, weight
 from artemis.api.service.traffic import PULL_OUT
 from artemis.catalog.tombstones import Tombstone
-from artemis.changes import Change, InstanceChange
+from artemis.changes import IMPORTED, LOCAL, Change, InstanceChange
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import GroupOperation, LogRow, Target
 from artemis.model import Cause, InstanceKey, canonical
@@ -110,9 +110,10 @@ class History(NamedTuple):
 
 async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery) -> History:
     """Search the applied state. The caller has waited for the consistency that it needs."""
-    changes, offset_ms = registry.history(), clock.offset_ms()
+    sources = LOCAL if registry.reserved.region_of(query.service_id) is None else IMPORTED
+    changes, offset_ms = registry.history(sources), clock.offset_ms()
     complete_since_ms = 0
-    if registry.changes_oldest:
+    if registry.oldest_revision(sources):
         complete_since_ms = _time_of(changes[0], offset_ms) if changes else clock.now_ms()
     events = await _events(query, registry, changes, offset_ms)
     return History(events[: query.limit], len(events) > query.limit, complete_since_ms)

@@ -5,6 +5,7 @@ The lists are paginated. The caller has waited for the consistency that it needs
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from heapq import merge
 from operator import itemgetter
@@ -25,7 +26,10 @@ from artemis.api.service.slicing import (
     total_weight,
     weight,
 )
+from artemis.api.service.sorting import Cursor, Sort, first_rows, health_rank
+from artemis.api.service.text import shown
 from artemis.catalog.services import ServiceView
+from artemis.errors import InvalidInput
 from artemis.leases.table import NONE_HELD
 from artemis.machines import machine_of
 from artemis.management.model import DEFAULT_GROUP
@@ -36,8 +40,12 @@ SUMMARY_BYTES = 600
 SUMMARY_CACHE_BYTES_MAX = 8 * 1024 * 1024
 """Summaries are cached because counting 100,000 instances takes 0.2 s."""
 
-Cursor = tuple[str, ...]
-"""The canonical ids of a row, by which rows are sorted."""
+SERVICE_COLUMNS = ("service", "up", "health")
+INSTANCE_COLUMNS = ("service", "instance", "health", "address", "machine", "zone", "group", "version", "tags")
+"""The columns by which the lists can be sorted."""
+_STATE_RANKS = {"failing": 1, "held": 2, "silent": 2, "stale": 2, "starting": 3, "pulled-out": 4, "up": 5}
+"""The order of ``health``, worst first. Any other status ranks 0."""
+
 T = TypeVar("T")
 
 
@@ -96,6 +104,10 @@ class InventoryQuery(NamedTuple):
     instance_id: str = ""
     unhealthy_only: bool = False
     wanted: InstanceFilter = NO_FILTER
+    sort: Sort | None = None
+    """None sorts by id, which is the cheapest."""
+    imported_from: str = ""
+    """List the services of this imported region instead of the local ones."""
 
 
 class ServiceCounts(Struct, frozen=True):
@@ -108,6 +120,8 @@ class ServiceCounts(Struct, frozen=True):
     zones: list[str]
     failing: int | UnsetType = UNSET
     """Instances that only their checks keep out of traffic. Unset if there are none."""
+    held: int | UnsetType = UNSET
+    """Instances that clients still get although they may be gone: protection keeps them, or their link is stale."""
 
     @property
     def is_healthy(self) -> bool:
@@ -130,7 +144,9 @@ class InstanceState(NamedTuple):
     health: InstanceHealth | None
     available: bool
     state: str
-    """``pulled-out``; the verdict ``starting``, ``failing`` or ``held``; ``silent``; or else the status."""
+    """``pulled-out``; the verdict ``starting``, ``failing`` or ``held``; ``silent``; ``stale``; or the status."""
+    imported_from: str | UnsetType = UNSET
+    """The region of an imported or failover instance. It has no lease here, so all its times are 0."""
 
 
 class _CacheEntry(NamedTuple):
@@ -154,13 +170,20 @@ class InventoryService:
             service_id = canonical(view.service_id)
             return (service_id,) if query.text in service_id and service_id != NODES else None
 
-        views = self._node.registry.frozen_services()
+        views = self._all_services(query)
         if query.unhealthy_only:
             views = [view async for chunk in slices(views) for view in await self._unhealthy(chunk)]
         if query.wanted != NO_FILTER:
             views = await self._having(views, query.wanted)
-        page, following = await _page([views], cursor_of, query)
-        return await self._summarize(page), following
+        if (sort := query.sort) is None:
+            page, following = await _page([views], cursor_of, query)
+            return await self._summarize(page), following
+        matching = [view async for chunk in slices(views) for view in chunk if cursor_of(view)]
+        return await paginate_sorted(
+            [await self._summarize(matching)],
+            lambda row: (sort.key(_service_value(row, sort.column)), canonical(row.service_id)),
+            query,
+        )
 
     async def instances(self, query: InventoryQuery) -> tuple[list[tuple[Instance, InstanceState]], Cursor | None]:
         """The instances whose id, address, machine name or URL contains ``query.text``."""
@@ -174,14 +197,43 @@ class InventoryService:
                 return None
             if query.wanted != NO_FILTER and not self._matches(record, query.wanted):
                 return None
-            return key.service_id, key.region_id, key.instance_id
+            ids = key.service_id, key.region_id, key.instance_id
+            return ids if query.sort is None else (query.sort.key(self._value(record, query.sort.column)), *ids)
 
         registry = self._node.registry
         named = registry.whole_service(query.service_id) if query.service_id else None
-        views = registry.frozen_services() if not query.service_id else [] if named is None else [named]
-        ordered = await _sorted_by_id(views, "".join(query.after[:1]))
-        page, following = await _page((view.all_records for view in ordered), cursor_of, query)
+        views = self._all_services(query) if not query.service_id else [] if named is None else [named]
+        if query.sort is None:
+            ordered = await _sorted_by_id(views, "".join(query.after[:1]))
+            page, following = await _page((view.all_records for view in ordered), cursor_of, query)
+        else:
+            page, following = await paginate_sorted((view.all_records for view in views), cursor_of, query)
         return [(record.instance, state) for record in page if (state := self._state_of(record))], following
+
+    def _all_services(self, query: InventoryQuery) -> list[ServiceView]:
+        """The local services, or those of one imported region. Raises ``InvalidInput`` for an unknown region."""
+        registry = self._node.registry
+        if not query.imported_from:
+            return registry.frozen_services()
+        if query.imported_from not in registry.imports.by_name:
+            raise InvalidInput("from", f"{shown(query.imported_from)} is not an imported region")
+        return registry.imports.frozen_services(query.imported_from)
+
+    def _value(self, record: Record, column: str) -> str | int | None:
+        """The value of an instance in one of ``INSTANCE_COLUMNS``."""
+        instance = record.instance
+        match column:
+            case "health":
+                view = self._node.registry.whole_service(record.place.service_id)
+                return None if view is None else _STATE_RANKS.get(_state_word(view, record, instance), 0)
+            case "address":
+                return (host := machine_of(instance)) and f"{host} {instance.port or instance.url}"
+            case "machine":
+                return instance.machine_name or machine_of(instance)
+            case "version" | "tags":
+                return (instance.metadata or {}).get(column)
+        ids = {"service": instance.service_id, "zone": instance.zone_id, "group": instance.group_id}
+        return ids.get(column, instance.instance_id)
 
     async def _having(self, views: Sequence[ServiceView], wanted: InstanceFilter) -> list[ServiceView]:
         found: list[ServiceView] = []
@@ -237,7 +289,7 @@ class InventoryService:
         """None if the lease has expired since ``record`` was read."""
         registry, offset_ms = self._node.registry, self._clock.offset_ms()
         lease, view = registry.lease(record.lease_id), registry.whole_service(record.place.service_id)
-        if lease is None or view is None:
+        if view is None or (lease is None and record.imported_from is None):
             return None
         record = view.find(record.key) or record  # its verdicts may have changed
         hidden, held, instance = record.lease_id in view.hidden, record.lease_id in view.held, record.instance
@@ -246,14 +298,15 @@ class InventoryService:
             held=held,
             revision=record.revision,
             lease_epoch=record.lease_id,
-            lease_ttl_ms=lease.ttl_ms,
-            lease_left_ms=max(0, lease.renewed_ms + lease.ttl_ms - registry.clock_ms),
-            registered_at=lease.granted_ms + offset_ms,
-            renewed_at=lease.renewed_ms + offset_ms,
+            lease_ttl_ms=lease.ttl_ms if lease else 0,
+            lease_left_ms=max(0, lease.renewed_ms + lease.ttl_ms - registry.clock_ms) if lease else 0,
+            registered_at=lease.granted_ms + offset_ms if lease else 0,
+            renewed_at=lease.renewed_ms + offset_ms if lease else 0,
             permanent=record.permanent,
             health=record.health,
             available=is_available(instance, pulled_out=hidden, silent=held),
             state=_state_word(view, record, instance),
+            imported_from=record.imported_from or UNSET,
         )
 
     def _is_unhealthy(self, record: Record) -> bool:
@@ -279,12 +332,21 @@ def _state_word(view: ServiceView, record: Record, instance: Instance) -> str:
         return "pulled-out"
     if record.health is not None and record.health.verdict in ("starting", "failing", "held"):
         return record.health.verdict
-    return "silent" if record.lease_id in view.held else canonical(instance.status) or "up"
+    if record.lease_id in view.held:
+        return "stale" if record.imported_from else "silent"
+    return canonical(instance.status) or "up"
+
+
+def _service_value(row: ServiceCounts, column: str) -> str | int:
+    """The value of a service in one of ``SERVICE_COLUMNS``."""
+    if column == "health":
+        return health_rank(row.up, row.in_traffic + (row.failing or 0), row.registered)
+    return row.up if column == "up" else row.service_id
 
 
 async def _count(view: ServiceView, held: Set[int]) -> ServiceCounts:
     zones: set[str] = set()
-    in_traffic = up = failing = 0
+    in_traffic = up = failing = doubtful = 0
     hidden = frozenset(view.hidden)
     async for chunk in slices(view.all_records, MEDIUM_BATCH_SIZE):
         for record in chunk:
@@ -292,8 +354,11 @@ async def _count(view: ServiceView, held: Set[int]) -> ServiceCounts:
             zones.add(instance.zone_id or "")
             in_traffic += not pulled_out
             failing += record.health is not None and record.failing and not record.health.pulled_out
-            up += is_available(instance, pulled_out=pulled_out, silent=record.lease_id in held)
-    return ServiceCounts(view.service_id, len(view), in_traffic, up, sorted(zones - {""}), failing or UNSET)
+            if is_available(instance, pulled_out=pulled_out):
+                doubtful += record.lease_id in held
+                up += record.lease_id not in held
+    zones.discard("")
+    return ServiceCounts(view.service_id, len(view), in_traffic, up, sorted(zones), failing or UNSET, doubtful or UNSET)
 
 
 def _size_of(service_id: str, entry: _CacheEntry) -> int:
@@ -329,6 +394,20 @@ async def _page(
         selected += best
         if len(selected) > query.limit:
             break
-    await slicer.spend(LIGHT_BATCH_SIZE)  # describing and encoding the page fills a slice of its own
-    page = list(next(chunks([row for _, row in selected[: query.limit]], ROWS_MAX), ()))
+    return await _cut(selected, query.limit)
+
+
+async def paginate_sorted(
+    groups: Iterable[Sequence[T]], cursor_of: Callable[[T], Cursor | None], query: InventoryQuery
+) -> tuple[list[T], Cursor | None]:
+    """One page of rows that come in any order, and the cursor of the next page. Visits every row."""
+    descending = query.sort is not None and query.sort.descending
+    selected = await first_rows(groups, cursor_of, query.after, query.limit + 1, descending=descending)
+    return await _cut(selected, query.limit)
+
+
+async def _cut(selected: Sequence[tuple[Cursor, T]], limit: int) -> tuple[list[T], Cursor | None]:
+    """The leading rows that fit into one page, and the cursor of the next page if any row is left."""
+    await asyncio.sleep(0)  # describing and encoding the page fills a slice of its own
+    page = list(next(chunks([row for _, row in selected[:limit]], ROWS_MAX), ()))
     return page, selected[len(page) - 1][0] if len(selected) > len(page) else None

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from heapq import nsmallest
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.discovery import has_instances
-from artemis.api.service.inventory import Cursor, InventoryQuery
+from artemis.api.service.inventory import InventoryQuery, paginate_sorted
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, slices, total_weight
+from artemis.api.service.sorting import Cursor, health_rank
 from artemis.catalog.services import ServiceView
 from artemis.machines import machine_of
 from artemis.management.model import Target
 from artemis.model import Record, canonical, is_available
 from artemis.registry import Registry
 
+MACHINE_COLUMNS = ("address", "name", "zone", "up", "health")
+"""The columns by which the list can be sorted."""
 NAMES_MAX = 20
 _Names = Annotated[list[str], Meta(description="At most 20.")]
 
@@ -32,6 +34,8 @@ class MachineCounts(Struct):
     in_traffic: int
     up: Annotated[int, Meta(description="Instances that should receive requests.")]
     pulled_out: Annotated[bool, Meta(description="The machine itself is pulled out.")]
+    failing: Annotated[int, Meta(description="Instances that only their checks hide.")] | UnsetType = UNSET
+    held: Annotated[int, Meta(description="Instances that only protection keeps in traffic.")] | UnsetType = UNSET
 
 
 async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list[MachineCounts], Cursor | None]:
@@ -59,12 +63,23 @@ async def list_machines(registry: Registry, query: InventoryQuery) -> tuple[list
                 if record.source == "own" and (ip := machine_of(record.instance)):
                     _add(machine(ip, record.place.region_id), view, record)
             await slicer.spend(total_weight(chunk))
-    first: list[Cursor] = []
-    async for cursors in slices(list(machines), MEDIUM_BATCH_SIZE):
-        matching = [each for each in cursors if each > query.after and _matches(machines[each], query)]
-        first = nsmallest(query.limit + 1, first + matching)
-    page = first[: query.limit]
-    return [machines[each] for each in page], page[-1] if len(first) > len(page) else None
+
+    def cursor_of(row: MachineCounts) -> Cursor | None:
+        if not _matches(row, query):
+            return None
+        ids = row.ip, row.region_id
+        return ids if query.sort is None else (query.sort.key(_value(row, query.sort.column)), *ids)
+
+    return await paginate_sorted([list(machines.values())], cursor_of, query)
+
+
+def _value(machine: MachineCounts, column: str) -> str | int:
+    """The value of a machine in one of ``MACHINE_COLUMNS``."""
+    if column == "health":
+        return health_rank(machine.up, machine.in_traffic + (machine.failing or 0), machine.registered)
+    if column == "up":
+        return machine.up
+    return ",".join({"name": machine.names, "zone": machine.zones}.get(column, [machine.ip]))
 
 
 def _add(machine: MachineCounts, view: ServiceView, record: Record) -> None:
@@ -72,6 +87,10 @@ def _add(machine: MachineCounts, view: ServiceView, record: Record) -> None:
     machine.registered += 1
     machine.in_traffic += not hidden
     machine.up += is_available(instance, pulled_out=hidden, silent=record.lease_id in view.held)
+    if record.failing and not view.is_pulled_out(record):
+        machine.failing = (machine.failing or 0) + 1
+    if record.lease_id in view.held and is_available(instance, pulled_out=hidden):
+        machine.held = (machine.held or 0) + 1
     for names, name in (
         (machine.names, instance.machine_name),
         (machine.zones, instance.zone_id),

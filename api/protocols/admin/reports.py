@@ -23,16 +23,18 @@ from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.service.diagnosis import FINDINGS_MAX, Diagnosis
 from artemis.api.service.history import Event, HistoryQuery, OperatorEvent, read_history
 from artemis.api.service.inventory import (
+    INSTANCE_COLUMNS,
     ROWS_MAX,
-    Cursor,
+    SERVICE_COLUMNS,
     Health,
     InstanceFilter,
     InstanceState,
     InventoryQuery,
     plain_tags,
 )
-from artemis.api.service.machines import list_machines
+from artemis.api.service.machines import MACHINE_COLUMNS, list_machines
 from artemis.api.service.region_findings import region_findings
+from artemis.api.service.sorting import Cursor, Sort
 from artemis.api.service.text import is_blank, shown
 from artemis.api.service.validation import INT64_MAX
 from artemis.machines import canonical_address, machine_of
@@ -46,7 +48,7 @@ REPEATS_MAX = 20
 
 async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the services whose id contains ``text``, with their instance counts."""
-    wanted = _inventory_query(request, "text", "trouble", "after", "limit", *FILTERS)
+    wanted = _inventory_query(request, SERVICE_COLUMNS, "from", *FILTERS)
 
     async def query() -> Fields:
         page, cursor = await deps.layer.inventory.services(wanted)
@@ -57,7 +59,7 @@ async def services(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the instances whose id, address, machine or URL contains ``text``, in one service or in all."""
-    wanted = _inventory_query(request, "text", "service", "instance", "trouble", "after", "limit", *FILTERS)
+    wanted = _inventory_query(request, INSTANCE_COLUMNS, "service", "instance", "from", *FILTERS)
     if wanted.instance_id and not wanted.service_id:
         raise bad_request("service: is required with instance")
 
@@ -70,7 +72,7 @@ async def instances(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 async def machines(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     """List the machines whose address or name contains ``text``, with their instance counts."""
-    wanted = _inventory_query(request, "text", "zone", "trouble", "after", "limit")
+    wanted = _inventory_query(request, MACHINE_COLUMNS, "zone")
 
     async def query() -> Fields:
         page, cursor = await list_machines(deps.node.registry, wanted)
@@ -128,7 +130,8 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
     return await report(deps, request, query)
 
 
-def _inventory_query(request: DialectRequest, *names: str) -> InventoryQuery:
+def _inventory_query(request: DialectRequest, columns: Sequence[str], *filters: str) -> InventoryQuery:
+    names = ("text", *filters, "trouble", "sort", "after", "limit")
     repeated = [(name, value) for name, value in request.query if name in REPEATED and name in names]
     if len(repeated) > REPEATS_MAX:
         raise bad_request(f"{', '.join(REPEATED)}: must be given at most {REPEATS_MAX} times")
@@ -141,7 +144,15 @@ def _inventory_query(request: DialectRequest, *names: str) -> InventoryQuery:
         raise bad_request("after: must be the next value of a previous response") from exc
     text, service_id, instance_id = (canonical(given.get(name)) for name in ("text", "service", "instance"))
     wanted = _instance_filter(given, repeated)
-    return InventoryQuery(limit, after, text, service_id, instance_id, _flag(given, "trouble"), wanted)
+    sort, region = _sort(given.get("sort", ""), columns), canonical(given.get("from"))
+    return InventoryQuery(limit, after, text, service_id, instance_id, _flag(given, "trouble"), wanted, sort, region)
+
+
+def _sort(text: str, columns: Sequence[str]) -> Sort | None:
+    column = canonical(text).removeprefix("-")
+    if text and column not in columns:
+        raise bad_request(f"sort: must be one of {', '.join(columns)}, with - in front to reverse, not {shown(text)}")
+    return Sort(column, descending=text.startswith("-")) if text else None
 
 
 def _instance_filter(given: Mapping[str, str], repeated: Sequence[tuple[str, str]]) -> InstanceFilter:

@@ -25,7 +25,8 @@ from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
-from artemis.api.service.inventory import ROWS_MAX, Health
+from artemis.api.service.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
+from artemis.api.service.machines import MACHINE_COLUMNS
 from artemis.api.service.validation import INT64_MAX
 from artemis.model import Verdict
 
@@ -50,6 +51,18 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
     "limit": ("Maximum number of results.", {**_COUNT, "minimum": 1, "maximum": ROWS_MAX}),
     "text": ("Case-insensitive substring to search for.", _TEXT),
     "trouble": ("Only instances that fail a check or are not up, or services that have some.", {"type": "boolean"}),
+    "list:from": ("List the services of this imported region instead of the local ones.", _TEXT),
+    **{
+        f"{rows}:sort": (
+            "The column to sort by; `-` reverses. Numbers in text compare by value, and `health` puts the worst first.",
+            {**_TEXT, "enum": [sign + column for column in columns for sign in ("", "-")]},
+        )
+        for rows, columns in {
+            "services": SERVICE_COLUMNS,
+            "instances": INSTANCE_COLUMNS,
+            "machines": MACHINE_COLUMNS,
+        }.items()
+    },
     "verdict": ("Only checks with this verdict.", {**_TEXT, "enum": list(get_args(Verdict))}),
     "after": ("The `next` value of the previous page.", _TEXT),
     "service": ("The service.", _TEXT),

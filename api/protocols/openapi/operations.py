@@ -309,7 +309,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
             "Services whose name contains `text`, sorted by name and paginated.",
             response("ServiceList", services=list[ServiceCounts], next=schemas.Next),
             {"services": [{"service_id": "orders", "registered": 1, "in_traffic": 1, "up": 1, "zones": ["zone1"]}]},
-            ("text", *_FILTERS, "trouble", "after", "limit", *_READ),
+            ("text", *_FILTERS, "trouble", "list:from", "services:sort", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "listInstances",
@@ -338,7 +338,18 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                     }
                 ]
             },
-            ("text", "service", "instance", *_FILTERS, "trouble", "after", "limit", *_READ),
+            (
+                "text",
+                "service",
+                "instance",
+                *_FILTERS,
+                "trouble",
+                "list:from",
+                "instances:sort",
+                "after",
+                "limit",
+                *_READ,
+            ),
         ),
         DocumentedOperation(
             "listMachines",
@@ -361,7 +372,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                     }
                 ]
             },
-            ("text", "filter:zone", "trouble", "after", "limit", *_READ),
+            ("text", "filter:zone", "trouble", "machines:sort", "after", "limit", *_READ),
         ),
         DocumentedOperation(
             "getTraffic",

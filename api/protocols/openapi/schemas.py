@@ -170,7 +170,7 @@ RegisteredInstance = derive(
     "An instance as it was registered, whether clients see it, and its lease.",
     model.Instance,
     InstanceState,
-    required=" ".join(("service_id instance_id port", *(set(InstanceState._fields) - {"permanent"}))),
+    required=" ".join(("service_id instance_id port", *(set(InstanceState._fields) - {"permanent", "imported_from"}))),
     omit="health",
     port=Port,
     in_traffic=described(bool, "No operator has pulled it out, and no check hides it."),
@@ -179,7 +179,10 @@ RegisteredInstance = derive(
     pulled_out=described(bool, "Whether an operator has pulled it out. Absent without checks."),
     checks=list[CheckState],
     available=described(bool, "It should receive requests: it is in traffic, up, and not held."),
-    state=described(str, "`pulled-out`, `starting`, `failing`, `held`, `silent`, or else its status in lower case."),
+    state=described(
+        str, "`pulled-out`, `starting`, `failing`, `held`, `silent`, `stale`, or its status in lower case."
+    ),
+    imported_from=described(str, "The region of an imported or failover instance, whose lease times are all 0."),
     machine=described(str, "Its `ip`, or else the host of its `url`."),
     tags=described(list[str], "The comma-separated `tags` in its metadata."),
     held=Held,
