@@ -6,7 +6,7 @@ A page can therefore show and do only what its viewer could with ``artemis`` or 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
@@ -53,13 +53,13 @@ class ApiClient:
             self._headers.append((b"authorization", b"Bearer " + secret.encode()))
         self._min_revision = min_revision
 
-    async def read(self, path: str, /, **query: str | int | None) -> Row:
+    async def read(self, path: str, /, **query: int | Sequence[str] | None) -> Row:
         """GET ``/api/<path>`` with stale consistency, so that pages also work without a quorum."""
         params = {name: value for name, value in query.items() if value not in (None, "")}
         headers = [STALE]
         if self._min_revision.isdecimal():
             headers.append((b"x-artemis-min-revision", self._min_revision.encode()))
-        return (await self._request("GET", path, headers, urlencode(params).encode())).content
+        return (await self._request("GET", path, headers, urlencode(params, doseq=True).encode())).content
 
     async def dry_run(self, path: str, body: Mapping[str, object]) -> Row:
         """Return what the action at ``/api/<path>`` would do."""

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
 
-from artemis.api.console.api_client import Row
-
 EVENT_LABELS = {
     "pull-out": "pulled out",
     "bring-back": "brought back",
@@ -18,6 +16,14 @@ EVENT_LABELS = {
     "check-passed": "check passed",
     "check-changed": "check changed",
     "check-removed": "removed by check",
+    "failover": "failover began",
+    "failback": "failover ended",
+    "unlinked": "import removed",
+    "rule-changed": "weights changed",
+    "rule-staged": "weights staged",
+    "rule-released": "weights released",
+    "rule-rolled-back": "rolled back",
+    "rule-deleted": "rule deleted",
 }
 """Display names of the events whose API names do not read well."""
 MARKS = {
@@ -29,21 +35,16 @@ MARKS = {
     "starting": "failing",
     "held": "failing",
     "silent": "failing",
+    "current": "healthy",
+    "syncing": "failing",
+    "stale": "failing",
+    "removing": "out",
 }
 """The CSS class, and so the colour and shape, of each state. Any other state is marked as ``down``."""
 UNBROKEN_CHARACTERS_MAX = 28
 """How much of an address stays on one line with its port. More would not fit on a phone."""
 PORTS_MAX = 20
 _PORT = re.compile(r":\d{1,5}(?!\d)/?")
-
-
-def instance_state(instance: Row) -> str:
-    """Summarize an instance's state in one phrase, as ``artemis instances`` does."""
-    if instance.get("pulled_out", not instance["in_traffic"]):
-        return "pulled out"
-    if instance.get("verdict") in ("starting", "failing", "held"):
-        return str(instance["verdict"])
-    return "silent" if instance["held"] else (instance.get("status") or "up").lower()
 
 
 def mark(state: str) -> str:
@@ -80,6 +81,22 @@ def duration(ms: int) -> str:
     return f"{ms // 1_000} s" if ms >= 1_000 else f"{ms} ms"
 
 
+def percent(share: float) -> str:
+    """Format a share between 0 and 1. One that is not exactly 0 or 1 is never rounded to that."""
+    share = round(share, 9)  # sums of shares have rounding errors
+    if 0 < share < 0.001 or 0.999 < share < 1:
+        return "<0.1%" if share < 0.5 else ">99.9%"
+    return f"{round(100 * share, 1):g}%"
+
+
+def size(count: int) -> str:
+    """Format a number of bytes, such as ``1.5 MiB``."""
+    for unit, length in (("MiB", 1024 * 1024), ("KiB", 1024)):
+        if count >= length:
+            return f"{count / length:.1f} {unit}"
+    return f"{count} B"
+
+
 def counted(number: int, noun: str) -> str:
     """Format a number with a noun that has a regular plural, such as ``1,200 instances``."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
@@ -97,6 +114,7 @@ FILTERS = {
     "event": event_label,
     "link": is_link,
     "mark": mark,
+    "percent": percent,
+    "size": size,
     "split_at_ports": split_at_ports,
-    "state": instance_state,
 }

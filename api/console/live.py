@@ -44,6 +44,7 @@ class ChangeNotifier:
             status.reasons,
             registry.protected_scope,
             disconnected,
+            [(link.name, link.state(registry.clock_ms)) for link in registry.imports.by_name.values()],
             age,
         )
         return f"{registry.revision}-{hash(repr(summary)) & 0xFFFFFFFF:x}"

@@ -10,16 +10,18 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 import orjson
+from starlette.datastructures import QueryParams
 
 from artemis.api.console.api_client import ROWS_MAX, ApiClient, ConsoleError, Row
+from artemis.api.console.listing import INSTANCE_FILTERS, Listing
 from artemis.model import canonical
 
-Query = Mapping[str, str]
 HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 WIDTH, HEIGHT = 240, 24
 """Size of a service's sparkline, in pixels."""
 _COUNT_CHANGES = {"registered": 1, "expired": -1, "unregistered": -1, "removed": -1, "check-removed": -1}
+_COUNT_CHANGES |= {"failover": 1, "failback": -1, "unlinked": -1}
 EVENT_ROWS = 15
 OVERVIEW_EVENTS = 200
 """The number of recent events that the overview collapses into at most ``EVENT_ROWS`` rows."""
@@ -49,7 +51,7 @@ class PageContent(NamedTuple):
         return shlex.join(("artemis", *filter(None, self.command)))
 
 
-Page = Callable[[ApiClient, Query], Awaitable[PageContent]]
+Page = Callable[[ApiClient, QueryParams], Awaitable[PageContent]]
 
 
 def build_url(path: str, **query: object) -> str:
@@ -68,7 +70,7 @@ def collapse_events(events: Iterable[Row]) -> list[Row]:
     rows: list[Row] = []
     for _, same in groupby(events, lambda row: (row["event"], row.get("service_id"), row["at"] // MINUTE_MS)):
         first, *others = same
-        if "target" in first or not others:  # an operator's action always gets its own row
+        if "by" in first or not others:  # an operator's action always gets its own row
             rows += [first, *others]
         else:
             rows.append({**{name: first[name] for name in ("at", "event", "service_id")}, "count": len(others) + 1})
@@ -106,34 +108,43 @@ def sparkline(count: int, events: Iterable[Row], since_ms: int, now_ms: int) -> 
     return Sparkline(f"M{'L'.join(points)}", minimum, maximum)
 
 
-async def overview(api: ApiClient, _: Query) -> PageContent:
+async def overview(api: ApiClient, _: QueryParams) -> PageContent:
     """The cluster's health, with the services that have the smallest share of available instances first."""
     found = await api.read("services", trouble="true", limit=ROWS_MAX)
-    events = await api.read("history", limit=OVERVIEW_EVENTS)
+    events = await api.read("history", limit=OVERVIEW_EVENTS, collapse="true")
     troubled = sorted(found["services"], key=lambda row: row["up"] / (row["in_traffic"] + row.get("failing", 0) or 1))
     fields = {"troubled": troubled, "more": "next" in found, "events": collapse_events(events["events"])[:EVENT_ROWS]}
-    return PageContent(fields, ("status",), "status/report")
+    failover = await api.read("failover")
+    fields |= {
+        "stale": [link for link in await _imports(api) if link["state"] == "stale"],
+        "in_failover": failover["in_failover"],
+        "failed_over": [row for row in failover["services"] if row["in_use"]],
+    }
+    return PageContent({**fields, "poll": bool(fields["stale"])}, ("status",), "status/report")
 
 
-async def services(api: ApiClient, query: Query) -> PageContent:
-    """Services by name."""
-    params = {"text": query.get("text"), "trouble": query.get("trouble")}
-    found = await api.read("services", **params, after=query.get("after"))
-    return PageContent({"found": found}, ("services", query.get("text", "")), build_url("services", **params))
+async def services(api: ApiClient, query: QueryParams) -> PageContent:
+    """All services, or those with an instance that matches the filters."""
+    listing = Listing.parse("services", query, ("from", *INSTANCE_FILTERS))
+    fields = {"found": await listing.read(api, "services"), "listing": listing, "imports": await _imports(api)}
+    command = () if listing.value("from") else ("services", listing.value("text"), *listing.options())
+    return PageContent(fields, command, listing.api_path("services"))
 
 
-async def service(api: ApiClient, query: Query) -> PageContent:
-    """One service with its instances and recent events."""
-    name, text = query.get("id", ""), query.get("text")
+async def service(api: ApiClient, query: QueryParams) -> PageContent:
+    """One service with its route rules, instances and recent events."""
+    name = query.get("id", "")
     if not name:
         raise ConsoleError(HTTPStatus.NOT_FOUND, "The address names no service.")
     before = orjson.dumps([canonical(name)[:-1]]).decode()  # or similar names could fill the page
     hour_ago_ms = api.now_ms - HOUR_MS
-    trouble = query.get("trouble")
+    listing = Listing.parse("service", query, INSTANCE_FILTERS, name)
     # Sequential on purpose: each call may use up an event-loop iteration.
-    found = await api.read("instances", service=name, text=text, trouble=trouble, after=query.get("after"))
-    similar = await api.read("services", text=name, after=before, limit=ROWS_MAX)
-    history = await api.read("history", service=name, limit=EVENT_ROWS)
+    found = await listing.read(api, "instances")
+    regional = await _regional_fields(api, name)
+    source = {"from": regional["imported"]["name"]} if regional["imported"] else {}
+    similar = await api.read("services", text=name, after=before, limit=ROWS_MAX, **source)
+    history = await api.read("history", service=name, limit=EVENT_ROWS, collapse="true")
     last_hour = await api.read("history", service=name, since=hour_ago_ms, limit=ROWS_MAX)
     row = next((row for row in similar["services"] if canonical(row["service_id"]) == canonical(name)), None)
     events = last_hour["events"]
@@ -141,41 +152,70 @@ async def service(api: ApiClient, query: Query) -> PageContent:
     fields = {
         "name": name if row is None else row["service_id"],
         "row": row,
+        **regional,
         "found": found,
+        "listing": listing,
+        "traffic": await api.read("traffic", service=name),
         "events": history["events"],
         "steps": sparkline(0 if row is None else row["registered"], events, since_ms, api.now_ms),
         # Suggest other spellings only for a service that has no history.
         "reasons": () if row or history["events"] else (await api.read("why", service=name, instance="-"))["reasons"],
     }
-    return PageContent(fields, ("describe", name), build_url("instances", service=name, text=text, trouble=trouble))
+    command = ("instances", name, *listing.options()) if listing.is_filtered else ("describe", name)
+    return PageContent(fields, command, listing.api_path("instances"))
 
 
-async def find(api: ApiClient, query: Query) -> PageContent:
-    """Search the instances of all services by address, machine or id."""
-    text = query.get("text", "").strip()
-    found = await api.read("instances", text=text, after=query.get("after")) if text else None
-    return PageContent({"text": text, "found": found}, ("find", text or "TEXT"), build_url("instances", text=text))
+async def _imports(api: ApiClient) -> list[Row]:
+    return list((await api.read("regions"))["imports"])
 
 
-async def why(api: ApiClient, query: Query) -> PageContent:
+async def _regional_fields(api: ApiClient, service_id: str) -> Row:
+    """The import that a service belongs to, its failover policy, and the stale links among those it depends on."""
+    imports = await _imports(api)
+    imported = next((link for link in imports if canonical(service_id).endswith(f"@{link['name']}")), None)
+    policies = (await api.read("failover", service=service_id))["services"] if imports and not imported else []
+    failover = next(iter(policies), None)
+    needed = [imported["name"]] if imported else failover["regions"] if failover else []
+    stale = [link for link in imports if link["state"] == "stale" and link["name"] in needed]
+    return {"imported": imported, "failover": failover, "stale": stale, "poll": bool(stale)}
+
+
+async def find(api: ApiClient, query: QueryParams) -> PageContent:
+    """The instances of all services."""
+    listing = Listing.parse("find", query, INSTANCE_FILTERS)
+    fields = {"found": await listing.read(api, "instances"), "listing": listing}
+    text = f"{machine}:" if (machine := listing.value("machine")) else listing.value("text")
+    return PageContent(
+        fields, ("find" if text else "instances", text, *listing.options()), listing.api_path("instances")
+    )
+
+
+async def machines(api: ApiClient, query: QueryParams) -> PageContent:
+    """The machines on which instances run."""
+    listing = Listing.parse("machines", query, ("zone",), default_sort="address")
+    fields = {"found": await listing.read(api, "machines"), "listing": listing}
+    return PageContent(fields, ("machines", listing.value("text"), *listing.options()), listing.api_path("machines"))
+
+
+async def why(api: ApiClient, query: QueryParams) -> PageContent:
     """The reasons why clients do not see an instance."""
     names = ("service", "instance", "ip", "region", "zone")
     params = {name: text for name in names if (text := query.get(name, "").strip())}
-    is_complete = "ip" in params or {"service", "instance"} <= params.keys()
+    is_complete = "ip" in params or "service" in params
     found = await api.read("why", **params) if is_complete else None
     options = (f"--{name}={params[name]}" for name in names[2:] if name in params)
     command = ("why", params.get("service", ""), params.get("instance", ""), *options)
     return PageContent({"found": found}, command, build_url("why", **params) if is_complete else "")
 
 
-async def history(api: ApiClient, query: Query) -> PageContent:
+async def history(api: ApiClient, query: QueryParams) -> PageContent:
     """Recent events and who caused them."""
     params = {name: text for name in ("service", "instance") if (text := query.get(name, "").strip())}
-    found = await api.read("history", **params, limit=200)
-    return PageContent({"found": found}, ("history", *params.values()), build_url("history", **params))
+    found = await api.read("history", **params, limit=200, collapse="true")
+    return PageContent({"found": found}, ("history", *params.values()), build_url("history", **params, collapse="true"))
 
 
-async def checks(api: ApiClient, query: Query) -> PageContent:
+async def checks(api: ApiClient, query: QueryParams) -> PageContent:
     """Health checks and their verdicts."""
     params = {name: text for name in ("service", "verdict") if (text := query.get(name, "").strip())}
     found = await api.read("checks", **params, limit=200)
@@ -184,7 +224,7 @@ async def checks(api: ApiClient, query: Query) -> PageContent:
     return PageContent({"found": found}, command, build_url("checks", **params))
 
 
-async def traffic(api: ApiClient, query: Query) -> PageContent:
+async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
     """Active pull-outs and route rules."""
     service = query.get("service", "").strip()
     found = await api.read("traffic", service=service)
@@ -193,17 +233,25 @@ async def traffic(api: ApiClient, query: Query) -> PageContent:
     return PageContent({"out": out, "found": found}, ("traffic", service), path)
 
 
-async def members(_api: ApiClient, _: Query) -> PageContent:
+async def regions(api: ApiClient, query: QueryParams) -> PageContent:
+    """The links to other regions, and the failover policies."""
+    links = await api.read("regions")
+    failover = await api.read("failover", after=query.get("after"), limit=100)
+    fields = {"links": links, "failover": failover, "poll": bool(links["imports"])}
+    return PageContent(fields, ("region", "list"), "regions")
+
+
+async def members(_api: ApiClient, _: QueryParams) -> PageContent:
     """The members and the leader. The data is in the status report, which every template receives."""
     return PageContent({}, ("member", "list"), "status/report")
 
 
-async def tokens(api: ApiClient, _: Query) -> PageContent:
+async def tokens(api: ApiClient, _: QueryParams) -> PageContent:
     """The access tokens and their permissions."""
     return PageContent({"tokens": (await api.read("tokens"))["tokens"]}, ("token", "list"), "tokens")
 
 
-async def listeners(api: ApiClient, query: Query) -> PageContent:
+async def listeners(api: ApiClient, query: QueryParams) -> PageContent:
     """The clients that watch for changes."""
     service = query.get("service", "").strip() or None
     found = await api.read("status/listeners", service=service)
@@ -215,11 +263,13 @@ PAGES: Mapping[str, Page] = {
     "services": services,
     "service": service,
     "find": find,
+    "machines": machines,
     "why": why,
     "history": history,
     "checks": checks,
     "traffic": traffic,
     "listeners": listeners,
+    "regions": regions,
     "members": members,
     "tokens": tokens,
 }

@@ -19,7 +19,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from artemis.api.console.actions import ACTIONS, perform_action, preview_action
+from artemis.api.console.actions import ACTIONS, CAVEATS, perform_action, preview_action
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
 from artemis.api.console.formatting import FILTERS, timestamp
 from artemis.api.console.live import ChangeNotifier
@@ -48,6 +48,8 @@ JSON_PATHS: Final = frozenset(
     for path in (
         "services",
         "instances",
+        "machines",
+        "regions",
         "why",
         "history",
         "traffic",
@@ -127,13 +129,14 @@ class Console:
         if name == "log-in":  # the browser's address after a failed login
             return RedirectResponse(HOME, HTTPStatus.TEMPORARY_REDIRECT, HEADERS)
         if name in JSON_PATHS:
-            found = await api.read(name.removeprefix("api/"), **dict(query))
+            found = await api.read(name.removeprefix("api/"), **{key: query.getlist(key) for key in query})
             return Response(orjson.dumps(found, option=orjson.OPT_INDENT_2), 200, HEADERS, "application/json")
         report = await api.read("status/report")
         if name in ACTIONS:
-            return await self._respond(
-                request, self._render(request, report, "confirm", await preview_action(api, name, query))
+            preview = (
+                await preview_action(api, name, query) if report.get("leader_id") else PageContent({"action": name})
             )
+            return await self._respond(request, self._render(request, report, "confirm", preview))
         if name not in PAGES:
             raise ConsoleError(HTTPStatus.NOT_FOUND, f"Page not found: {request.url.path!r}.")
         return await self._respond(request, await self._page(request, api, name, report))
@@ -169,6 +172,7 @@ class Console:
             here=_return_page(request),
             has_token=COOKIE in request.cookies,
             done=ACTIONS.get(query.get("done", "")),
+            caveat=CAVEATS.get(query.get("done", "")),
             now_ms=self._now_ms(),
             box=(WIDTH, HEIGHT),
         )

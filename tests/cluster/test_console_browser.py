@@ -6,7 +6,7 @@ import re
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import httpx
 import pytest
@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Page, expect
 from artemis.api.console.pages import PAGES
 from jepsen_lite.cluster import Cluster
 from tests.support import programs
-from tools.browser import NoBrowser, chromium, new_page
+from tools.browser import NoBrowser, Theme, chromium, new_page
 from tools.local_cluster import HOST, free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -96,16 +96,16 @@ def test_a_sick_instance_is_found_and_its_machine_goes_out_and_returns(page: Pag
     page.get_by_role("link", name=service).first.click()
     page.get_by_role("row", name="down").get_by_role("link", name="10.1.0.2", exact=True).click()
     page.locator("#found p").get_by_role("link", name="Pull out").click()
-    expect(page.locator("main")).to_contain_text(f"2 of 3 instances of {service}")
+    expect(page.get_by_role("row", name=service)).to_contain_text("2 of 3")
     assert look_up(here, service) == ["a", "b"]
     sign(page, "its disk fails")
     expect(page.locator("main")).to_contain_text("Pulled out.")
     assert look_up(here, service) == ["a"]
     page.get_by_role("row", name="down").get_by_role("link", name="Bring back").click()
-    expect(page.locator("main")).to_contain_text("It stays out because of its machine 10.1.0.2.")
+    expect(page.locator("main")).to_contain_text("is still out: machine '10.1.0.2' is pulled out")
     page.get_by_role("link", name="Bring back machine 10.1.0.2").click()
     sign(page, "new disk")
-    expect(page.locator("main")).to_contain_text("Brought back.")
+    expect(page.locator("main")).to_contain_text("still unavailable for another reason")  # one of them is down
     assert look_up(here, service) == ["a", "b"]
 
 
@@ -223,13 +223,16 @@ def test_new_weights_are_released(page: Page, here: str, service: str) -> None:
     groups = [{**place, "name": "stable", "weight": 90}, {**place, "name": "next", "weight": 10}]
     body = {"operation": "create", "operatorId": "ann", "token": "t", "routeRule": rule, "groups": groups}
     post(here, "management/group/create-route-rule.json", body)
+    common = {"region_id": "eu", "zone_id": "a", "service_id": service, "url": "http://10.7.0.1/"}
+    instances = [{**common, "instance_id": name, "group_id": name} for name in ("stable", "next")]
+    post(here, "registry/register", {"instances": instances})
     page.goto(f"{here}/ui/traffic?service={service}")
     expect(page.get_by_role("row", name="next")).to_contain_text("50%")
     page.get_by_role("link", name="Release weights").click()
-    expect(page.locator("main")).to_contain_text("next: weight not set, then 10")
+    expect(page.locator("main")).to_contain_text("next 50% → 10%")
     expect(page.locator("footer")).to_contain_text(f"artemis release {service} canary --reason=TEXT")
     sign(page, "no errors")
-    expect(page.get_by_role("row", name="next")).to_contain_text("10%")
+    expect(page.locator(".rule").get_by_role("row", name="next")).to_contain_text("10%")
 
 
 @further
@@ -240,6 +243,47 @@ def test_each_page_fits_a_phone_and_a_zoom_of_400_percent(running: Browser, here
         for name in (*PAGES, "pull-out"):
             page.goto(f"{here}/ui/{name}?id={long}&text=10.8.0.1&ip=10.8.0.1&region=eu")
             assert page.evaluate("document.documentElement.scrollWidth") <= 320, name
+
+
+def test_states_differ_in_colour_and_shape_and_ports_do_not_wrap(running: Browser, here: str, service: str) -> None:
+    url = "http://orders-0.orders.production.svc.cluster.local:18443/api"
+    key = {"region_id": "eu", "service_id": service}
+    checks = [{"type": "ttl", "ttl_ms": 600_000}]
+    variants = {"a": {}, "b": {}, "c": {"status": "down"}, "d": {"checks": checks}}
+    instances = [{**key, "instance_id": name, "url": url, **fields} for name, fields in variants.items()]
+    post(here, "registry/register", {"instances": instances})
+    post(here, "pull-out", {"instance": {**key, "instance_id": "b"}, **ANN})
+    post(here, "checks/report", {**key, "instance_id": "d", "verdict": "failing"})
+    marks = "all => all.map(it => getComputedStyle(it, '::before')).map(it => [it.backgroundColor, it.clipPath])"
+    lines_of_port = """link => {
+        const text = [...link.childNodes].map(it => it.firstChild ?? it).find(it => it.data.includes(':18443'));
+        const range = new Range(), start = text.data.indexOf('l:18443');
+        range.setStart(text, start);
+        range.setEnd(text, start + 7);
+        return range.getClientRects().length;
+    }"""
+    for theme in get_args(Theme):
+        with new_page(running, theme) as page:
+            page.goto(f"{here}/ui/service?id={service}")
+            colours, shapes = zip(*page.locator("#found .state").evaluate_all(marks), strict=True)
+            assert (len(set(colours)), len(set(shapes))) == (4, 4)
+            for width in (320, 380, 440, 800, 1100):
+                page.set_viewport_size({"width": width, "height": 800})
+                assert page.locator("td.address a").first.evaluate(lines_of_port) == 1, width
+
+
+@further
+def test_a_list_is_filtered_while_typing_and_sorted_by_a_click(page: Page, here: str, service: str) -> None:
+    register(here, service, a="10.11.0.10", b="10.11.0.9", down="10.11.0.2")
+    page.goto(f"{here}/ui/service?id={service}")
+    names = page.locator("#found tbody td:first-child")
+    page.get_by_label("Health").select_option("healthy")
+    expect(names).to_have_text(["a", "b"])
+    expect(page.locator("footer")).to_contain_text("--health=healthy")
+    page.get_by_role("link", name="Address").click()
+    expect(names).to_have_text(["b", "a"])
+    page.get_by_label("Tag").press_sequentially("none")
+    expect(page.locator("#found")).to_contain_text("No instance matches the filters.")
 
 
 def test_the_page_follows_when_the_leader_dies(page: Page, here: str, cluster: Cluster) -> None:

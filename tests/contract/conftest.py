@@ -6,6 +6,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import jinja2
 import pytest
 from msgspec.structs import replace
 
@@ -38,3 +41,10 @@ def fast_path(request, monkeypatch):
     if not request.param:
         monkeypatch.setattr(Application, "__init__", without_fast_path)
     return request.param
+
+
+@pytest.fixture
+def templates_compiled_once(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Each node would compile the console's templates, which takes longer than most tests."""
+    kept = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.getbasetemp()))
+    monkeypatch.setattr(jinja2, "Environment", partial(jinja2.Environment, bytecode_cache=kept))

@@ -3,101 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
+import shlex
+from collections.abc import Iterable
 from hashlib import sha256
-from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
-from urllib.parse import urlencode, urljoin, urlsplit
+from urllib.parse import urljoin, urlsplit
 
+import click
 import httpx
-import jinja2
 import pytest
 from starlette.types import Receive, Scope, Send
 
+from artemis.api.cli import tools
 from artemis.api.config.addresses import IpNetwork
-from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.config.settings import AccessSettings
 from artemis.api.console import live, site
 from artemis.api.console.actions import ACTIONS
 from artemis.api.console.formatting import split_at_ports
 from artemis.api.console.pages import PAGES
 from artemis.api.protocols.admin import traffic as traffic_routes
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.auth.tokens import DeleteToken, Permission, PutToken, Token
-from tests.support.http import ADMIN, Api, pull_out, snake_instance
-from tests.support.loopback import LoopbackCluster
+from artemis.auth.tokens import DeleteToken, PutToken, Token
+from tests.support.console import HOSTILE, Console, Elements
+from tests.support.http import ADMIN, pull_out, snake_instance
 
-HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>{{7*7}}"
 ADDRESSES = {"service": "service?id=orders", "find": "find?text=10.0.0", "why": "why?service=orders&instance=a"}
 """Of pages that show nothing without a question."""
 
 
-@pytest.fixture(autouse=True)
-def templates_compiled_once(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Each node would compile them, which takes longer than most tests."""
-    kept = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.getbasetemp()))
-    monkeypatch.setattr(jinja2, "Environment", partial(jinja2.Environment, bytecode_cache=kept))
-
-
-class Elements(HTMLParser):
-    """The elements of a page with their attributes, and its text."""
-
-    def __init__(self, page: str) -> None:
-        super().__init__()
-        self.found: list[tuple[str, dict[str, str | None]]] = []
-        self.text = ""
-        self.feed(page)
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.found.append((tag, dict(attrs)))
-
-    def handle_data(self, data: str) -> None:
-        self.text += "".join(f" {word}" for word in data.split())
-
-    def states(self) -> list[str]:
-        """How the instances in a list are marked."""
-        marks = [attributes.get("class") or "" for tag, attributes in self.found if tag == "span"]
-        return [mark.removeprefix("state ") for mark in marks if mark.startswith("state ")]
-
-    def links(self) -> Iterator[str]:
-        for _, attributes in self.found:
-            yield from (value or "" for name, value in attributes.items() if name in ("href", "src", "action"))
-
-
-class Console:
-    """A node with its console, and a browser without scripts."""
-
-    def __init__(self, **settings: Any) -> None:
-        self.cluster = LoopbackCluster("n1", "n2")
-        self.node = self.cluster["n1"]
-        self.api = Api(self.node, HttpSettings(region_id="lab", allowed_hosts=("node.test",), **settings))
-        self.cookies: dict[str, str] = {}
-
-    def register(self, service_id: str = "orders", name: str = "a", **changed: Any) -> None:
-        given = {"region_id": "lab", "ip": "10.0.0.1", "lease_ttl_ms": 60_000, **changed}
-        answer = self.api.post("/api/registry/register", {"instances": [snake_instance(service_id, name, **given)]})
-        assert answer.json()["response_status"]["status"] == "success"
-
-    def get(self, page: str = "", status: int = 200, **query: str) -> Elements:
-        """The page below ``/ui/``; other status codes are an error."""
-        answer = self.api.get(f"/ui/{page}{'?' * bool(query)}{urlencode(query)}", **self._headers())
-        assert answer.status_code == status, answer.text
-        return Elements(answer.text)
-
-    def post(self, page: str, form: Mapping[str, str], **headers: str) -> httpx.Response:
-        """What a browser gets that sends a form of this page."""
-        sent = {"content-type": "application/x-www-form-urlencoded", "sec-fetch-site": "same-origin", **headers}
-        return self.api.send("POST", f"/ui/{page}", content=urlencode(form).encode(), headers=sent | self._headers())
-
-    def _headers(self) -> dict[str, str]:
-        return {"cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items())} if self.cookies else {}
-
-    def token(self, right: Permission) -> str:
-        token = Token(right, sha256(right.encode()).digest(), right)
-        asyncio.run(self.node.propose(PutToken(token), timeout_ms=1_000))
-        return right
+pytestmark = pytest.mark.usefixtures("templates_compiled_once")
 
 
 def test_the_first_page_says_who_leads_and_what_is_registered() -> None:
@@ -128,12 +64,14 @@ def test_the_sick_instances_of_a_service_are_found_among_many() -> None:
     for number in range(12):
         where = {"zone_id": f"zone{number % 2}", "status": "down" if number == 7 else "up"}
         console.register(name=f"i{number}", **where)
-    (link,) = (link for link in console.get("service", id="orders").links() if "trouble=true" in link)
+    link = console.get("service", id="orders").link("trouble=true")
     page = console.get(link)
     assert page.states() == ["down"]
-    assert [link for link in page.links() if "zone=" in link] == ["pull-out?service=orders&zone=zone1&region=lab"]
+    assert [link for link in page.links() if "pull-out?service=orders&zone=" in link] == [
+        "pull-out?service=orders&zone=zone1&region=lab"
+    ]
     console.post("pull-out", {"service": "orders", "instance": "i7", "region": "lab", "by": "ann", "reason": "r"})
-    assert "No instance with problems." in console.get(link).text
+    assert "No instance matches the filters." in console.get(link).text
 
 
 def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,10 +92,14 @@ def test_pages_say_when_there_is_more_than_they_show(monkeypatch: pytest.MonkeyP
 def test_each_page_shows_hostile_names_as_text_and_takes_nothing_from_elsewhere(name: str) -> None:
     console = Console()
     console.cookies["artemis-token"] = ADMIN["authorization"].removeprefix("Bearer ")
-    console.register(HOSTILE, HOSTILE, machine_name=HOSTILE, metadata={HOSTILE: HOSTILE}, url="javascript:alert(3)")
+    names = dict.fromkeys(("machine_name", "zone_id", "group_id"), HOSTILE)
+    metadata = dict.fromkeys((HOSTILE, "version", "tags"), HOSTILE)
+    console.register(HOSTILE, HOSTILE, **names, metadata=metadata, url="javascript:alert(3)")
+    console.operate("rules/set", service_id=HOSTILE, rule=HOSTILE, groups=[{"group_id": HOSTILE, "weight": 1}])
+    console.operate("pull-out", instance={"service_id": HOSTILE, "instance_id": HOSTILE}, by=HOSTILE, reason=HOSTILE)
     console.register()
     page = console.get("service", id=HOSTILE) if name == "service" else console.get(ADDRESSES.get(name, name))
-    shown = {"services", "service", "find", "history", ""}
+    shown = {"services", "service", "find", "machines", "history", "traffic", ""}
     assert (HOSTILE in page.text) == (name in shown)
     for tag, attributes in page.found:
         assert not [each for each in attributes if each.startswith("on") or each == "style"]
@@ -176,7 +118,31 @@ def test_each_page_names_the_command_and_the_json_that_say_the_same(name: str) -
     (link,) = (link for link in page.links() if link.startswith("api/"))
     answer = console.api.get(f"/ui/{link}", **console._headers()).json()
     assert (answer.get("response_status") or answer["responseStatus"])["status"] == "success"
-    assert "Command: artemis " in page.text
+    assert_command_exists(page)
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "find",
+        "find?machine=10.0.0.1&health=pulled-out&tag=a&tag=b&metadata=k%3Dv&group=g&zone=z",
+        "service?id=orders&health=down",
+        "machines?text=10&zone=z",
+        "pull-out?zone=z&region=lab",
+        "unregister?service=orders&instance=a",
+    ],
+)
+def test_the_commands_of_filtered_lists_and_actions_exist(page: str) -> None:
+    assert_command_exists(Console().get(page))
+
+
+def assert_command_exists(page: Elements) -> None:
+    """``artemis`` accepts the command in the footer of a page."""
+    arguments = shlex.split(page.text.partition("Command: artemis ")[2].partition(" JSON: ")[0])
+    command: Any = tools.command
+    while isinstance(command, click.Group):
+        command = command.get_command(click.Context(command), arguments.pop(0))
+    command.make_context("artemis", arguments)
 
 
 def test_lists_come_in_pages_and_are_searched() -> None:
@@ -189,7 +155,7 @@ def test_lists_come_in_pages_and_are_searched() -> None:
     (following,) = (link for link in first.links() if "after=" in link)
     assert "service-100" in console.get(following).text
     assert "service-007" in console.get("services", text="E-007").text
-    assert "No services with problems" in console.get("services", trouble="true").text
+    assert "No service matches the filters." in console.get("services", trouble="true").text
 
 
 def test_only_a_service_that_never_was_may_be_misspelled() -> None:
@@ -218,11 +184,10 @@ def test_an_order_says_what_it_hits_and_shows_the_state_after_it() -> None:
     console.register(name="b")
     console.register("billing", ip="10.0.0.7")
     asked = console.get("pull-out", ip="10.0.0.7")
-    for text in (
-        "1 of 1 instances of billing : then clients find none",
-        "1 of 2 instances of orders : then clients find 1",
-    ):
-        assert text in asked.text
+    assert asked.rows("Service", "Instances affected", "Available afterwards") == [
+        ("billing", "1 of 1", "none"),
+        ("orders", "1 of 2", "1"),
+    ]
     form = {"ip": "10.0.0.7", "reason": "its disk fails", "by": "ann"}
     refused = console.post("pull-out", form)
     assert (refused.status_code, "type &#39;10.0.0.7&#39; to confirm" in refused.text) == (400, True)
@@ -241,6 +206,8 @@ def test_an_order_says_what_it_hits_and_shows_the_state_after_it() -> None:
 
 def test_weights_are_released() -> None:
     console = Console()
+    for group in ("blue", "green"):
+        console.register(name=group, group_id=group, zone_id="zone1")
     key = {"serviceId": "orders", "regionId": "lab", "zoneId": "zone1", "appId": "app", "status": "active"}
     said = {"operation": "create", "operatorId": "ann", "token": "t"}
     rule = {"serviceId": "orders", "name": "canary", "strategy": "weighted-round-robin", "status": "active"}
@@ -252,7 +219,7 @@ def test_weights_are_released() -> None:
     page = console.get("traffic")
     assert page.text.count("when released") == 2
     (link,) = (link for link in page.links() if link.startswith("release"))
-    assert "blue : weight not set, then 30" in console.get(link).text
+    assert "blue 50% → 75%" in console.get(link).text
     form = {"service": "orders", "rule": "canary", "reason": "it works", "by": "ann"}
     after = console.get(console.post("release", form).headers["location"])
     assert "when released" not in after.text

@@ -82,7 +82,11 @@ def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
         "/api/why?ip=10.0.0.1",
         "/api/why?ip=10.0.0.2",
         f"/api/history?service={name}",
+        "/api/services?sort=health",
+        "/api/instances?sort=-version",
         "/ui/?",
+        "/ui/machines",
+        "/ui/find?sort=address&tag=zzz",
         f"/ui/pull-out?service={name}&zone=other",
         f"/ui/service?id={name}",
     ):

@@ -3,20 +3,33 @@
 {
   const page = () => document.getElementById("page");
   // A refresh must not discard what the user is typing or has expanded.
-  const busy = () => page().querySelector("details[open], input:focus, button:focus");
+  const busy = () => page().querySelector("details[open], input:focus, select:focus, button:focus");
+  // After a refresh, wait this many times as long as it took, so that an expensive page cannot occupy the node.
+  const PAUSE_FACTOR = 4;
+  const PAUSE_MS_MAX = 10000;
   let stream = null;
   let missed = false;
+  let refreshing = false;
 
-  const refresh = () => {
-    missed = Boolean(busy());
+  const refresh = async () => {
+    missed = refreshing || Boolean(busy());
     if (missed) return;
+    refreshing = true;
+    const started = performance.now();
     const alike = (address) => [...page().querySelectorAll(`a[href="${CSS.escape(address)}"]`)];
     const link = document.activeElement?.getAttribute("href");
     const place = link ? alike(link).indexOf(document.activeElement) : -1;
     const options = { target: "#page", select: "#page", swap: "outerHTML" };
-    htmx.ajax("GET", location.pathname + location.search, options).then(() => {
+    try {
+      await htmx.ajax("GET", location.pathname + location.search, options);
       if (place >= 0) alike(link).at(place)?.focus();
-    });
+    } finally {
+      const resume = () => {
+        refreshing = false;
+        if (missed) refresh();
+      };
+      setTimeout(resume, Math.min(PAUSE_FACTOR * (performance.now() - started), PAUSE_MS_MAX));
+    }
   };
 
   const listen = () => {
@@ -46,5 +59,7 @@
   for (const event of ["focusout", "toggle"]) {
     document.addEventListener(event, () => setTimeout(() => missed && refresh()), true);
   }
+  // The ages and errors of links change without an event.
+  setInterval(() => page()?.dataset.poll && !document.hidden && stream?.readyState === EventSource.OPEN && refresh(), 5000);
   listen();
 }

@@ -1,0 +1,95 @@
+"""The console's actions report what really changes for clients."""
+
+import pytest
+
+from tests.support.console import Console
+from tests.support.http import snake_instance
+
+pytestmark = pytest.mark.usefixtures("templates_compiled_once")
+
+AUTHOR = {"by": "ann", "reason": "testing"}
+V1 = {"service": "vault", "instance": "v1", "region": "lab"}
+
+
+@pytest.fixture
+def console():
+    """``vault`` has ``v1`` up and ``v2`` down."""
+    console = Console()
+    console.register("vault", "v1", zone_id="a")
+    console.register("vault", "v2", zone_id="b", ip="10.0.0.2", status="down")
+    return console
+
+
+def submit(console, action, **form):
+    """Send a form, and return the page that it leads to."""
+    response = console.post(action, {**AUTHOR, **form})
+    assert response.status_code == 303, response.text
+    return console.get(response.headers["location"])
+
+
+@pytest.mark.parametrize(
+    ("action", "target", "name"),
+    [
+        ("pull-out", V1, "vault"),
+        ("pull-out", {"ip": "10.0.0.1"}, "10.0.0.1"),
+        ("pull-out", {"service": "vault", "zone": "a"}, "vault"),
+        ("pull-out", {"service": "vault", "zone": "a", "group": "default"}, "vault"),
+        ("pull-out", {"zone": "a"}, "a"),
+        ("unregister", V1, "vault"),
+    ],
+)
+def test_the_last_available_instance_needs_a_typed_confirmation(console, action, target, name):
+    page = console.get(action, **target)
+    assert "vault would have no available instance." in page.text
+    assert f"To confirm, type “ {name} ”" in page.text
+    assert console.post(action, {**target, **AUTHOR, "sure": "yes"}).status_code == 400
+    assert "healthy" in console.get("service", id="vault").states()
+    submit(console, action, **target, sure=name)
+    assert "No instance is available." in console.get("service", id="vault").text
+
+
+@pytest.mark.parametrize("action", ["pull-out", "unregister"])
+def test_an_instance_that_is_down_needs_no_confirmation(console, action):
+    assert "To confirm" not in console.get(action, **{**V1, "instance": "v2"}).text
+
+
+def test_bringing_back_an_instance_says_that_its_machine_keeps_it_out(console):
+    console.operate("pull-out", instance={"service_id": "vault", "instance_id": "v1"})
+    console.operate("pull-out", machine={"ip": "10.0.0.1"})
+    page = console.get("bring-back", **V1)
+    assert "is still out: machine '10.0.0.1' is pulled out" in page.text
+    assert page.rows("Instances affected", "Available afterwards") == [("0 of 2", "none")]
+    assert page.link("ip=") == "bring-back?region=lab&ip=10.0.0.1"
+    after = submit(console, "bring-back", **V1).text
+    assert "still unavailable" in after
+    assert "Brought back." not in after
+
+
+def test_a_misspelled_target_gets_the_nearest_match(console):
+    target = {**V1, "service": "vaullt"}
+    assert "'vault'" in console.get("pull-out", **target).text
+    assert "no registered instance matches" in submit(console, "pull-out", **target).text
+
+
+def test_an_instance_with_only_a_url_is_pulled_out_with_its_machine():
+    console = Console()
+    instance = {"service_id": "orders", "instance_id": "a", "url": "http://10.30.0.7:8080/"}
+    console.api.post("/api/registry/register", {"instances": [instance]})
+    page = console.get(console.get("machines").link("pull-out"))
+    form = {each["name"]: each["value"] for _, each in page.found if each.get("type") == "hidden"}
+    assert submit(console, "pull-out", **form, sure="10.30.0.7").states() == ["out"]
+
+
+def test_the_link_of_an_instance_without_a_region_matches_it():
+    console = Console()
+    console.api.post("/api/registry/register", {"instances": [snake_instance("orders", "a", region_id="")]})
+    page = console.get(console.get("service", id="orders").link("pull-out"))
+    assert page.rows("Instances affected") == [("1 of 1",)]
+
+
+def test_a_zone_of_all_services_is_brought_back_from_the_traffic_page(console):
+    console.operate("pull-out", zone={"all_services": True, "zone_id": "a"})
+    traffic = console.get("traffic")
+    assert traffic.column("Target") == ["zone a of all services"]
+    assert traffic.link("bring-back") == "bring-back?region=lab&zone=a"
+    assert "Nothing is pulled out." in submit(console, "bring-back", region="lab", zone="a").text

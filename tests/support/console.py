@@ -1,0 +1,113 @@
+"""The console of a loopback node, as a browser without scripts sees it."""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from hashlib import sha256
+from html.parser import HTMLParser
+from itertools import dropwhile
+from typing import Any
+from urllib.parse import urlencode
+
+import httpx
+
+from artemis.api.config.settings import HttpSettings
+from artemis.auth.tokens import Permission, PutToken, Token
+from tests.support.http import Api, snake_instance
+from tests.support.loopback import LoopbackCluster
+
+HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>{{7*7}}"
+
+
+class Elements(HTMLParser):
+    """The elements of a page with their attributes, and its text."""
+
+    def __init__(self, page: str) -> None:
+        super().__init__()
+        self.found: list[tuple[str, dict[str, str | None]]] = []
+        self.text = ""
+        self._tables: list[list[list[str]]] = []
+        self._in_cell = False
+        self.feed(page)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.found.append((tag, dict(attrs)))
+        if tag == "table":
+            self._tables.append([])
+        elif tag == "tr":
+            self._tables[-1].append([])
+        elif tag in ("td", "th"):
+            self._tables[-1][-1].append("")
+            self._in_cell = True
+        elif tag == "dl":  # collapsed metadata
+            self._in_cell = False
+
+    def handle_endtag(self, tag: str) -> None:
+        self._in_cell &= tag not in ("td", "th")
+
+    def handle_data(self, data: str) -> None:
+        self.text += "".join(f" {word}" for word in data.split())
+        if self._in_cell:
+            self._tables[-1][-1][-1] += data
+
+    def rows(self, *headings: str) -> list[tuple[str, ...]]:
+        """These columns of the first table that has them all. Empty if there is no such table."""
+        for header, *rows in self._tables:
+            if set(headings) <= set(header):
+                return [tuple(" ".join(row[header.index(name)].split()) for name in headings) for row in rows]
+        return []
+
+    def column(self, heading: str) -> list[str]:
+        return [cell for (cell,) in self.rows(heading)]
+
+    def link(self, part: str) -> str:
+        """The first link that contains ``part``."""
+        return next(link for link in self.links() if part in link)
+
+    def states(self) -> list[str]:
+        """How the instances in a list are marked."""
+        in_list = dropwhile(lambda element: element[1].get("id") != "found", self.found)
+        marks = [attributes.get("class") or "" for tag, attributes in in_list if tag == "span"]
+        return [mark.removeprefix("state ") for mark in marks if mark.startswith("state ")]
+
+    def links(self) -> Iterator[str]:
+        for _, attributes in self.found:
+            yield from (value or "" for name, value in attributes.items() if name in ("href", "src", "action"))
+
+
+class Console:
+    """A node with its console, and a browser without scripts."""
+
+    def __init__(self, **settings: Any) -> None:
+        self.cluster = LoopbackCluster("n1", "n2")
+        self.node = self.cluster["n1"]
+        self.api = Api(self.node, HttpSettings(region_id="lab", allowed_hosts=("node.test",), **settings))
+        self.cookies: dict[str, str] = {}
+
+    def register(self, service_id: str = "orders", name: str = "a", **changed: Any) -> None:
+        given = {"region_id": "lab", "ip": "10.0.0.1", "lease_ttl_ms": 60_000, **changed}
+        answer = self.api.post("/api/registry/register", {"instances": [snake_instance(service_id, name, **given)]})
+        assert answer.json()["response_status"]["status"] == "success"
+
+    def get(self, page: str = "", status: int = 200, **query: str) -> Elements:
+        """The page below ``/ui/``; other status codes are an error."""
+        answer = self.api.get(f"/ui/{page}{'?' * bool(query)}{urlencode(query)}", **self._headers())
+        assert answer.status_code == status, answer.text
+        return Elements(answer.text)
+
+    def post(self, page: str, form: Mapping[str, str], **headers: str) -> httpx.Response:
+        """What a browser gets that sends a form of this page."""
+        sent = {"content-type": "application/x-www-form-urlencoded", "sec-fetch-site": "same-origin", **headers}
+        return self.api.send("POST", f"/ui/{page}", content=urlencode(form).encode(), headers=sent | self._headers())
+
+    def operate(self, path: str, **body: Any) -> None:
+        """Make a change of traffic through the API."""
+        response = self.api.post(f"/api/{path}", {"by": "ann", "reason": "testing", **body})
+        assert response.json()["response_status"]["status"] == "success", response.text
+
+    def _headers(self) -> dict[str, str]:
+        return {"cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items())} if self.cookies else {}
+
+    def token(self, right: Permission) -> str:
+        token = Token(right, sha256(right.encode()).digest(), right)
+        asyncio.run(self.node.propose(PutToken(token), timeout_ms=1_000))
+        return right
