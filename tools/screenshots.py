@@ -1,7 +1,12 @@
-"""``make screenshots``: pages of the console as pictures for the documentation, from a cluster of its own."""
+"""``make screenshots``: pictures of the console for the manual, taken from a temporary cluster.
+
+With ``--all DIRECTORY`` it saves every page instead, in both themes and at phone width, for a visual review.
+"""
 
 from __future__ import annotations
 
+import argparse
+import contextlib
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -9,86 +14,99 @@ from pathlib import Path
 from typing import get_args
 
 import httpx
+from playwright.sync_api import Browser
 
+from artemis.api.console.pages import PAGES
+from artemis.api.console.site import COOKIE
+from tools import sample_data
 from tools.browser import NoBrowser, Theme, chromium, new_page
 from tools.local_cluster import ClusterError, LocalCluster, free_ports
 
 DIRECTORY = Path("docs") / "images"
-PAGES = {
-    "overview": "",
-    "service": "service?id=search",
-    "traffic": "traffic",
+IN_MANUAL = {"overview": "", "service": "service?id=checkout", "traffic": "traffic"}
+"""The path below ``/ui/`` of each picture in the manual."""
+HEIGHTS = {"overview": 825, "service": 905, "traffic": 620}
+FOR_REVIEW = {
+    **{name: name for name in PAGES if name},
+    **IN_MANUAL,
+    "why": "why?service=checkout",
+    "machine": "find?machine=10.30.1.9",
+    "pull-out": "pull-out?ip=10.30.2.5",
+    "pull-out-last": "pull-out?service=ledger&zone=eu-a",
+    "bring-back": "bring-back?service=cart&instance=cart-7&region=eu",
+    "unregister": "unregister?service=vault&instance=vault-1&region=eu",
+    "release": "release?service=checkout&rule=canary",
+    "lead": "lead?member=n2",
+    "error": "no/such/page",
+    "failover": "service?id=sms",
+    "imported": f"service?id=orders@{sample_data.OTHER_REGION}",
+    "imports": f"services?from={sample_data.OTHER_REGION}",
 }
-SERVICES = {"billing": 3, "catalog": 6, "checkout": 4, "inventory": 4, "mail": 2, "orders": 5, "search": 8, "users": 3}
-ANN = {"by": "ann", "reason": "its disk fails"}
+WITH_STALE_LINK = {f"stale-{name}": FOR_REVIEW[name] for name in ("overview", "regions", "failover", "imports")}
 
 
-def instances() -> Iterator[dict[str, object]]:
-    """What is registered: a small shop in two zones."""
-    for number, (service, count) in enumerate(SERVICES.items()):
-        for copy in range(1, count + 1):
-            zone, host = "ab"[copy % 2], 5 + (number + copy) % 6
-            ip, port = f"10.0.{1 + copy % 2}.{host}", 8000 + number
-            yield {
-                "region_id": "eu",
-                "zone_id": f"eu-{zone}",
-                "service_id": service,
-                "instance_id": f"{service}-{copy}",
-                "machine_name": f"host-{zone}{host}",
-                "ip": ip,
-                "port": port,
-                "url": f"http://{ip}:{port}/",
-                "status": "down" if (service, copy) == ("search", 3) else "up",
-                "metadata": {"version": "2.4.1" if copy % 2 else "2.4.0"},
-                "lease_ttl_ms": 600_000,
-            }
+@contextlib.contextmanager
+def running_cluster(directory: Path, region: str, size: int) -> Iterator[httpx.Client]:
+    """Start a cluster, and yield a client for its first node with the admin token."""
+    ports = free_ports(2 * size)
+    cluster = LocalCluster(directory / region, ports[:size], ports[size:])
+    try:
+        cluster.start_all("--region", region)
+        cluster.wait_ready(list(cluster.nodes))
+        node = cluster.nodes["n1"]
+        headers = {"authorization": f"Bearer {(node.data_dir / 'admin-token').read_text('utf-8').strip()}"}
+        with httpx.Client(base_url=node.url, headers=headers, timeout=30, trust_env=False) as client:
+            yield client
+    finally:
+        cluster.stop()
 
 
-def fill(client: httpx.Client) -> None:
-    """Register everything, take a machine out, and make a route rule."""
-    for instance in instances():
-        _post(client, "registry/register", {"instances": [instance]})
-    _post(client, "pull-out", {"machine": {"ip": "10.0.1.7", "region_id": "eu"}, **ANN})
-    place = {"serviceId": "checkout", "regionId": "eu", "zoneId": "eu-a", "appId": "shop", "status": "active"}
-    groups = [{**place, "name": "stable", "weight": 90}, {**place, "name": "next", "weight": 10}]
-    rule = {"serviceId": "checkout", "name": "new payment", "strategy": "weighted-round-robin", "status": "active"}
-    said = {"operation": "create", "operatorId": "ann", "token": "demo"}
-    _post(client, "management/group/create-route-rule.json", {**said, "routeRule": rule, "groups": groups})
-    links = {"routeRuleGroups": [{"routeRuleId": 1, "groupId": 1}, {"routeRuleId": 1, "groupId": 2}]}
-    _post(client, "management/group/release-route-rule-groups.json", {**said, **links})
+def save_for_manual(browser: Browser, client: httpx.Client) -> None:
+    for theme in get_args(Theme):
+        with new_page(browser, theme) as page:
+            for name, path in IN_MANUAL.items():
+                page.set_viewport_size({"width": 1280, "height": HEIGHTS[name]})
+                page.goto(f"{client.base_url.join('/ui/')}{path}")
+                page.screenshot(path=DIRECTORY / f"console-{name}-{theme}.png")
 
 
-def _post(client: httpx.Client, path: str, body: object) -> None:
-    answer = client.post(f"/api/{path}", json=body).raise_for_status().json()
-    status = answer.get("response_status") or answer["responseStatus"]
-    if status["status"] != "success":
-        raise ClusterError(f"{path}: {status}")
+def save_for_review(browser: Browser, client: httpx.Client, directory: Path, paths: dict[str, str]) -> None:
+    root, token = str(client.base_url.join("/ui/")), client.headers["authorization"].removeprefix("Bearer ")
+    variants: dict[str, tuple[Theme, int]] = {"light": ("light", 1280), "dark": ("dark", 1280), "phone": ("light", 390)}
+    for variant, (theme, width) in variants.items():
+        with new_page(browser, theme, width, height=860, refusals=True) as page:
+            page.goto(f"{root}tokens")
+            page.screenshot(path=directory / f"log-in-{variant}.png")
+            page.context.add_cookies([{"name": COOKIE, "value": token, "url": root}])
+            for name, path in paths.items():
+                page.goto(root + path)
+                page.screenshot(path=directory / f"{name}-{variant}.png")
 
 
 def main() -> int:
-    ports = free_ports(6)
-    with tempfile.TemporaryDirectory() as directory:
-        cluster = LocalCluster(Path(directory) / "cluster", ports[:3], ports[3:])
-        try:
-            cluster.start_all()
-            cluster.wait_ready(list(cluster.nodes))
-            url = cluster.nodes["n1"].url
-            with httpx.Client(base_url=url, timeout=10, trust_env=False) as client:
-                fill(client)
-            DIRECTORY.mkdir(parents=True, exist_ok=True)
-            with chromium() as running:
-                for theme in get_args(Theme):
-                    with new_page(running, theme, height=760) as page:
-                        for name, path in PAGES.items():
-                            page.goto(f"{url}/ui/{path}")
-                            target = DIRECTORY / f"console-{name}-{theme}.png"
-                            page.screenshot(path=target)
-                            print(target)
-        except (ClusterError, NoBrowser) as exc:
-            print(f"make screenshots: {exc}", file=sys.stderr)
-            return 1
-        finally:
-            cluster.stop()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="save every page there")
+    review: Path | None = parser.parse_args().all
+    try:
+        with (
+            chromium() as browser,
+            tempfile.TemporaryDirectory() as directory,
+            running_cluster(Path(directory), sample_data.REGION, 3) as client,
+        ):
+            with running_cluster(Path(directory), sample_data.OTHER_REGION, 1) as exporter:
+                sample_data.fill(client)
+                sample_data.link(client, exporter)
+                if review is None:
+                    save_for_manual(browser, client)
+                    return 0
+                save_for_review(browser, client, review, FOR_REVIEW)
+            sample_data.wait_until(
+                lambda: client.get("/api/regions").json()["imports"][0]["state"] == "stale", "a stale link"
+            )
+            save_for_review(browser, client, review, WITH_STALE_LINK)
+    except (ClusterError, NoBrowser) as exc:
+        print(f"make screenshots: {exc}", file=sys.stderr)
+        return 1
     return 0
 
 
