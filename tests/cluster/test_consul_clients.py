@@ -78,7 +78,7 @@ def test_the_command_line(node, tmp_path):
         until_equal(last_seen, ["cli"])
         node.put("/v1/agent/check/pass/service:filed")
         until_equal(last_seen, ["cli", "filed"])
-        command("services", "deregister", "-id=cli")
+        command("services", "deregister", "-id=cli@n1")
         command("services", "deregister", str(file))
         until_equal(last_seen, [])
 
