@@ -74,6 +74,8 @@ class _LeaseRun:
         self._clock: Callable[[], float] = lambda: time.monotonic() - started
         self._leases = Leases(self._clock)
         self._pool = Pool(cluster, TIMEOUT_S, handshakes_max=2)
+        # Nodes pace the heartbeats of connections that were idle. With TLS, so many handshakes would exceed the TTLs.
+        self._owner_pools = [self._pool if cluster.tls else Pool(cluster, TIMEOUT_S) for _ in range(settings.owners)]
         self._outages = Outages(0.0)
         self._struck: list[Struck] = []
         self._not_healed = ""
@@ -82,7 +84,7 @@ class _LeaseRun:
         settings = self._settings
         rng = random.Random(settings.seed)
         owners = [
-            Owner(at, self._pool, self._nodes, self._leases, settings.habits, random.Random(rng.random()))
+            Owner(at, self._owner_pools[at], self._nodes, self._leases, settings.habits, random.Random(rng.random()))
             for at in range(settings.owners)
         ]
         await self._register_others()
@@ -102,7 +104,8 @@ class _LeaseRun:
             for task in watching:
                 task.cancel()
             await asyncio.gather(*watching, return_exceptions=True)
-            await self._pool.aclose()
+            for pool in (self._pool, *self._owner_pools):
+                await pool.aclose()
         for owner in owners:
             owner.settle()
         return Run(
