@@ -189,26 +189,32 @@ CALLS = {
 
 
 @pytest.mark.parametrize("path", CALLS)
-def test_another_host_is_told_how_to_name_the_instance(api, a, path):
-    a.register()
+def test_another_host_is_told_how_to_name_one_of_several_instances(api, a, b, path):
+    a.register(Check={"TTL": "15s", "Status": "passing"})
+    b.register(Check={"TTL": "15s", "Status": "passing"})
     revision, operator = api.app.state.deps.node.registry.revision, Host(api, C)
     response = operator.put(path.format(""))
-    assert response.status_code == 404
-    assert all(part in response.json()["message"] for part in (f"web-1@{A}", C, "consul_trusted_proxies"))
+    assert response.status_code == (404 if path.startswith("check/deregister") else 409)
+    assert all(part in response.json()["message"] for part in (f"web-1@{A}", B, C, "consul_trusted_proxies"))
     assert api.app.state.deps.node.registry.revision == revision
-    Host(api, B).register()
     assert operator.put(path.format(f"@{A}")).status_code == 200
     assert addresses(api) == ([A, B] if CALLS[path] else [B])
-    assert api.app.state.deps.node.registry.revision > revision + 1
+    assert api.app.state.deps.node.registry.revision > revision
 
 
-def test_replicas_that_look_and_deregister_before_they_register_leave_each_other_alone(api):
+@pytest.mark.parametrize("path", [path for path, is_listed in CALLS.items() if not is_listed])
+def test_the_calls_of_release_0_2_reach_a_unique_id_from_any_host(api, a, path):
+    a.register(Check={"TTL": "15s", "Status": "passing"})
+    assert Host(api, C).put(path.format("")).status_code == 200
+    assert addresses(api) == []
+
+
+def test_replicas_that_look_before_they_register_do_not_find_each_other(api):
     for address in (A, B, C):
         host = Host(api, address)
         for path in ("agent/service/web-1", "agent/health/service/id/web-1"):
             assert asyncio.run(host.sending("GET", path)).status_code == 404
         assert host.put("check/register", {"Name": "more", "ServiceID": "web-1", "TTL": "1m"}).status_code == 404
-        assert host.put("service/deregister/web-1").status_code == 404
         host.register()
     assert addresses(api) == [A, B, C]
     assert Host(api, C).get(f"agent/service/web-1@{A}")["ID"] == "web-1"
@@ -251,7 +257,7 @@ def test_only_a_trusted_proxy_names_the_host(api):
     Host(api, PROXY, x_forwarded_for=f"{C}, {A}:4711").register()
     Host(api, PROXY, x_forwarded_for=f"{B}, {PROXY}").register()
     assert addresses(api) == [A, B]
-    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 404
+    assert Host(api, C, x_forwarded_for=A).put("service/deregister/web-1").status_code == 409
     assert Host(api, PROXY, x_forwarded_for="unknown").register().status_code == 400
 
 

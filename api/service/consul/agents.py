@@ -69,18 +69,17 @@ class AgentService:
     def resolve(self, host: Host, kind: Kind, name: str) -> Match | None:
         """The registration that ``host`` means by a service id or check id.
 
-        It is the host's own, or else the only one at the host's address, or else the one that ``ID@HOST`` names. A bare
-        id never means another host's registration: replicas share ids, and many deregister theirs before they register.
+        It is the host's own, or else the only one at the host's address, or else the one that ``ID@HOST`` names.
         """
         if (own := self._own(host, kind, name)) is not None:
             return Match(own, name)
-        if not self._store.index.has_departed(host.address, kind, name):
-            found = self._of_agents(kind, name)
-            local = [each for each in found if each.record.instance.ip == host.address]
+        found = self._of_agents(kind, name)
+        local = [each for each in found if each.record.instance.ip == host.address]
+        if not local and not self._store.index.has_departed(host.address, kind, name):
             # Release 0.2.0 did not store which host had registered an instance. Its ids were unique in the cluster.
-            local = local or [each for each in found if each.is_leased and not each.record.instance.machine_name]
-            if len(local) == 1:
-                return Match(local[0], name)
+            local = [each for each in found if each.is_leased and not each.record.instance.machine_name]
+        if len(local) == 1:
+            return Match(local[0], name)
         bare, _, owner = name.rpartition("@")
         index = self._store.index
         records = index.find_both((kind, bare), ("agent", owner)) or index.find_both((kind, bare), ("node", owner))
@@ -111,23 +110,18 @@ class AgentService:
             return NotFound(f"{kind} {shown(name)}: is not registered")
         return NotFound(f"{kind} {shown(name)}: is not registered by {host.address}. {_how_to_reach(name, others)}")
 
-    def _reported_check(self, host: Host, check_id: str, status: Status) -> Match:
-        """The check that a report means. Raises ``NotFound``, or ``StateConflict`` if it is ambiguous.
+    def _require_own_or_only(self, host: Host, kind: Kind, name: str) -> Match:
+        """As ``resolve``, or else the only registration with this id. Raises ``NotFound`` or ``StateConflict``.
 
-        A report that keeps an instance listed also reaches the only check with its id. The address of a client can
-        change, or a sidecar can report for it, and a refusal would take a healthy instance out of traffic.
+        Sidecars and operators' scripts report, drain and deregister from other hosts. A host that had the id itself
+        reaches no other: its late or repeated calls must leave the remaining replica alone.
         """
-        if (match := self.resolve(host, "check", check_id)) is not None:
+        if (match := self.resolve(host, kind, name)) is not None:
             return match
-        may_reach_others = status != "critical" and not self._store.index.has_departed(host.address, "check", check_id)
-        others = self._of_agents("check", check_id) if may_reach_others else []
+        others = [] if self._store.index.has_departed(host.address, kind, name) else self._of_agents(kind, name)
         if len(others) > 1:
-            raise StateConflict(
-                f"check {shown(check_id)}: is ambiguous for {host.address}. {_how_to_reach(check_id, others)}"
-            )
-        if not others:
-            raise self.not_found(host, "check", check_id)
-        return Match(others[0], check_id)
+            raise StateConflict(f"{kind} {shown(name)}: is ambiguous for {host.address}. {_how_to_reach(name, others)}")
+        return Match(others[0], name) if others else self._require(host, kind, name)
 
     # Services
 
@@ -168,7 +162,7 @@ class AgentService:
 
     async def deregister(self, call: CallContext, host: Host, service_id: str) -> int:
         async def write() -> int:
-            return await self._store.remove(call, self._require(host, "service", service_id).entry.record)
+            return await self._store.remove(call, self._require_own_or_only(host, "service", service_id).entry.record)
 
         return await self._store.retrying(call, write)
 
@@ -220,7 +214,7 @@ class AgentService:
             is_known = self._store.index.find("check", check_id) or self.resolve(host, "check", check_id)
             if not is_known and not check_id.startswith(CHECK_PREFIX):
                 check_id = CHECK_PREFIX + check_id
-            entry, check_id = self._reported_check(host, check_id, status)
+            entry, check_id = self._require_own_or_only(host, "check", check_id)
         key, definition = entry.record.key, entry.definitions.get(canonical(check_id))
         if definition is None:
             raise NotFound(f"check {shown(check_id)}: is not a TTL check")
@@ -253,7 +247,7 @@ class AgentService:
     async def set_service_maintenance(self, call: CallContext, host: Host, service_id: str, reason: str | None) -> int:
         """Enable maintenance mode for a reason, or disable it if that is None. Enabling it again changes nothing."""
         await self._store.refresh(call)
-        entry = self._require(host, "service", service_id).entry
+        entry = self._require_own_or_only(host, "service", service_id).entry
         key = entry.record.key
         revision = await self._store.set_pull_outs(call, [key], SERVICE_MAINTENANCE, reason)
         if revision is None or entry.is_leased:

@@ -92,9 +92,12 @@ class RegistrationIndex:
             self.nodes_revision = change.revision
         registration = decode(change.native) if isinstance(change, InstanceChange) and change.removed else None
         if registration is not None and registration.agent is not None:
+            address = change.instance.ip
             for name in _names_in(registration):
                 if name[0] in ("service", "check"):
                     self._departed.put((registration.agent, name), None)
+                    if address is not None:  # it has reached the instance too, and its calls may also be late
+                        self._departed.put((address, name), None)
 
     def _update(self, key: InstanceKey, record: Record | None) -> None:
         names = () if record is None or record.source != "own" else tuple(dict.fromkeys(_names_of(record)))
