@@ -22,9 +22,11 @@ if TYPE_CHECKING:  # imported lazily, to keep --help fast
     from artemis.client import ArtemisClient, Reply
 
 TIMEOUT_S = 5.0
+LONG_TIMEOUT_S = 50.0
 DEFAULT_PORT = 8080
 
 _CONSISTENCY = "artemis.consistency"
+_IS_LONG = "artemis.is_long"
 
 REQUEST_ID = click.option(
     "--request-id", metavar="ID", help="Retry an attempt whose outcome is unknown. It is applied at most once."
@@ -49,7 +51,12 @@ def _url_of(server: str) -> str:
 
 def timeout_s() -> float:
     """Return how long a command may wait for a response."""
-    return options().timeout or TIMEOUT_S
+    return options().timeout or (LONG_TIMEOUT_S if _IS_LONG in click.get_current_context().meta else TIMEOUT_S)
+
+
+def allow_long_requests() -> None:
+    """Raise the timeouts of a command whose requests visit every instance, which takes seconds in a large registry."""
+    click.get_current_context().meta[_IS_LONG] = True
 
 
 def token() -> str | None:
@@ -78,6 +85,8 @@ def connect(
     # Two rounds over all members suffice, because a member without a leader holds the request until there is one.
     attempts = attempts or 2 * len(urls) + 1
     policy = replace(RetryPolicy().within(budget_s), budget_s=budget_s, attempts_max=attempts)
+    if _IS_LONG in click.get_current_context().meta:
+        policy = replace(policy, read_timeout_s=min(budget_s, LONG_TIMEOUT_S) / 2)
     verify, certificate = _tls()
     return ArtemisClient(urls, policy=policy, token=token(), verify=verify, cert=certificate)
 

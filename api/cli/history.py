@@ -14,6 +14,7 @@ from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import CliCommand, options, seconds
 from artemis.api.cli.output import counted, hint, printable, show, table, time_of
+from artemis.errors import InvalidInput
 
 
 def _past_time(text: str) -> int:
@@ -51,7 +52,12 @@ def history(service: str, instance: str, since: int | None, limit: int, collapse
     """
     collapsed = "true" if (not options().json if collapse is None else collapse) else None
     query = {"service": service or None, "instance": instance or None, "since": since, "limit": limit}
-    found = read("history", **query, collapse=collapsed)
+    try:
+        found = read("history", **query, collapse=collapsed)
+    except InvalidInput:
+        if collapse is not None or collapsed is None:
+            raise
+        found = read("history", **query)  # nodes before 0.3.0 cannot collapse
     show(found, event_table(found["events"]))
     if found["truncated"]:
         hint(f"These are the newest {limit} events. There are older ones.")

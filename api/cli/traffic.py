@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from artemis.api.cli.api_client import need_leader, read
+from artemis.api.cli.api_client import allow_long_requests, need_leader, read
 from artemis.api.cli.changes import change_options, change_traffic
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.history import subject_of
@@ -81,6 +81,7 @@ def _target(params: Row) -> tuple[str, dict[str, Any]]:
         case True, False, False, True, False:
             return "zone", {"service_id": service, "zone_id": zone}
         case False, False, False, True, False if service is None:  # an empty shell variable must not drain them all
+            allow_long_requests()
             return "zone", {"all_services": True, "zone_id": zone}
         case True, False, False, _, True:
             return "group", {"service_id": service, "group_id": group, **({"zone_id": zone} if zone else {})}

@@ -27,19 +27,12 @@ class Availability(NamedTuple):
     """The canonical targets that cover the instance."""
     pull_outs: tuple[Target, ...]
     """Those of ``targets`` that are pulled out."""
-    held: bool = False
+    held: bool
+    listed: bool
+    """Lookups that ignore the status list the instance."""
+    available: bool
     filtered: bool = False
     """A discovery filter hides it."""
-
-    @property
-    def listed(self) -> bool:
-        """Whether lookups that ignore the status list the instance."""
-        record = self.record
-        return not (self.pull_outs or self.filtered or (record is not None and (record.failing or record.drained)))
-
-    @property
-    def available(self) -> bool:
-        return self.listed and is_available(self.instance, silent=self.held)
 
     def obstacles(self) -> Iterator[str]:
         """Each reason why the instance is not available, as a clause."""
@@ -88,14 +81,27 @@ async def availability_of(
         for each in chunk:
             record, instance = (each, each.instance) if isinstance(each, Record) else (None, each)
             key = each.key
-            targets = tuple(one for one in management.targets(instance, key) if management.applies_to(one, key))
+            targets = tuple(management.targets(instance, key))
+            if registry.reserved.covers(key):
+                targets = tuple(target for target in targets if management.applies_to(target, key))
+            actual = [target for target in targets if target in management.operations and management.is_out(target)]
             is_held = record is not None and record.lease_id in held
+            is_hidden = record is not None and (record.failing or record.drained)
+            is_up = is_available(instance, silent=is_held)
             for result, assumed in zip(results, assumptions, strict=True):
-                out = tuple(target for target in targets if assumed.get(target, management.is_out(target)))
-                result.append(Availability(instance, record, targets, out, is_held))
+                out = _assuming(assumed, targets, actual)
+                listed = not out and not is_hidden
+                result.append(Availability(instance, record, targets, out, is_held, listed, listed and is_up))
     if filters is None or view is None:
         return results
     return [await _filtered(filters, view.service_id, result) for result in results]
+
+
+def _assuming(assumed: Assumed, targets: tuple[Target, ...], actual: list[Target]) -> tuple[Target, ...]:
+    """Which of ``targets`` are pulled out under an assumption, if ``actual`` are in the applied state."""
+    if not actual and not any(assumed.values()):
+        return ()
+    return tuple([target for target in targets if assumed.get(target, target in actual)])
 
 
 async def _filtered(filters: DiscoveryFilters, service_id: str, instances: list[Availability]) -> list[Availability]:
@@ -103,7 +109,10 @@ async def _filtered(filters: DiscoveryFilters, service_id: str, instances: list[
     hidden = {record.lease_id for record in listed}
     hidden -= {record.lease_id for record in await filters.apply(service_id, listed)}
     return [
-        each._replace(filtered=True) if each.record and each.record.lease_id in hidden else each for each in instances
+        each._replace(listed=False, available=False, filtered=True)
+        if each.record and each.record.lease_id in hidden
+        else each
+        for each in instances
     ]
 
 

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Iterable
 
 from artemis.api.service.availability import describe
 from artemis.api.service.discovery import has_instances
-from artemis.api.service.endpoints import endpoint_of
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, chunks, total_weight
 from artemis.api.service.spelling import closest_name, suggestion
 from artemis.api.service.text import shown
@@ -41,11 +40,12 @@ async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
     zones: dict[str, None] = {}
     async for instance in _instances(views):
         zones[canonical(instance.zone_id)] = None
-        own = next(each for each in targets_of(instance, instance.key) if each.kind == wanted.kind)
         if wanted.kind == "server":
-            own = Target("server", own.region_id, name=machine_of(instance))
-            if own.name and own.name != wanted.name and wanted.name in _other_names(instance):
+            own = Target("server", canonical(instance.region_id), name=machine_of(instance))
+            if own.name and own.name != wanted.name and _is_known_as(instance, own.name, wanted.name):
                 return f"No instance has the address {shown(target.name)}. Did you mean {shown(own.name)}?"
+        else:
+            own = next(each for each in targets_of(instance, instance.key) if each.kind == wanted.kind)
         if (own.zone_id, own.name) == (wanted.zone_id, wanted.name):
             return f"The {describe(target)} is in region {shown(own.region_id)}, not {shown(target.region_id)}."
         if wanted.kind != "group" or own.zone_id == wanted.zone_id:
@@ -56,11 +56,12 @@ async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
     return f"No registered instance matches the {describe(target)}.{await suggestion(target.name, names)}"
 
 
-def _other_names(instance: Instance) -> set[str]:
-    """Names by which an operator may know the machine of an instance, although a pull-out does not match them."""
-    in_url = machine_of(instance.replace(ip=None))
-    port = endpoint[2] if (endpoint := endpoint_of(instance)) else 0
-    return {canonical(instance.machine_name), in_url, f"{machine_of(instance)}:{port}", canonical(instance.url)}
+def _is_known_as(instance: Instance, machine: str, name: str) -> bool:
+    """Whether an operator may mean the ``machine`` of an instance by ``name``, which a pull-out does not match."""
+    url = canonical(instance.url)
+    if name in (canonical(instance.machine_name), url) or name.rpartition(":")[0] == machine:
+        return True
+    return name in url and name == machine_of(instance.replace(ip=None))
 
 
 async def _instances(views: Iterable[ServiceView]) -> AsyncIterator[Instance]:

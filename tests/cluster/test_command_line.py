@@ -167,6 +167,14 @@ def test_new_weights_of_a_route_rule_are_shown_and_released(artemis: Artemis, cl
     assert rows == [["stable", "90%", "90", "-"], ["next", "10%", "10", "-"]]
 
 
+def test_a_zone_is_drained_for_all_services(artemis: Artemis, service: str) -> None:
+    for name in (service, f"{service}-2"):
+        assert artemis(f"register {name} a --port 80 --zone drained").code == 0
+    for verb, state in (("pull-out", "pulled-out"), ("bring-back", "up")):
+        assert artemis(f"{verb} --zone drained --reason test").out.count("1 of 1 instances") == 2
+        assert artemis("instances --zone drained").out.count(f" {state} ") == 2
+
+
 EXAMPLE = re.compile(r"^    \$ artemis (.*)\n((?:    [^$\n].*\n|\n(?=    [^$\n]))*)", re.MULTILINE)
 
 

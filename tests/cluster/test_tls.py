@@ -187,7 +187,7 @@ def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: 
         assert capsys.readouterr().out == "applied: log_level\nneed a restart: zone\n"
         (home / "n1" / "key.pem").write_text("no key")
         assert tools.main(["config", *admin[1:], "reload"]) == 2
-        assert "the earlier certificates stay: tls_key_file: is not a PEM key" in capsys.readouterr().err
+        assert "the previous certificates remain in use: tls_key_file: is not a PEM key" in capsys.readouterr().err
         assert "artemis_weaknesses 0.0" in httpx.get(f"http://{probes}/metrics").text
         assert httpx.get(f"http://{probes}/api/discovery/services").status_code == 404
         assert '"operation":"create-token"' in audit.read_text()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from artemis.api.config.settings import HttpSettings
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
@@ -20,6 +22,10 @@ class Lab:
         self.cluster = LoopbackCluster("n1", "n2", **cluster_options)
         self.api = Api(self.cluster["n1"], HttpSettings(region_id="lab"))
         self.register(*instances)
+
+    @cached_property
+    def other_api(self):
+        return Api(self.cluster["n2"])
 
     def register(self, *instances):
         if instances:
@@ -50,7 +56,7 @@ class Lab:
     def service(self, service_id="orders"):
         """The service as a client at the other node looks it up."""
         lookup = {"discovery_configs": [{"service_id": service_id}]}
-        return Api(self.cluster["n2"]).post("/api/discovery/lookup", lookup).json()["services"][0]
+        return self.other_api.post("/api/discovery/lookup", lookup).json()["services"][0]
 
     def served(self, service_id="orders"):
         return [each["instance_id"] for each in self.service(service_id)["instances"]]

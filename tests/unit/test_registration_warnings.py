@@ -7,7 +7,7 @@ import re
 import pytest
 
 from artemis.api.protocols.artemis.dialects.snake import camel
-from tests.support.http import Api, camel_instance
+from tests.support.http import camel_instance
 from tests.support.operating import Lab, member
 
 REGISTER = "/api/registry/register"
@@ -26,7 +26,7 @@ def warnings(response):
 
 def explained(lab):
     """The warnings that ``why`` repeats on the node that did not get the registration."""
-    reasons = Api(lab.cluster["n2"]).get("/api/why?service=orders").json()["reasons"]
+    reasons = lab.other_api.get("/api/why?service=orders").json()["reasons"]
     return [each["text"] for each in reasons if each["code"] == "registration-warning"]
 
 
