@@ -98,7 +98,8 @@ class CliCommand(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, params in (("Options", super().get_params(ctx)), ("Common options", _NESTED)):
             with formatter.section(title):
-                formatter.write_dl([row for each in params if (row := each.get_help_record(ctx))])
+                records = [each.get_help_record(ctx) for each in params if isinstance(each, click.Option)]
+                formatter.write_dl([row for row in records if row is not None])
         if isinstance(self, click.Group):
             self.format_commands(ctx, formatter)
 

@@ -42,6 +42,7 @@ def test_each_command_has_a_summary_and_an_example(path: str, capsys: pytest.Cap
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
     example = next(number for number, line in enumerate(lines) if line.startswith(f"Example: {path}"))
     assert any(line.startswith("--server URL") for line in lines[lines.index("Common options:") :])
+    assert lines[lines.index("Options:") + 1].startswith("-"), "arguments are not options"
     assert not lines[example + 1], "an example is one line, to be pasted"
     assert COMMANDS[path].get_short_help_str().endswith((".", "?"))
     assert not COMMANDS[path].get_short_help_str().endswith("...")
