@@ -137,7 +137,8 @@ class Exporter:
             has_written = await self._export(name, state)
         except ApiError as exc:
             code = exc.status.code or 500
-            if code >= 500 or code in (401, 429):
+            # 500 can concern one Service, such as when no cluster IP is left, so the others must still be tried.
+            if code > 500 or code in (401, 429):
                 raise
             subject = f"Service {self._settings.export_namespace}/{name}"
             problem = Problem("rejected", f"{subject}: Kubernetes rejects a write: {describe_error(exc)}")
