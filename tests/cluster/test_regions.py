@@ -10,7 +10,7 @@ import pytest
 
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.cli.tools import main
-from jepsen_lite.cluster import HOST, Cluster
+from jepsen_lite.cluster import HOST, Cluster, ClusterError
 from jepsen_lite.namespaces import NamespaceCluster, obstacle
 from jepsen_lite.regions import REGIONS, import_of, regions
 from tests.support.waiting import until
@@ -140,3 +140,23 @@ def test_a_short_run_of_two_regions_under_faults_is_valid(tmp_path):
         result, text = regions({"eu": eu, "us": us}, seconds=1, seed=1)
     assert result == "valid", text
     assert "1 x cut the WAN\n1 x kill both leaders" in text
+
+
+@pytest.mark.parametrize(
+    ("files", "error"),
+    [
+        ({"cert": "cert"}, "import_key_file is not set: must be set together"),
+        ({"cert": "missing", "key": "key"}, "cannot be read"),
+        ({"cert": "other-cert", "key": "key"}, "must be a PEM certificate that belongs to import_key_file"),
+    ],
+)
+def test_a_node_does_not_start_with_an_unusable_client_certificate(tmp_path, files, error):
+    authority = CertificateAuthority.create("clients")
+    for name, pem in zip(
+        ("cert", "key", "other-cert"), (*authority.issue("us"), authority.issued.certificate), strict=True
+    ):
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_bytes(pem)
+    flags = [f"--import-{kind}-file={tmp_path / name}" for kind, name in files.items()]
+    with pytest.raises(ClusterError, match=error), region(tmp_path, "us", *flags):
+        pass

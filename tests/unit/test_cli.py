@@ -100,6 +100,8 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "backup_dir": str(tmp_path / "backups"),
         "backup_every_s": "60",
         "backup_keep": "3",
+        "import_cert_file": str(tmp_path / "import-cert"),
+        "import_key_file": str(tmp_path / "import-key"),
         "access": "warn",
         "anonymous_read": "10.0.0.0/8",
         "anonymous_register": "192.0.2.1/32",
