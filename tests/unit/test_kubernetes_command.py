@@ -2,16 +2,20 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_args
 
 import httpx
 import pytest
 from click.testing import CliRunner
+from prometheus_client import generate_latest
 
 from artemis.client.kubernetes import cli, launcher
 from artemis.client.kubernetes.connections import TokenFile
+from artemis.client.kubernetes.status import Reason, Status
 from tools.releases import ROOT, uv
 
 KUBECONFIG = {
@@ -89,6 +93,13 @@ def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch):
 def test_the_manual_has_every_option():
     manual = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
     assert [each.opts[0] for each in cli.command.params if each.opts[0] not in manual] == ["--version"]
+
+
+def test_the_manual_has_every_metric_and_reason():
+    table = (ROOT / "docs" / "kubernetes.md").read_text("utf-8").partition("| metric `artemis_kubernetes_…`")[2]
+    exported = re.findall(r"# TYPE artemis_kubernetes_(\w+)", generate_latest(Status([]).metrics).decode())
+    assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == set(exported)
+    assert [reason for reason in get_args(Reason) if f"`{reason}`" not in table] == []
 
 
 @pytest.mark.slow
