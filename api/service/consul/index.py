@@ -90,7 +90,9 @@ class RegistrationIndex:
     def _remember(self, change: Change) -> None:
         if change.service_id == NODES:
             self.nodes_revision = change.revision
-        registration = decode(change.native) if isinstance(change, InstanceChange) and change.removed else None
+        if not isinstance(change, InstanceChange) or not change.removed:
+            return
+        registration = decode(change.native)
         if registration is not None and registration.agent is not None:
             address = change.instance.ip
             for name in _names_in(registration):
