@@ -154,7 +154,7 @@ def make_parser(
             return Accepted(accept(response, provenance, raw), provenance)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
             # A proxy's page or a truncated response says nothing about the request.
-            return Retryable(f"unreadable answer: {exc}")
+            return Retryable(f"unreadable response: {exc}")
         except ArtemisError as exc:
             return exc
 

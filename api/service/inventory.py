@@ -382,10 +382,11 @@ async def _page(
     All rows of a group sort before those of the next group. ``cursor_of`` returns None for rows that do not match.
     """
     selected: list[tuple[Cursor, T]] = []
-    slicer = Slicer()
+    batch_size = LIGHT_BATCH_SIZE if query.wanted == NO_FILTER else MEDIUM_BATCH_SIZE  # filters cost more per row
+    slicer = Slicer(batch_size)
     for rows in groups:
         best: list[tuple[Cursor, T]] = []
-        for chunk in chunks(rows, LIGHT_BATCH_SIZE):
+        for chunk in chunks(rows, batch_size):
             matching = [(at, row) for row in chunk if (at := cursor_of(row)) is not None and at > query.after]
             if matching:
                 # One row more than the limit tells whether there is a next page.

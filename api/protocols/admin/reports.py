@@ -131,7 +131,7 @@ async def why(deps: Dependencies, request: DialectRequest) -> ApiResponse:
 
 
 def _inventory_query(request: DialectRequest, columns: Sequence[str], *filters: str) -> InventoryQuery:
-    names = ("text", *filters, "trouble", "sort", "after", "limit")
+    names = ("text", "trouble", "after", "limit", "sort", *filters)
     repeated = [(name, value) for name, value in request.query if name in REPEATED and name in names]
     if len(repeated) > REPEATS_MAX:
         raise bad_request(f"{', '.join(REPEATED)}: must be given at most {REPEATS_MAX} times")
