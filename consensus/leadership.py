@@ -160,12 +160,14 @@ class Leadership:
             self._lease_clock.on_committed(core.commit_index, self.clock())
         if self._transfer is not None:
             self._advance_transfer(self._transfer)
+        now = self.clock()
         while core.leader_ready and (entry := self._next_entry()) is not None:
             index, appended = core.append(entry), True
             if self._forwarded:
                 # A follower responds to its client only after applying this entry, so announce its commit promptly.
                 self._awaited, self._forwarded = index, bool(self.batcher)
-        if self.batcher.lingers_until is not None:
+        if self.batcher.lingers_until is not None and self.batcher.lingers_until > now:
+            # A time in the past would postpone the next tick with every step, and no request would time out.
             self.timer.set_by(self.batcher.lingers_until)
         if appended or self._must_announce():
             self._announced_commit = core.commit_index

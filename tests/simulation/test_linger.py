@@ -48,3 +48,20 @@ def test_a_lingering_proposal_survives_the_loss_of_the_leader():
     cluster.kill(leader)
     assert cluster.world.run_until_true(lambda: bool(done), within=3.0)
     assert isinstance(done[0][0], Registered)
+
+
+def test_writes_time_out_while_a_proposal_lingers_behind_a_full_pipeline():
+    cluster, done = resting(), []
+    leader = leader_of(cluster)
+    engine = engine_of(cluster, leader)
+    for node in set(cluster.members) - {leader}:
+        cluster.pause(node)
+    for linger_ms in (0, 0, 5):
+        command = register("s", (f"i-{cluster.world.now}",), FOREVER_MS)
+        engine.proposals.propose(command, None, 50, done.append, linger_ms=linger_ms)
+        cluster.world.run_for(0.002)
+    for _ in range(40):
+        engine.timer.wake()  # as each request at a busy node does
+        cluster.world.run_for(0.002)
+    assert engine.core.role == "leader"
+    assert len(done) == 3
