@@ -7,6 +7,9 @@ stay short, so the clients that are already connected, and the other members, ar
 Under overload the newest connection is admitted first. In order of arrival, each would be served just as its client
 gives up, and no work would succeed. A connection that has waited for ``SHED_SECONDS`` is shed: it gets HTTP 503 with
 ``Retry-After``, without being parsed, or is closed if it uses TLS. Probes and heartbeats without TLS go first.
+
+A client that floods the node would always have the newest connection. So the further connections of a client that has
+``WAITING_PER_CLIENT`` waiting are *surplus*. They have a queue of their own, which gets every other admission.
 """
 
 from __future__ import annotations
@@ -14,13 +17,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, RETRY_AFTER
+from artemis.api.service.limits import Client
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +34,9 @@ ADMITTED_PER_ITERATION: Final = 4
 SHED_PER_ITERATION: Final = 128
 WAITING_MAX: Final = 4_096
 """Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
+WAITING_PER_CLIENT: Final = 16
+SURPLUS_MAX: Final = 3_584
+"""Beyond this the oldest surplus connection is shed, so that a flood does not keep others in the kernel's backlog."""
 TRIAGE_SECONDS: Final = 0.1
 """After this wait, a connection's first line is inspected to see whether it is urgent."""
 SHED_SECONDS: Final = 1.5
@@ -49,6 +56,26 @@ class WaitingConnection(NamedTuple):
     socket: socket.socket
     accepted_at: float
     made_after: float
+    client: Client
+
+
+class AdmissionQueue:
+    """Connections that wait for admission. In all three parts the oldest is first."""
+
+    def __init__(self) -> None:
+        self.new = deque[WaitingConnection]()
+        self.urgent = deque[WaitingConnection]()
+        self.overdue = deque[WaitingConnection]()
+        """Connections that were inspected and are not urgent."""
+
+    def __len__(self) -> int:
+        return len(self.new) + len(self.urgent) + len(self.overdue)
+
+    def pop_to_admit(self) -> WaitingConnection:
+        return self.urgent.popleft() if self.urgent else (self.new or self.overdue).pop()
+
+    def pop_to_shed(self) -> WaitingConnection:
+        return (self.overdue or self.new or self.urgent).popleft()
 
 
 class Acceptor:
@@ -63,10 +90,8 @@ class Acceptor:
         self._connect = connect
         self._tls = tls
         self._loop = asyncio.get_running_loop()
-        self._new = deque[WaitingConnection]()
-        self._urgent = deque[WaitingConnection]()
-        self._overdue = deque[WaitingConnection]()
-        """Connections that were inspected and are not urgent. In all three queues the oldest is first."""
+        self._regular, self._surplus = AdmissionQueue(), AdmissionQueue()
+        self._waiting_of = Counter[Client]()
         self._opening = set[asyncio.Task[object]]()
         self._next_iteration: asyncio.Handle | None = None
         self._pause: asyncio.TimerHandle | None = None
@@ -82,9 +107,13 @@ class Acceptor:
         for handle in (self._next_iteration, self._pause):
             if handle is not None:
                 handle.cancel()
-        for queue in (self._new, self._urgent, self._overdue):
-            while queue:
-                self._shed(queue.popleft().socket)
+        while queue := self._regular or self._surplus:
+            self._shed(queue.pop_to_shed())
+
+    async def wait_opened(self) -> None:
+        """Return when every admitted connection has its protocol."""
+        if self._opening:
+            await asyncio.wait(self._opening)
 
     def _listen(self) -> None:
         self._pause = None
@@ -94,12 +123,10 @@ class Acceptor:
     def _accept(self) -> None:
         tracker = self._config.age_tracker
         tracker.backlogged.add(self)
-        waiting = len(self._new) + len(self._urgent) + len(self._overdue)
-        room = max(min(WAITING_MAX, self._config.limiter.free_connections), 2 * ADMITTED_PER_ITERATION) - waiting
         now, made_after = tracker.now(), tracker.accepted_to
-        for _ in range(min(room, ACCEPTED_PER_ITERATION)):
+        for _ in range(min(self._room(), ACCEPTED_PER_ITERATION)):
             try:
-                self._new.append(WaitingConnection(self._listener.accept()[0], now, made_after))
+                connection, peer = self._listener.accept()
             except BlockingIOError:
                 tracker.backlogged.discard(self)
                 break
@@ -110,25 +137,47 @@ class Acceptor:
                 self._loop.remove_reader(self._listener.fileno())
                 self._pause = self._loop.call_later(ERROR_PAUSE_SECONDS, self._listen)
                 break
+            self._add(WaitingConnection(connection, now, made_after, self._config.scheduler.resources.client_at(peer)))
         if self._next_iteration is None:
             self._admit()
 
+    def _room(self) -> int:
+        """How many more connections may wait. A few always may, so that probes get in at ``connections_max``."""
+        waiting = len(self._regular) + len(self._surplus)
+        room = min(WAITING_MAX - waiting, self._config.limiter.free_connections)
+        return max(room, 2 * ADMITTED_PER_ITERATION - waiting)
+
+    def _add(self, connection: WaitingConnection) -> None:
+        self._config.limiter.waiting += 1
+        self._waiting_of[connection.client] += 1
+        if connection.client is None or self._waiting_of[connection.client] <= WAITING_PER_CLIENT:
+            self._regular.new.append(connection)
+            return
+        self._surplus.new.append(connection)
+        if len(self._surplus) > SURPLUS_MAX:
+            self._shed(self._surplus.pop_to_shed())
+
+    def _remove(self, connection: WaitingConnection) -> None:
+        self._config.limiter.waiting -= 1
+        self._waiting_of[connection.client] -= 1
+        if not self._waiting_of[connection.client]:
+            del self._waiting_of[connection.client]
+
     def _admit(self) -> None:
-        now = self._config.age_tracker.now()
-        while self._new and now - self._new[0].accepted_at >= TRIAGE_SECONDS:
-            connection = self._new.popleft()
-            (self._urgent if self._is_urgent(connection.socket) else self._overdue).append(connection)
-        for _ in range(ADMITTED_PER_ITERATION):
-            if self._urgent:
-                self._open(self._urgent.popleft())
-            elif queue := self._new or self._overdue:
-                self._open(queue.pop())
-        for queue in (self._urgent, self._overdue):
+        now, regular, surplus = self._config.age_tracker.now(), self._regular, self._surplus
+        for queue in (regular, surplus):
+            while queue.new and now - queue.new[0].accepted_at >= TRIAGE_SECONDS:
+                connection = queue.new.popleft()
+                (queue.urgent if self._is_urgent(connection.socket) else queue.overdue).append(connection)
+        for turn in range(ADMITTED_PER_ITERATION):
+            if queue := (surplus or regular) if turn % 2 else (regular or surplus):
+                self._open(queue.pop_to_admit())
+        for part in (regular.urgent, regular.overdue, surplus.urgent, surplus.overdue):
             for _ in range(SHED_PER_ITERATION):
-                if not queue or now - queue[0].accepted_at < SHED_SECONDS:
+                if not part or now - part[0].accepted_at < SHED_SECONDS:
                     break
-                self._shed(queue.popleft().socket)
-        is_waiting = self._new or self._urgent or self._overdue
+                self._shed(part.popleft())
+        is_waiting = bool(self._waiting_of)
         self._next_iteration = self._loop.call_soon(self._admit) if is_waiting else None
         if not is_waiting and self._pause is None and self in self._config.age_tracker.backlogged:
             self._accept()  # another worker may have emptied the backlog, and the poll would not report that
@@ -146,6 +195,7 @@ class Acceptor:
         return path in ALWAYS_SERVED or (isinstance(app, NodeApplication) and app.is_heartbeat(method, path))
 
     def _open(self, connection: WaitingConnection) -> None:
+        self._remove(connection)
         task = self._loop.create_task(self._serve(connection))
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
@@ -156,9 +206,10 @@ class Acceptor:
         except OSError:  # the client has already reset it
             connection.socket.close()
 
-    def _shed(self, connection: socket.socket) -> None:
+    def _shed(self, waiting: WaitingConnection) -> None:
+        self._remove(waiting)
         self._config.scheduler.resources.shed += 1
-        with connection, suppress(OSError):
+        with waiting.socket as connection, suppress(OSError):
             if not self._tls:
                 # Closing with unread bytes would reset the connection, and discard the response.
                 connection.recv(64 * 1024, socket.MSG_DONTWAIT)

@@ -64,11 +64,13 @@ class ConnectionLimiter:
         self._unread: dict[Transport, Allocation] = {}
         """Bytes that the client has not read."""
         self._refused: dict[Transport, None] = {}
+        self.waiting = 0
+        """Connections of all listeners that wait for admission. The acceptors count them."""
 
     @property
     def free_connections(self) -> int:
-        """How many more connections would be served."""
-        return self._connections.capacity - self._connections.used
+        """How many more connections would be served, after those that wait."""
+        return self._connections.capacity - self._connections.used - self.waiting
 
     def add(self, transport: Transport, peer: Peer) -> str | None:
         """Admit a new connection. Returns the reason if it is refused."""

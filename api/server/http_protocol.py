@@ -111,6 +111,9 @@ class HttpProtocol(HttpToolsProtocol):
         self.flow: BoundedFlowControl = BoundedFlowControl(transport, stalled)
         self._refusal = self._limiter.add(transport, self.client)
         """Why this connection is not served; None if it is."""
+        if self.client is None and transport.get_extra_info("socket") is not None:
+            # Reset while it waited for admission. Its request is still readable, but its address is gone.
+            transport.abort()
 
     def data_received(self, data: bytes) -> None:
         if self._idle_deadline is not None:

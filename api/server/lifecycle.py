@@ -156,6 +156,8 @@ class _Server(uvicorn.Server):
         if isinstance(app, NodeApplication):
             app.drain()
         self._stop_accepting()
+        for acceptor in self._acceptors:
+            await acceptor.wait_opened()  # uvicorn closes only the connections that it knows now, but waits for all
         await super().shutdown(sockets)
         await asyncio.sleep(0)  # lets the cancelled requests respond
         self.abort()

@@ -1,6 +1,7 @@
 """Admission of new connections, on real sockets with a clock that the test moves."""
 
 import asyncio
+import os
 import socket
 from contextlib import ExitStack
 
@@ -9,6 +10,7 @@ import uvloop
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.server import acceptor
 from artemis.api.server.acceptor import ADMITTED_PER_ITERATION, SHED_SECONDS, TRIAGE_SECONDS, Acceptor
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
@@ -54,8 +56,9 @@ class Server:
 
         return Protocol()
 
-    def responses(self, requests):
-        """Send all requests before the first one is accepted."""
+    def responses(self, requests, hosts=None, listeners=1):
+        """Send all requests before the first one is accepted. By default each comes from a host of its own."""
+        hosts = hosts or range(1, len(requests) + 1)
 
         async def read(client):
             client.setblocking(False)
@@ -66,11 +69,16 @@ class Server:
 
         async def story():
             with ExitStack() as stack:
-                listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1_000))
-                clients = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in requests]
-                for number, (client, request) in enumerate(zip(clients, requests, strict=True)):
-                    client.sendall(f"{request} HTTP/1.1\r\nnumber: {number}\r\n\r\n".encode())
-                stack.callback(Acceptor(listener, self.config, self.connect, tls=self.tls).close)
+                servers = [socket.create_server(("127.0.0.1", 0), backlog=1_000) for _ in range(listeners)]
+                clients = []
+                for number, (host, request) in enumerate(zip(hosts, requests, strict=True)):
+                    address, source = servers[number % listeners].getsockname(), (f"127.0.1.{host}", 0)
+                    clients.append(stack.enter_context(socket.create_connection(address, source_address=source)))
+                    clients[-1].sendall(f"{request} HTTP/1.1\r\nnumber: {number}\r\n\r\n".encode())
+                files = len(os.listdir("/dev/fd"))
+                for listener in servers:
+                    stack.callback(Acceptor(listener, self.config, self.connect, tls=self.tls).close)
+                self.accepted_at_once = len(os.listdir("/dev/fd")) - files
                 return await asyncio.wait_for(asyncio.gather(*map(read, clients)), 30)
 
         return uvloop.run(story())
@@ -113,3 +121,33 @@ def test_waiting_connections_stay_in_the_kernel_when_file_descriptors_are_short(
     assert server.responses([REGISTER] * 100) == [b"admitted"] * 100
     assert server.backlogged
     assert not server.tracker.backlogged
+
+
+def test_listeners_share_the_file_descriptors():
+    server = Server(0.0, connections_max=60)
+    assert server.responses([REGISTER] * 180, listeners=3) == [b"admitted"] * 180
+    assert server.accepted_at_once <= 60 + 3 * 2 * ADMITTED_PER_ITERATION
+    assert server.config.limiter.free_connections == 60
+
+
+@pytest.mark.parametrize("flood", [REGISTER, "GET /livez"])
+def test_an_address_that_floods_does_not_get_others_shed(flood):
+    hosts = [*[1] * 100, *range(2, 12), *[1] * 100]
+    requests = [flood if host == 1 else REGISTER for host in hosts]
+    responses = Server(SHED_SECONDS / 60).responses(requests, hosts)
+    assert responses[100:110] == [b"admitted"] * 10
+    assert responses.count(b"admitted") < 100
+
+
+def test_a_busy_address_is_served_while_others_overload_the_node():
+    hosts = [*[1] * 60, *range(2, 102)]
+    assert b"admitted" in Server(SHED_SECONDS / 40).responses([REGISTER] * 160, hosts)[:60]
+
+
+def test_an_address_that_floods_does_not_keep_others_in_the_kernel(monkeypatch):
+    monkeypatch.setattr(acceptor, "WAITING_MAX", 250)
+    monkeypatch.setattr(acceptor, "SURPLUS_MAX", 60)
+    server = Server(0.0)
+    assert server.responses([REGISTER] * 301, [*[1] * 300, 2])[-1] == b"admitted"
+    assert server.admitted.index(300) < 4 * ADMITTED_PER_ITERATION
+    assert server.config.scheduler.resources.shed > 0

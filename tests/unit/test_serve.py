@@ -6,7 +6,9 @@ import asyncio
 import os
 import signal
 import socket
+import struct
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 import httpx
@@ -266,3 +268,40 @@ async def _until_refused(url: str) -> None:
         except ConnectionResetError:  # it was in the queue of the listener that closed
             continue
         writer.close()
+
+
+def test_connections_that_arrive_with_the_signal_do_not_hold_up_the_end() -> None:
+    async def story(scene: Scene) -> None:
+        scene.shutdown_timeout_s = 2 * int(DEADLINE_S)
+        serving = scene.serve()
+        async with httpx.AsyncClient() as client:
+            await scene.up.wait()
+            await _get(client, scene.url + "/quick")
+        with ExitStack() as clients:
+            for _ in range(90):
+                clients.enter_context(socket.create_connection(("127.0.0.1", httpx.URL(scene.url).port)))
+            send(signal.SIGTERM)
+            assert await serving == EXIT_CLEAN
+
+    play(story)
+
+
+def test_a_request_is_not_served_if_its_connection_was_reset_while_it_waited() -> None:
+    """Its address is unknown by then, so no limit or rule for that address would apply."""
+
+    async def story(scene: Scene) -> None:
+        scene.release.set()
+        serving = scene.serve()
+        async with httpx.AsyncClient() as client:
+            await scene.up.wait()
+            await _get(client, scene.url + "/quick")
+            with socket.create_connection(("127.0.0.1", httpx.URL(scene.url).port)) as gone:
+                gone.sendall(b"GET /slow HTTP/1.1\r\n\r\n")
+                gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            for _ in range(3):
+                await _get(client, scene.url + "/quick")
+        send(signal.SIGTERM)
+        assert await serving == EXIT_CLEAN
+        assert not scene.in_request.is_set()
+
+    play(story)
