@@ -34,6 +34,7 @@ GROUPS = {
     "dns_listen": "DNS",
     "audit_file": "Audit log",
     "backup_dir": "Backups",
+    "import_cert_file": "Regions",
     "heartbeat_ms": "Timing",
     "log_level": "Logs",
 }
