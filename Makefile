@@ -29,10 +29,10 @@ COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate
 
 .PHONY: help .venv run run-regions demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants differential lint verify fix manifests lock bench jepsen clean
 
-help:  ## what each target does
+help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-.venv: $(INSTALLED)  ## the virtual environment, made again when pyproject.toml or requirements/ change
+.venv: $(INSTALLED)  ## the virtual environment, rebuilt when pyproject.toml or requirements/ change
 
 $(RUNTIME): pyproject.toml requirements/run.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "artemis needs Python 3.11 or later: " + sys.version)'
@@ -52,7 +52,7 @@ run: $(RUNTIME)  ## a three-node cluster on loopback in the foreground, data und
 run-regions: $(RUNTIME)  ## two linked regions, eu and us, of three nodes each; data under .artemis/
 	@exec $(BIN)/python -m tools.run_regions
 
-demo: $(RUNTIME)  ## the story of a killed leader, by itself, on its own ports
+demo: $(RUNTIME)  ## an automatic demonstration of leader failover, on its own ports
 	@exec $(BIN)/python -m tools.demo
 
 screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the Chromium of this machine
@@ -64,7 +64,7 @@ test: $(INSTALLED)  ## tests of the product, on all cores; choose with ARGS="-k 
 test-slow: $(INSTALLED)  ## the product's other tests: runs under load, third-party programs, installations, earlier releases
 	$(PYTEST) $(WORKERS) -m "slow and not tools" $(ARGS)
 
-test-tools: $(INSTALLED)  ## tests of what tests the product: planted bugs, checkers, harness, benchmarks
+test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness, benchmarks
 	$(PYTEST) $(WORKERS) -m tools $(ARGS)
 
 upgrade-test: $(INSTALLED)  ## a rolling upgrade from each release (tools/releases.txt) under load
@@ -78,10 +78,10 @@ test-newest: $(INSTALLED)  ## make test and test-slow with the newest versions t
 	@$(UV) pip install --quiet --upgrade --python .venv-newest --editable '.[dev]'
 	.venv-newest/bin/pytest -o cache_dir=$(CACHE)/pytest $(WORKERS) -m "not tools" $(ARGS)
 
-sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), crashes in scripts, what they met
+sim: $(INSTALLED)  ## fresh simulated runs on all cores for SECONDS (600), a sweep of crash points, and their coverage
 	$(BIN)/python -m tests.simulation.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
-mutants: $(INSTALLED)  ## every planted bug and who finds it; one of them with ARGS="--only NAME"
+mutants: $(INSTALLED)  ## check that tests detect every planted bug; one of them with ARGS="--only NAME"
 	$(BIN)/python -m tests.simulation.mutants $(ARGS)
 
 differential: $(INSTALLED)  ## the same generated calls to Artemis and a real server; ARGS="consul --seconds 1200", "eureka"
@@ -94,7 +94,7 @@ lint: $(INSTALLED)  ## style, format and types; changes nothing
 
 verify: lint test test-slow test-tools  ## all that CI checks, except upgrade-test
 
-fix: $(INSTALLED)  ## rewrite what the tools can: format, import order, generated pages
+fix: $(INSTALLED)  ## fix format and import order, and regenerate the reference pages
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	$(BIN)/python -m tools.reference --write
@@ -102,7 +102,7 @@ fix: $(INSTALLED)  ## rewrite what the tools can: format, import order, generate
 manifests: $(INSTALLED)  ## generate configs/kubernetes from the Helm chart (needs helm)
 	$(BIN)/python -m tools.manifests
 
-lock: $(INSTALLED)  ## renew requirements/ with the newest versions that pyproject.toml allows
+lock: $(INSTALLED)  ## update requirements/ with the newest versions that pyproject.toml allows
 	@$(COMPILE) --extra dev --output-file requirements/dev.txt pyproject.toml
 	@$(COMPILE) --extra server --extra kubernetes --constraint requirements/dev.txt --output-file requirements/run.txt pyproject.toml
 
@@ -112,5 +112,5 @@ bench: $(INSTALLED)  ## compare with etcd and Consul, where they are installed (
 jepsen: $(INSTALLED)  ## real processes and faults, checked; ARGS="run --time 300", "leases", "watch", "regions", "powercut"
 	PYTHONPATH=jepsen-lite $(BIN)/python -m jepsen_lite $(or $(ARGS),run)
 
-clean:  ## the environment and every cache; keeps .artemis/ (data)
+clean:  ## delete the environment and every cache; keeps .artemis/ (data)
 	rm -rf .venv .venv-newest build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis

@@ -359,9 +359,9 @@ def client_metrics(deps: Dependencies, sessions: PushSessions, sockets: OpenSock
 def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
     """Usage of the resource limits that clients share, labelled by setting."""
     used = GaugeMetricFamily("artemis_limit_used", "Current usage of a limit, by setting.", labels=("setting",))
-    yield _labelled(used, [(budget.setting, budget.used) for budget in resources])
+    yield _labelled(used, [(limit.setting, limit.used) for limit in resources])
     most = GaugeMetricFamily("artemis_limit_max", "Maximum for all clients together, by setting.", labels=("setting",))
-    yield _labelled(most, [(budget.setting, budget.capacity) for budget in resources])
+    yield _labelled(most, [(limit.setting, limit.capacity) for limit in resources])
 
 
 def _registry(registry: Registry) -> Iterator[Metric]:

@@ -129,7 +129,7 @@ class NativeRegistration(msgspec.Struct, frozen=True, array_like=True, gc=False,
 
 
 class CheckStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The verdict of one health check, and the transition that led to it. Every change of it draws a revision."""
+    """The verdict of one health check, and the transition that led to it. Every change of it gets a revision."""
 
     id: int
     type: str

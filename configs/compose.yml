@@ -3,8 +3,8 @@
 #     docker compose -f configs/compose.yml up --build --wait
 #     curl 'http://localhost:8081/readyz?verbose'
 #
-# Programs on this machine use http://localhost:8081, 8082 and 8083. If yours run in containers of the same project, let
-# ARTEMIS_ADVERTISE say http://n1:8080 and so on.
+# Programs on this machine use http://localhost:8081, 8082 and 8083. If yours run in containers of the same project, set
+# ARTEMIS_ADVERTISE to http://n1:8080 and so on.
 
 name: artemis
 

@@ -422,7 +422,7 @@ class Engine:
     def _guarded(self, call: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run ``call`` with PySyncObj bound to this engine's clock. Any exception stops the node.
 
-        After an exception the state may be half changed, and the library would retry the failing entry for ever or
+        After an exception the state may be half changed, and the library would retry the failing entry forever or
         apply it twice (hazards F1, F2).
         """
         if self.timer.stopped:

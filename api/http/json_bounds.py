@@ -15,7 +15,7 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.errors import too_large
 
 VALUES_PER_ITEM = 20
-"""For the elements of a list, unless the request has its own allowance."""
+"""JSON values allowed per list element, unless the request has its own allowance."""
 VALUES_PER_INSTANCE = 42
 """With the default ``items_max``, enough for a 2 MiB body of fields as short as ``"k1":"on",``."""
 SERVICES_MAX = 5_000
@@ -23,7 +23,7 @@ SERVICES_MAX = 5_000
 VALUES_PER_SERVICE = 12
 """A service in a lookup has four fields, and room for seven entries of discovery data."""
 VALUES_BESIDE_ITEMS = 1_000
-"""For the fields around the items. A request about a single thing has no more values than these."""
+"""JSON values allowed outside the list of items. This is the whole allowance of a request without a list."""
 
 _SEPARATORS = b"{[,"
 """Each value of a document but the first follows one of them."""
@@ -56,7 +56,7 @@ def too_many_values(most: int) -> HTTPException:
 
 
 def _has_more_values(content: bytes, most: int) -> bool:
-    """As counted outside strings. Text may have any number of commas. Reads no further than it must."""
+    """Whether ``content`` has more than ``most`` JSON values. Commas in strings do not count. Stops early."""
     parts = (content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES))
     if all(found <= most for found in accumulate(len(part.translate(None, _ALL_BUT_SEPARATORS)) for part in parts)):
         return False  # as in most requests: the strings need not be found

@@ -26,7 +26,7 @@ class Availability(NamedTuple):
     targets: tuple[Target, ...]
     """The canonical targets that cover the instance."""
     pull_outs: tuple[Target, ...]
-    """Those of ``targets`` that are pulled out."""
+    """The covering targets that are pulled out."""
     held: bool
     listed: bool
     """Lookups that ignore the status list the instance."""

@@ -78,7 +78,7 @@ class Exported(NamedTuple):
 
     encoded: bytes
     eureka: bytes | None
-    """Its Eureka registration. That of Consul is never exported, because it may hold the secrets of checks."""
+    """The instance's Eureka registration. Consul registrations are never exported: their checks may hold secrets."""
 
     @classmethod
     def of(cls, source: Record | InstanceChange) -> Exported:
@@ -95,7 +95,7 @@ class ExportedChange(NamedTuple):
     put: Exported | None
     """The instance, or None if it is no longer exported."""
     skipped: bool = False
-    """It is still listed, but has become too large to export."""
+    """The instance is still listed, but has become too large to export."""
 
 
 class Page(NamedTuple):

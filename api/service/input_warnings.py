@@ -72,7 +72,7 @@ def _squeezed(name: str) -> str:
 
 
 def spellings_of(names: Sequence[str], synonyms: Mapping[str, str]) -> dict[str, str]:
-    """The right name for each of ``names`` and their ``synonyms``, which are separated by spaces."""
+    """The correct name for each of ``names`` and their ``synonyms``, which are separated by spaces."""
     found = {word: name for name, words in synonyms.items() for word in words.split()}
     return found | {_squeezed(name): name for name in names}
 

@@ -56,7 +56,7 @@ class Procedure:
         hints = get_type_hints(function)
         self.function = function
         self.result_type = hints.pop("return")
-        """Of a coroutine function, the type of its result."""
+        """The function's result type, after awaiting if it is a coroutine function."""
         self.args = decoder(tuple.__class_getitem__(tuple(hints.values())))
 
 

@@ -12,14 +12,14 @@ from artemis.consensus.tls.certificates import TlsPolicy
 
 
 class Setup(Struct, frozen=True):
-    """What stays the same while the node runs."""
+    """A worker's settings that cannot change while the node runs."""
 
     http: HttpSettings
     connections_max: int
     keep_alive_s: int
     shutdown_timeout_s: int
     uses_tls: list[bool]
-    """For each listening socket."""
+    """Whether each listening socket uses TLS."""
     own_token: Token
     is_audited: bool
 

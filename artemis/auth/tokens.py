@@ -71,7 +71,7 @@ class Tokens:
     __slots__ = ("_by_id", "digest")
 
     def __init__(self, tokens: Iterable[Token] = ()) -> None:
-        """Of several tokens with one id, the last takes the position of the first."""
+        """If several tokens have the same id, the last replaces the first and keeps its position."""
         self._by_id = {token.id: token for token in tokens}
         self.digest = crc32(msgspec.msgpack.encode(list(self._by_id.values())))
 

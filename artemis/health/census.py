@@ -8,7 +8,7 @@ from artemis.model import Record
 
 
 def is_silence(reason: str | None) -> bool:
-    """Whether a failure may be the fault of the registry's network: nothing answered, or no report came."""
+    """Whether a failure may be the fault of the registry's network: nothing responded, or no report came."""
     return reason in SILENCE_REASONS or reason == "expired"
 
 

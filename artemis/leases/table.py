@@ -112,7 +112,7 @@ class HeldLeases:
                 self._queue.push(clock_ms, lease_id)
 
     def due(self, clock_ms: int, most: int) -> list[int]:
-        """Ids of up to ``most`` leases whose hold is over, by (time, id). The caller must drop them."""
+        """Ids of up to ``most`` leases whose hold has expired, by (time, id). The caller must drop them."""
         found: list[int] = []
         while len(found) < most and (first := self._queue.first(clock_ms)) is not None:
             self._queue.pop()

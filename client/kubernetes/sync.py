@@ -27,7 +27,7 @@ TICK_S = 1.0
 
 
 class Sync:
-    """Both directions. It owns the clients, and closes them when it ends."""
+    """Runs the import and the export. Owns the API clients, and closes them when it stops."""
 
     def __init__(
         self, settings: Settings, artemis: AsyncArtemisClient, kubernetes: Mapping[str, AsyncClient], status: Status

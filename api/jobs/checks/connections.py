@@ -103,6 +103,6 @@ class Connector:
 
 
 def _precedence(error: OSError) -> int:
-    """Overload comes first, because the address that was not tried may work. Then an answer, then silence."""
+    """Rank overload first, because the address that was not tried may work; then a response, then silence."""
     reason = failure_reason(error)
     return 0 if reason is None else 2 if reason in SILENCE_REASONS else 1

@@ -57,7 +57,7 @@ class Observation(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ResultBatch(msgspec.Struct, array_like=True):
-    """What the process sends: soon after a probe finishes, and at least twice a second as a sign of life."""
+    """Probe results. Sent soon after a probe finishes, and at least twice a second as a heartbeat."""
 
     observations: list[Observation] = []
     responses: list[tuple[int, ProbeResult | None]] = []

@@ -34,7 +34,7 @@ TAKEOVER_SECONDS = 5.0
 FIRST_COPY_TAKEOVER_SECONDS = 10.0
 """Longer, because the first voter reads the whole export before its first batch. Others would only slow it down."""
 TAKEOVER_STAGGER_SECONDS = 1.0
-"""What a voter waits in addition, for each voter before it."""
+"""Additional takeover delay of a voter, for each voter that ranks before it."""
 TICK_SECONDS = 0.25
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.25, 5.0
 QUOTA_RETRY_SECONDS = 60.0
@@ -49,7 +49,7 @@ _RESYNC_REASONS = ("history", "scope", "compacted")
 
 
 class Environment(NamedTuple):
-    """What the followers of a node use of the outside, besides the event loop."""
+    """External dependencies of a node's import followers, besides the event loop."""
 
     node: ReplicatedRegistry
     connect: Connector
@@ -64,7 +64,7 @@ class _Superseded(Exception):
     """Another member or an operator has changed the import since this attempt began."""
 
 
-class _Sent(NamedTuple):
+class _RequestClocks(NamedTuple):
     """The clocks of this node when it sent a request."""
 
     loop_s: float
@@ -73,7 +73,7 @@ class _Sent(NamedTuple):
 
 
 class Follower:
-    """Keeps the copy of one region up to date whenever it is this node's turn."""
+    """Keeps the copy of one region up to date while this node is its polling member."""
 
     def __init__(self, name: str, environment: Environment) -> None:
         self.errors = Counter[LinkErrorReason]()
@@ -248,10 +248,10 @@ class Follower:
         else:
             raise _Superseded
 
-    def _clocks(self) -> _Sent:
-        return _Sent(self._loop.time(), self._node.registry.clock_ms, self._environment.now_ms())
+    def _clocks(self) -> _RequestClocks:
+        return _RequestClocks(self._loop.time(), self._node.registry.clock_ms, self._environment.now_ms())
 
-    def _confirmation(self, sent: _Sent, head: Head) -> Confirmation | None:
+    def _confirmation(self, sent: _RequestClocks, head: Head) -> Confirmation | None:
         """The moment up to which ``head`` has all writes. It compares only durations, never the two regions' clocks."""
         if head.more:
             return None

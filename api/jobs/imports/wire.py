@@ -55,7 +55,7 @@ class ExportChange(Struct, omit_defaults=True, gc=False):
     type: Literal["put", "delete"]
     instance: ExportedInstance
     skipped: bool = False
-    """It is still registered, but too large to export."""
+    """The instance is still registered, but too large to export."""
 
 
 class Versioned(Struct):

@@ -25,7 +25,7 @@ from artemis.errors import ArtemisError
 
 
 class ChangeMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What shall become of one member. `add` needs an address."""
+    """The requested change to one member. `add` needs an address."""
 
     id: Annotated[str, Meta(pattern=rf"^{NAME}\Z", description="Its `node_id`.")]
     change: Annotated[
@@ -64,7 +64,7 @@ def members_of(node: ReplicatedRegistry) -> dict[str, object]:
 
 
 async def change_members(deps: Dependencies, request: DialectRequest) -> ApiResponse:
-    """Answers with the members when the change is committed. Raises ``HTTPException``."""
+    """Respond with the members once the change is committed. Raises ``HTTPException``."""
     change = _change_of(await parse_body(request, deps.settings, ChangeMember))
     request.audit_fields = lambda: {"member": change.node_id, "change": change.verb}
     try:

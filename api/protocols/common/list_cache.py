@@ -87,7 +87,7 @@ class EncodedList(NamedTuple):
     headers: Headers
     revision: int
     imports: ImportStatuses | None = None
-    """For an outdated list, the imports as they are in it. Their copies may have advanced since."""
+    """For an outdated list, the status of the imports when it was built. They may have advanced since."""
 
     def response(self, read: ReadResult, media_type: bytes = b"application/json") -> ApiResponse:
         """The response to ``read`` with this list."""

@@ -21,13 +21,11 @@ PENDING_MAX = 8
 class TcpServer:
     """Serves all TCP connections."""
 
-    def __init__(
-        self, responder: Responder, policy: ClientPolicy, budget: ResourceLimit, ignored: Counter[str]
-    ) -> None:
-        """``budget`` limits the number of connections. ``ignored`` counts the rejected ones by reason."""
+    def __init__(self, responder: Responder, policy: ClientPolicy, limit: ResourceLimit, ignored: Counter[str]) -> None:
+        """``limit`` bounds the number of connections. ``ignored`` counts the rejected ones by reason."""
         self._responder = responder
         self._policy = policy
-        self._budget = budget
+        self._limit = limit
         self._ignored = ignored
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -38,7 +36,7 @@ class TcpServer:
             return
         client = self._policy.client_at(peer)
         try:
-            self._budget.acquire(client)
+            self._limit.acquire(client)
         except LimitReached:
             self._ignored["overloaded"] += 1
             writer.transport.abort()
@@ -53,7 +51,7 @@ class TcpServer:
         except (ConnectionError, TimeoutError):
             writer.transport.abort()
         finally:
-            self._budget.release(client)
+            self._limit.release(client)
             for task in pending:
                 task.cancel()
 
