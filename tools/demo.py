@@ -1,4 +1,4 @@
-"""``make demo``: the story of a killed leader, played on real processes. Fails if any step is not as promised."""
+"""``make demo``: a demonstration of leader failover, on real processes. Fails if any step is not as promised."""
 
 from __future__ import annotations
 
@@ -55,23 +55,23 @@ class Story:
         body = json.dumps({"instances": [new]})
         url = self.cluster.nodes[node_id].url + REGISTER
         print(f"$ curl -si {url} -H 'content-type: application/json' -d '{body}'")
-        answer = self.client.post(url, content=body, headers={"content-type": "application/json"})
-        self._show(answer)
-        self._expect(_code(answer) == "success", "the registration is acknowledged")
+        response = self.client.post(url, content=body, headers={"content-type": "application/json"})
+        self._show(response)
+        self._expect(_code(response) == "success", "the registration is acknowledged")
         self.registered.append(new)
 
     def look_up(self, node_id: str, *, within_s: float = 0.0) -> str:
-        """Look up on the node and compare every field; returns the leader the answer names.
+        """Look up on the node and compare every field; returns the leader the response names.
 
-        For ``within_s`` seconds the node may refuse: while there is no leader it must not answer from memory.
+        For ``within_s`` seconds the node may refuse: while there is no leader it must not respond from memory.
         """
         url = self.cluster.nodes[node_id].url + SERVICE
         print(f"$ curl -si '{url}'")
         began = time.monotonic()
         refusals: list[str] = []
         while True:
-            answer = self.client.get(url)
-            code = _code(answer)
+            response = self.client.get(url)
+            code = _code(response)
             if code != "service-unavailable" or time.monotonic() - began >= within_s:
                 break
             refusals.append(code)
@@ -79,22 +79,22 @@ class Story:
         if refusals:
             seconds = time.monotonic() - began
             print(
-                f"({node_id} had no leader: service-unavailable {len(refusals)} times, answered after {seconds:.1f} s)"
+                f"({node_id} had no leader: service-unavailable {len(refusals)} times, responded after {seconds:.1f} s)"
             )
-        self._show(answer)
-        self._expect(code == "success", "the look-up succeeds")
-        found = sorted(answer.json()["service"]["instances"], key=lambda item: str(item["instance_id"]))
+        self._show(response)
+        self._expect(code == "success", "the lookup succeeds")
+        found = sorted(response.json()["service"]["instances"], key=lambda item: str(item["instance_id"]))
         wanted = [{key: value for key, value in new.items() if key != "lease_ttl_ms"} for new in self.registered]
         names = ", ".join(str(new["instance_id"]) for new in self.registered)
         self._expect(found == wanted, f"{node_id} shows exactly {names}, every field as registered")
-        return str(answer.headers.get("x-artemis-leader", ""))
+        return str(response.headers.get("x-artemis-leader", ""))
 
-    def _show(self, answer: httpx.Response) -> None:
-        print(f"HTTP {answer.status_code} after {answer.elapsed.total_seconds() * 1000:.0f} ms")
+    def _show(self, response: httpx.Response) -> None:
+        print(f"HTTP {response.status_code} after {response.elapsed.total_seconds() * 1000:.0f} ms")
         for name in HEADERS:
-            if name in answer.headers:
-                print(f"{name}: {answer.headers[name]}")
-        print(answer.text, flush=True)
+            if name in response.headers:
+                print(f"{name}: {response.headers[name]}")
+        print(response.text, flush=True)
 
     def _expect(self, holds: bool, what: str) -> None:
         print(f"{'ok' if holds else 'WRONG'}: {what}", flush=True)
@@ -113,7 +113,7 @@ class Story:
         self.register("n1", instance("orders-1", 9000))
         self.step("Look it up on n3, at once")
         leader = self.look_up("n3")
-        self._expect(leader in nodes, f"the answer names the leader: {leader or 'nobody'}")
+        self._expect(leader in nodes, f"the response names the leader: {leader or 'nobody'}")
 
         process = self.cluster.nodes[leader].process
         assert process is not None
@@ -123,7 +123,7 @@ class Story:
         survivors = [node_id for node_id in nodes if node_id != leader]
         self.step(f"Look up on {survivors[-1]}: what was acknowledged is there")
         successor = self.look_up(survivors[-1], within_s=FAILOVER_S)
-        self._expect(successor in survivors, f"the leader is a living node: {successor or 'nobody'}")
+        self._expect(successor in survivors, f"the leader is a running node: {successor or 'nobody'}")
         self.step(f"Register another instance on {survivors[0]}")
         self.register(survivors[0], instance("orders-2", 9001))
 
@@ -140,12 +140,12 @@ class Story:
         self._expect(codes == dict.fromkeys(nodes, 0), "each node stopped cleanly")
 
 
-def _code(answer: httpx.Response) -> str:
-    """The application's outcome code; HTTP status for answers that have none."""
+def _code(response: httpx.Response) -> str:
+    """The application's outcome code; HTTP status for responses that have none."""
     try:
-        return str(answer.json()["response_status"]["error_code"])
+        return str(response.json()["response_status"]["error_code"])
     except (ValueError, KeyError, TypeError):
-        return f"HTTP {answer.status_code}"
+        return f"HTTP {response.status_code}"
 
 
 def main() -> int:

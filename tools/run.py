@@ -34,7 +34,7 @@ def lines_to_try(cluster: LocalCluster) -> list[str]:
 def _watch(cluster: LocalCluster) -> int:
     """Report each node that ends; return when none is left."""
     gone: set[str] = set()
-    majority = len(cluster.nodes) // 2 + 1
+    quorum = len(cluster.nodes) // 2 + 1
     while len(gone) < len(cluster.nodes):
         for node in cluster.nodes.values():
             if node.node_id in gone or node.running:
@@ -42,7 +42,7 @@ def _watch(cluster: LocalCluster) -> int:
             gone.add(node.node_id)
             code = node.process.returncode if node.process is not None else None
             left = len(cluster.nodes) - len(gone)
-            state = "the cluster goes on" if left >= majority else "without a majority the cluster refuses writes"
+            state = "the cluster goes on" if left >= quorum else "without a quorum the cluster refuses writes"
             print(
                 f"{node.node_id} ended with exit code {code}; {left} left, {state}. {node.log_path} ends:", flush=True
             )

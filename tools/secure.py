@@ -1,7 +1,7 @@
 """``make secure-test``: an open cluster becomes a secure one, under load. ``ARGS=300``: with so many applications.
 
 Three members get TLS for clients and between each other, then ask for tokens. In the end all certificates are replaced,
-and the authority that signed them. Applications keep their leases and look each other up meanwhile. None may notice.
+and the CA that signed them. Applications keep their leases and look each other up meanwhile. None may notice.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SERVICES = 30
 SERVICE = "service-"
 TTL_MS = 15_000
 LOOK_SECONDS = 5.0
-"""Mean pause between two look-ups of an application."""
+"""Mean pause between two lookups of an application."""
 STEP_SECONDS = 3.0
 """Time for which the load meets each state of the cluster."""
 
@@ -77,11 +77,11 @@ class Applications:
                 try:
                     found = (await client.lookup(service)).instances
                 except ArtemisError as error:
-                    self.failures[f"look-up: {error}"] += 1
+                    self.failures[f"lookup: {error}"] += 1
                 else:
                     self.lookups += 1
                     if own not in {each.instance_id for each in found}:
-                        self.failures[f"look-up: {own} is missing"] += 1
+                        self.failures[f"lookup: {own} is missing"] += 1
                 await asyncio.sleep(LOOK_SECONDS * 2 * random.random())
 
 
@@ -200,22 +200,22 @@ async def change(members: Members, applications: Applications) -> None:
     closed = {**TLS, "probe_listen": "{plain}", "tls_members": "require", "access": "enforce"}
     await step("members restart without the plain port", lambda: members.restart(**closed))
     for text, authority, trusted in (
-        ("members and applications trust another authority too", first, (first, second)),
-        ("members get certificates of that authority", second, (first, second)),
-        ("nobody trusts the first authority any more", second, (second,)),
+        ("members and applications trust another CA too", first, (first, second)),
+        ("members get certificates of that CA", second, (first, second)),
+        ("nobody trusts the first CA any more", second, (second,)),
     ):
         members.issue(authority, *trusted)
         await step(text, members.reload)
 
 
 def openings(members: Members) -> list[str]:
-    """What a stranger can still do."""
+    """What an unauthenticated client can still do."""
     found = []
     with httpx.Client(verify=ssl.create_default_context(cafile=members.ca)) as client:
         for plain, secure in zip(members.plain, members.secure, strict=True):
             for url, wanted in ((plain, 404), (secure, 401)):
                 status = client.get(f"{url}/api/discovery/services").status_code
-                found += [f"{url} answers {status} to a stranger"] if status != wanted else []
+                found += [f"{url} returns {status} without a token"] if status != wanted else []
             text = client.get(f"{plain}/readyz?verbose").text
             found += [line for line in text.splitlines() if "insecure" in line]
     return found
@@ -236,7 +236,7 @@ async def run(directory: Path, count: int) -> int:
         await applications.stop()
         members.stop()
     failures += [f"{count} x {text}" for text, count in applications.failures.most_common(20)]
-    print("\n".join(failures) or f"no failure in {applications.lookups} look-ups, and every lease was kept")
+    print("\n".join(failures) or f"no failure in {applications.lookups} lookups, and every lease was kept")
     return 1 if failures else 0
 
 
