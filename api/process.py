@@ -285,6 +285,7 @@ def _parts(
         in_terminal=sys.stderr.isatty(),
         reload=reloader.on_hangup,
         report=partial(_while_serving, reloader, config.http.request_timeout_ms),
+        stopping=workers.stopping if workers else asyncio.Event(),
         drain=workers.stop if workers else None,
     )
 

@@ -104,7 +104,7 @@ class Parts(Generic[N]):
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the node begins to stop. Setting it stops the node as a signal does."""
     drain: Callable[[], Awaitable[None]] | None = None
-    """Completes the requests of other processes, before the node is closed."""
+    """Completes the requests of other processes, before the node is closed. Raises their ``StartError``."""
     backlog_empty_at: Callable[[], float] | None = None
     """For sockets that listened before this process began: when their backlog was last empty, on ``CLOCK``."""
 

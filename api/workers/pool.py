@@ -17,7 +17,7 @@ from artemis.api.config.settings import Config
 from artemis.api.jobs.supervisor import ChildProcess, ChildState
 from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
-from artemis.api.server.lifecycle import ListeningSocket
+from artemis.api.server.lifecycle import ListeningSocket, StartError
 from artemis.api.server.request_age import CLOCK
 from artemis.api.service.audit import AuditLog
 from artemis.api.service.processes import CALL_SECONDS, Args, Processes, T, Usage
@@ -92,6 +92,9 @@ class WorkerPool(Processes):
         self.environment = {"PYTHONHASHSEED": str(1 + secrets.randbelow(2**32 - 1))}
         self.procedures: dict[str, Procedure] = {}
         self.copying = asyncio.Lock()
+        self.stopping = asyncio.Event()
+        """See ``Parts.stopping``."""
+        self._start_error: str | None = None
         self.ticks = 0
         self.workers = [WorkerProcess(self, row) for row in range(1, config.readers + 1)]
         self.children = [worker.child for worker in self.workers]
@@ -141,6 +144,7 @@ class WorkerPool(Processes):
             skipped.add(view, reason, instances)
 
         functions: list[Callable[..., Any]] = [calls.propose, calls.barrier, calls.applied, calls.change_members, skip]
+        functions.append(self.fail_start)
         if audit is not None:
             functions += [audit.write, audit.note_refusal]
         self.procedures |= {function.__name__: Procedure(function) for function in functions}
@@ -157,12 +161,22 @@ class WorkerPool(Processes):
             worker.notify("configure", self.settings)
         await self._call_all("ping", (), decoder(None))
 
+    def fail_start(self, reason: str) -> None:
+        """Stop the node, because a worker cannot listen: another program has taken the address."""
+        self._start_error = reason
+        self.stopping.set()
+
     async def stop(self) -> None:
-        """Refuse new connections, and wait until the workers have completed their requests."""
+        """Refuse new connections, and wait until the workers have completed their requests.
+
+        Raises ``StartError`` after ``fail_start``.
+        """
         for each in self.sockets:
             each.close()
         await asyncio.gather(*(worker.stop(self._config.shutdown_timeout_s + EXIT_SECONDS) for worker in self.workers))
         self._ticking.cancel()
+        if self._start_error is not None:
+            raise StartError(self._start_error)
 
     def position(self, *, with_tick: bool) -> Position:
         node, tick = self.node, None

@@ -25,7 +25,7 @@ from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
 from artemis.api.server import logs
 from artemis.api.server.interpreter import tune_interpreter
-from artemis.api.server.lifecycle import EXIT_FATAL, ListeningSocket, Parts, serve
+from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_START, ListeningSocket, Parts, StartError, serve
 from artemis.api.service.audit import refusal
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import installed
@@ -134,7 +134,13 @@ class Worker(Processes):
             stopping=self._stopping,
             backlog_empty_at=lambda: self._memory.cells[BACKLOG_EMPTY_MS] / 1000,
         )
-        return await serve(parts)
+        try:
+            return await serve(parts)
+        except StartError as exc:
+            # A replacement would fail too. The node stops, and this process with it.
+            self._channel.notify("fail_start", str(exc))
+            await self._channel.flush()
+            return EXIT_START
 
     async def close(self) -> None:
         """Send the last lines of the audit log."""

@@ -476,3 +476,36 @@ def test_workers_apply_installed_filters(tmp_path: Path) -> None:
             until(lambda name=name: SUCCESS in once(cluster, register("orders", name)))
         found = json_of(once(cluster, lookup("orders")))["service"]["instances"]
         assert [each["instanceId"] for each in found] == ["shown"]
+
+
+def test_a_node_exits_if_its_address_is_taken_before_a_worker_listens(tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path, size=1, arguments=["--readers=2"])) as cluster, socket.socket() as other:
+        node = cluster.nodes["n1"]
+        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        other.bind((HOST, cluster.addresses["n1"].http_port))
+        cluster.restart("n1")
+        until(cluster.data_dir("n1").exists, seconds=SETTLE_S)  # created after the node has bound its address
+        other.listen()
+        until(lambda: node.exit_code is not None, seconds=SETTLE_S)
+        assert node.exit_code == 1
+        assert "cannot listen for clients: Address already in use" in node.log_path.read_text()
+        assert "Traceback" not in node.log_path.read_text()
+
+
+def test_whole_exports_and_backups_share_one_limit(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1, arguments=["--readers=2", "--region", REGION]) as cluster:
+        for batch in range(20):  # more than the kernel buffers for a client that does not read
+            large = [
+                instance("large", f"{batch}-{number}", {"data": os.urandom(4_000).hex()}, ttl_ms=HOUR_MS)
+                for number in range(100)
+            ]
+            request = post(REGISTER, instances_body(large))
+            until(lambda request=request: SUCCESS in once(cluster, request))
+        token = orjson.loads(cluster.manage("/api/regions/export", {"name": "other", "all": True}))["token"]
+        wait_for_workers(cluster)
+        for request in (get("/api/export", f"authorization: Bearer {token}"), get("/api/snapshot", admin(cluster))):
+            with closing(connect_to(cluster, 0)) as first, closing(connect_to(cluster, 1)) as second:
+                until(lambda first=first, request=request: status_of(first.ask(request)) == 200)
+                assert re.search(rb"another (whole export|client)", second.ask(request))
+                first.close()
+                until(lambda second=second, request=request: status_of(second.ask(request)) == 200)
