@@ -7,6 +7,7 @@ Results go to stdout and everything else to stderr. Tables have an upper-case he
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
@@ -59,7 +60,9 @@ def to_command_error(error: ArtemisError) -> CommandError:
     else:
         exit_code = EXIT_NO if code else EXIT_UNAVAILABLE
     advice = ". Pass a token with --token-file or ARTEMIS_TOKEN." if code == "http-401" else ""
-    return CommandError(error.message + advice, exit_code, code if exit_code == EXIT_NO else None)
+    # The node explains these refusals itself. Other HTTP statuses may come from a proxy, and say little without a code.
+    message = re.sub(r"^(http-40[139]|request): (?=.)", "", error.message)
+    return CommandError(message + advice, exit_code, code if exit_code == EXIT_NO else None)
 
 
 def error_line(program: str, error: CommandError, *, as_json: bool) -> str:

@@ -13,8 +13,9 @@ import msgspec
 from artemis.api.cli.api_client import read, servers, write
 from artemis.api.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
 from artemis.api.cli.options import CliGroup, options
-from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of
+from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
 from artemis.api.cli.status import fetch_reports
+from artemis.model import canonical
 
 
 @click.group("region", cls=CliGroup, short_help="Share services with other regions.")
@@ -47,7 +48,11 @@ def export(name: str, services: tuple[str, ...], everything: bool, urls: tuple[s
         raise click.UsageError("--url cannot be combined with --update, which prints no invitation")
     ca = _own_ca()  # first, so that an unreadable file does not cost an existing link its secret
     body = {"name": name, "services": services, "all": everything, "urls": urls, "update": update}
+    unmatched = [prefix for prefix in services if not _has_service(prefix)]
     result = write("regions/export", body).content
+    for prefix in unmatched:
+        advice = " For several prefixes, repeat --service." if "," in prefix else ""
+        warn(f"No service begins with {prefix!r} now.{advice}")
     if update:
         show(result, [f"{result['name']} may now import {','.join(_patterns(result))}"])
         return
@@ -158,6 +163,11 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
         yield ""
     if exports:
         yield from table(("EXPORT", "SERVICES"), *[(each["name"], _patterns(each)) for each in exports])
+
+
+def _has_service(prefix: str) -> bool:
+    found = read("services", text=prefix, limit=1000)["services"]
+    return any(canonical(each["service_id"]).startswith(canonical(prefix)) for each in found)
 
 
 def _patterns(export: Mapping[str, Any]) -> list[str]:

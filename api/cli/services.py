@@ -31,6 +31,7 @@ _filter_options = combine(
         type=click.Choice(_HEALTH, case_sensitive=False),
         help=f"Only instances in this state: {', '.join(_HEALTH)}. unhealthy is unavailable, but not pulled out.",
     ),
+    click.option("--from", metavar="REGION", help="The imports from this region, instead of the local services."),
 )
 """Options that are query parameters of the same name. An instance must meet all of them."""
 
@@ -68,7 +69,7 @@ def instances(service: str, **filters: Any) -> None:
         raise click.UsageError("give SERVICE or a filter")
     result = read("instances", service=service or None, limit=1000, **filters)
     if not result["instances"]:
-        if service and (not any(filters.values()) or read("why", service=service)["reasons"][0]["code"] != "service"):
+        if service and not (any(filters.values()) and _is_registered(service)):
             fail_not_found(service, "-")
         raise CommandError("no instance matches the filters", code="not-found")
     show(result, _table(result["instances"], service=not service))
@@ -137,11 +138,20 @@ def describe(service: str, instance: str) -> None:
         hint("There are older events; artemis history shows them.")
 
 
+def _is_registered(service: str) -> bool:
+    return any(reason["code"] == "service" for reason in read("why", service=service)["reasons"])
+
+
 def fail_not_found(service: str, instance: str) -> NoReturn:
     """Raise ``CommandError`` with the registry's explanation of a missing instance, or of a service if it is "-"."""
     reasons = read("why", service=service, instance=instance)["reasons"]
-    if instance == "-" and reasons[0]["code"] != "other-spelling":
-        raise CommandError(f"there is no service {service!r}", code="not-found")
+    if instance == "-" and not any(reason["code"] == "other-spelling" for reason in reasons):
+        remote = [
+            reason["text"]
+            for reason in reasons
+            if reason["code"] in ("link", "failover") and "instance_id" not in reason
+        ]
+        raise CommandError(". ".join([f"there is no service {service!r}", *remote[:1]]), code="not-found")
     raise CommandError(" ".join(reason["text"] for reason in reasons), code="not-found")
 
 
@@ -155,7 +165,6 @@ def _table(rows: Sequence[Row], *, service: bool = False) -> Iterator[str]:
 
 
 def _cells(row: Row) -> tuple[object, ...]:
-    left = "permanent" if row.get("permanent") else duration(row["lease_left_ms"])
     checks = "; ".join(map(_check_text, row.get("checks", ())))
     labels = row.get("group_id"), row.get("metadata", {}).get("version"), row.get("tags")
     return (
@@ -164,10 +173,16 @@ def _cells(row: Row) -> tuple[object, ...]:
         address_of(row),
         row.get("zone_id"),
         _state(row),
-        left,
+        _lease_text(row),
         *labels,
         checks,
     )
+
+
+def _lease_text(row: Row) -> str | None:
+    if "imported_from" in row:
+        return "imported"
+    return "permanent" if row.get("permanent") else duration(row["lease_left_ms"])
 
 
 def _check_text(check: Row) -> str:
@@ -187,13 +202,18 @@ def _state(row: Row) -> str:
         return "pulled-out"
     if row.get("verdict") in ("starting", "failing", "held"):
         return str(row["verdict"])
-    return "silent" if row["held"] else (row.get("status") or "up").lower()
+    if row["held"]:
+        return "stale" if "imported_from" in row else "silent"
+    return (row.get("status") or "up").lower()
 
 
 def _fields(row: Row) -> Iterator[str]:
     """Yield a ``name: value`` line for each field that has a value."""
     times = {"registered_at", "renewed_at"}
+    lease = {"lease_epoch", "lease_ttl_ms", "lease_left_ms", "permanent", *times}
     for name, value in row.items():
+        if name in lease and "imported_from" in row:
+            continue  # only its own region has a lease
         if isinstance(value, dict):
             yield from (printable(f"{name}.{key}: {text}") for key, text in value.items())
         elif name == "tags":

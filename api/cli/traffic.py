@@ -17,6 +17,7 @@ from artemis.api.cli.output import hint, show, table, time_of
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, canonical
+from artemis.region_ids import suffix_of
 
 Row = Mapping[str, Any]
 
@@ -99,13 +100,18 @@ def _registered(target: Row) -> list[Row]:
         query = {"zone": target["zone_id"]}
     else:
         query = {"service": target["service_id"]}
-    rows = read("instances", limit=1000, **query)["instances"]
+    rows = [row for row in read("instances", limit=1000, **query)["instances"] if not _is_failover(row)]
     if "all_services" in target:
         return list(rows)
     covered = [row for row in rows if _matches(row, target)]
     if covered or "ip" in target:
         return covered
     return list(rows) if len(_values(rows, "region_id")) == 1 else []
+
+
+def _is_failover(row: Row) -> bool:
+    """Whether an instance is listed under a local service name by a failover policy. No pull-out covers it there."""
+    return "imported_from" in row and suffix_of(canonical(row["service_id"])) != row["imported_from"]
 
 
 def _matches(row: Row, target: Row) -> bool:

@@ -16,11 +16,12 @@ from artemis.api.service.slicing import HEAVY_BATCH_SIZE, slices
 from artemis.api.service.spelling import closest_name
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic import PULL_OUT
-from artemis.changes import InstanceChange
+from artemis.changes import IMPORTED, OWN, InstanceChange
 from artemis.health.table import Check
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import Operation, Target
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
+from artemis.region_ids import suffix_of
 from artemis.registry import Registry
 
 FINDINGS_MAX = 100
@@ -76,8 +77,17 @@ class Diagnosis:
         view = self._registry.whole_service(service_id)
         records = () if view is None else view.all_records
         keys = [record.key for record in records if record.instance_id == instance_id]
+        region_of = self._registry.reserved.region_of
+        if not keys and (region := region_of(instance_id)) and not region_of(service_id):
+            source = f"{service}@{region}"
+            text = (
+                f"It would come from {shown(source)}, only while it is up and the service has failed over to {region}."
+            )
+            return [Finding("failover", text), *await self.of_instance(source, instance)]
         findings = await self._of_registered(keys) or [
-            *await self._removals(lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id)),
+            *await self._removals(
+                lambda key, _: (key.service_id, key.instance_id) == (service_id, instance_id), service_id
+            ),
             *self._pending_pull_outs(
                 lambda at: (at.kind, at.service_id, at.name) == ("instance", service_id, instance_id)
             ),
@@ -101,7 +111,7 @@ class Diagnosis:
                 if len(findings) <= FINDINGS_MAX and (current := self._registry.find_any(record.key)):
                     findings += [each for each in self._of_record(current, {}) if each.code != "listed"]
         if not available:
-            findings += reversed(await self._removals(lambda key, _: key.service_id == service_id))
+            findings += reversed(await self._removals(lambda key, _: key.service_id == service_id, service_id))
         if not records:
             findings += self._pending_pull_outs(lambda target: target.service_id == service_id)
         if not records and not any(finding.key for finding in findings):
@@ -119,6 +129,10 @@ class Diagnosis:
         ]
         if not any(finding.key for finding in findings):
             findings.insert(0, self._never_seen(f"No instance has registered with the address {address}"))
+            if self._registry.imports.by_name:
+                findings.append(
+                    Finding("link", "Imported instances are not searched; see `artemis find --from REGION`.")
+                )
         return findings
 
     async def _unknown(self, service: str, instance: str | None) -> Finding:
@@ -131,7 +145,8 @@ class Diagnosis:
         else:
             names = [record.instance_id for record in view.all_records]
             wanted, what = instance, f"instance of {view.service_id}"
-        if similar := await closest_name(wanted, names):
+        qualified = f"{wanted}@{region}" if region and suffix_of(canonical(wanted)) != region else wanted
+        if similar := await closest_name(qualified, names):
             return Finding("other-spelling", f"No {what} named {wanted!r}. Did you mean {similar!r}?")
         named = "" if instance is None else f" {instance!r}"
         if region:
@@ -282,10 +297,11 @@ class Diagnosis:
                 findings.append(Finding("replaced", text, key))
         return findings
 
-    async def _removals(self, wanted: Callable[[InstanceKey, str | None], bool]) -> list[Finding]:
+    async def _removals(self, wanted: Callable[[InstanceKey, str | None], bool], service_id: str = "") -> list[Finding]:
+        """Why instances are gone. ``service_id`` is canonical, and selects the imports if it names a region."""
         findings: dict[InstanceKey, Finding] = {}
-        # Before log format 4 a removal left only its change, without a cause.
-        async for chunk in slices(self._registry.history()):
+        region = self._registry.reserved.region_of(service_id)
+        async for chunk in slices(self._registry.history(IMPORTED if region else OWN)):
             for change in chunk:
                 if change.type == "reload":
                     continue
@@ -295,7 +311,11 @@ class Diagnosis:
                     and change.because is None
                     and wanted(change.key, machine_of(change.instance))
                 ):
-                    text = f"It expired or was unregistered at {self._time(change.clock_ms)}."
+                    ended = self._time(change.clock_ms)
+                    if region:
+                        text = f"The region {region} stopped exporting it at {ended}; ask that cluster why."
+                    else:  # before log format 4 a removal left only its change, without a cause
+                        text = f"It expired or was unregistered at {ended}."
                     findings[change.key] = Finding("removed", text, change.key)
         for key, row in self._registry.tombstones.by_key.items():
             if not wanted(key, row.ip):

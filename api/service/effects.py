@@ -17,6 +17,7 @@ from artemis.api.service.text import counted, shown
 from artemis.api.service.unmatched import explain_unmatched
 from artemis.management.model import Target
 from artemis.model import canonical
+from artemis.region_ids import plain_id
 from artemis.registry import Registry
 
 SUMMARY_SERVICES_MAX = 10
@@ -100,9 +101,24 @@ async def measure(
 def none_available(registry: Registry, service_id: str) -> TrafficWarning:
     """The warning for a service that is left without an available instance."""
     text = f"This leaves {service_id} without an available instance"
-    if registry.failover.policy_of(canonical(service_id)) is not None:
-        text += " in this region, so its failover policy applies"
-    return TrafficWarning("none-available", f"{text}.")
+    return TrafficWarning("none-available", f"{text}{_failover_clause(registry, canonical(service_id))}.")
+
+
+def _failover_clause(registry: Registry, service_id: str) -> str:
+    """What the loss of a service's last instance means for failover, as the end of a sentence."""
+    failover = registry.failover
+    if region := registry.reserved.region_of(service_id):
+        local = plain_id(service_id)
+        is_used = region in failover.regions_of(local)
+        return f". {local} has failed over to {region}, and loses those instances too" if is_used else ""
+    if failover.policy_of(service_id) is None:
+        return ""
+    offering = failover.offering_regions(service_id)
+    if not offering:
+        return ", and no region of its failover policy has one"
+    current = [each for each in offering if not registry.imports.by_name[each].stale]
+    destination = current[0] if current else f"{offering[0]}, whose link is stale"
+    return f" in this region, so it fails over to {destination}"
 
 
 def bounded(warnings: Iterable[TrafficWarning]) -> list[TrafficWarning]:

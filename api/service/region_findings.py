@@ -23,8 +23,9 @@ def region_findings(node: ReplicatedRegistry, service: str, now_ms: int) -> Iter
         yield from _link(node, region, now_ms)
     if policy is not None:
         yield from _failover(node, service_id, policy)
-    elif imports and not named and registry.service(service_id) is None:
-        if offering := [region for region in imports if registry.service(f"{service_id}@{region}")]:
+    if imports and not named and registry.service(service_id) is None:
+        unused = [region for region in imports if policy is None or region not in policy.regions]
+        if offering := [region for region in unused if registry.service(f"{service_id}@{region}")]:
             text = f"It has instances in {', '.join(offering)}, but no failover policy lists them under this name."
             yield Finding("failover", text)
         elif (suffix := suffix_of(service_id)) and registry.whole_service(service_id) is None:

@@ -12,7 +12,7 @@ from artemis.api.service.text import shown
 from artemis.catalog.services import ServiceView
 from artemis.machines import machine_of
 from artemis.management.model import Target, targets_of
-from artemis.model import Instance, canonical
+from artemis.model import Instance, Record, canonical
 from artemis.registry import Registry
 
 
@@ -30,7 +30,9 @@ async def explain_unmatched(registry: Registry, target: Target, *, pulling_out: 
 
 async def unknown_service(registry: Registry, service_id: str) -> str:
     """Say that a service has no instances, and name the nearest match."""
-    others = [each.service_id for each in registry.frozen_services() if has_instances(each)]
+    region = registry.reserved.region_of(canonical(service_id))
+    views = registry.imports.frozen_services(region) if region else registry.frozen_services()
+    others = [each.service_id for each in views if has_instances(each)]
     return f"No service named {shown(service_id)} has instances.{await suggestion(service_id, others)}"
 
 
@@ -38,7 +40,13 @@ async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
     wanted = target.canonical
     names: dict[str, None] = {}
     zones: dict[str, None] = {}
-    async for instance in _instances(views):
+    import_id = None
+    async for record in _records(views):
+        instance = record.instance
+        if record.source == "failover":
+            if _would_cover(wanted, record):
+                import_id = f"{record.service_id}@{record.imported_from}"
+            continue
         zones[canonical(instance.zone_id)] = None
         if wanted.kind == "server":
             own = Target("server", canonical(instance.region_id), name=machine_of(instance))
@@ -50,10 +58,20 @@ async def _explain(target: Target, views: Iterable[ServiceView]) -> str:
             return f"The {describe(target)} is in region {shown(own.region_id)}, not {shown(target.region_id)}."
         if wanted.kind != "group" or own.zone_id == wanted.zone_id:
             names[own.name] = None
+    if import_id is not None:
+        return f"Only imported instances match the {describe(target)}. Pull them out of the service {shown(import_id)}."
     if wanted.zone_id and wanted.zone_id not in zones:
         scope = f" of {shown(target.service_id)}" if target.service_id else ""
         return f"No instance{scope} is in zone {shown(target.zone_id)}.{await suggestion(target.zone_id, zones)}"
     return f"No registered instance matches the {describe(target)}.{await suggestion(target.name, names)}"
+
+
+def _would_cover(wanted: Target, record: Record) -> bool:
+    """Whether a canonical target names a failover record, in any region. Pull-outs do not apply to those."""
+    if wanted.kind == "server":
+        return machine_of(record.instance) == wanted.name
+    own = next(each for each in targets_of(record.instance, record.key) if each.kind == wanted.kind)
+    return own.zone_id == wanted.zone_id if wanted.kind == "zone" else own.name == wanted.name
 
 
 def _is_known_as(instance: Instance, machine: str, name: str) -> bool:
@@ -64,12 +82,12 @@ def _is_known_as(instance: Instance, machine: str, name: str) -> bool:
     return name in url and name == machine_of(instance.replace(ip=None))
 
 
-async def _instances(views: Iterable[ServiceView]) -> AsyncIterator[Instance]:
+async def _records(views: Iterable[ServiceView]) -> AsyncIterator[Record]:
     slicer = Slicer(MEDIUM_BATCH_SIZE)
     for view in views:
         for chunk in chunks(view.all_records, MEDIUM_BATCH_SIZE):
             for record in chunk:
-                yield record.instance
+                yield record
             await slicer.spend(2 * total_weight(chunk))
 
 

@@ -122,6 +122,11 @@ class Failover(Part):
         """The regions that a service (canonical id) uses now."""
         return [each.region for each in self.in_use.get(service_id, ())]
 
+    def offering_regions(self, service_id: str) -> list[str]:
+        """The regions in the policy of a service (canonical id) that have instances up, including stale ones."""
+        policy = self.policy_of(service_id)
+        return [each for each in policy.regions if self._copies.up[f"{service_id}@{each}"]] if policy else []
+
     def needed_regions(self, service_id: str, regions: Iterable[str], min_up: int | None) -> list[str]:
         """The regions that a service (canonical id) would need now under such a policy. Changes nothing."""
         return self._needed(service_id, regions, min_up)[0]

@@ -121,7 +121,7 @@ def test_a_cluster_without_a_usable_region_name_cannot_be_linked(world, name, te
     ("changed", "status", "text"),
     [
         ({"region": "ap"}, 400, "this is not region ap, but eu"),
-        ({"token": "artemis_" + "x" * 40}, 400, "the token is refused"),
+        ({"token": "artemis_" + "x" * 40}, 400, "the token is refused, so the link needs a new invitation (HTTP 401)"),
         ({"token": "two words and more than 16"}, 400, "token: must be the secret"),
         ({"urls": []}, 400, "must have 1 to 16 URLs"),
         ({"urls": ["http://n1.eu.test"]}, 400, "would send the token unencrypted"),

@@ -199,6 +199,8 @@ async def _check_status(response: httpx.Response, body: _Body, *, may_resync: bo
     except LinkError:
         error = _ErrorBody()
     text = ": ".join(filter(None, (f"HTTP {status_code}", error.message or error.error)))
+    if status_code == HTTPStatus.UNAUTHORIZED:
+        text = f"HTTP {status_code}"  # the exporter's advice is about admin tokens, which a link cannot use
     if status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
         raise LinkError("token", f"the token is refused, so the link needs a new invitation ({text})")
     raise LinkError("unavailable" if status_code == HTTPStatus.SERVICE_UNAVAILABLE else "http", text)

@@ -118,7 +118,8 @@ class Snake(Dialect):
             if isinstance(sent, InstanceSpec):
                 response.setdefault(names.failed_instances, []).append(instance_fields(sent, names) | reason)
             else:
-                fields = _key_fields(sent, names) | ({} if failure.conflict is None else reason)
+                is_explained = failure.conflict is not None or (kind, failure.reason) == ("unregister", "forbidden")
+                fields = _key_fields(sent, names) | (reason if is_explained else {})
                 response.setdefault(names.failed_instance_keys, []).append(fields)
         return orjson.dumps(response)
 
