@@ -78,6 +78,10 @@ groups:
         expr: artemis_failover_services > 0
         for: 15m
         annotations: {summary: "{{ $value }} services have been using region {{ $labels.region }} for 15 minutes"}
+      - alert: ArtemisKubernetesSyncProblem
+        expr: artemis_kubernetes_problems > 0
+        for: 15m
+        annotations: {summary: "the Kubernetes {{ $labels.direction }} has a problem ({{ $labels.reason }}); /readyz of {{ $labels.instance }} lists it"}
       - alert: ArtemisFewFilesLeft
         expr: process_open_fds / process_max_fds > 0.9
         annotations: {summary: "{{ $labels.instance }} has used 90 % of its file descriptors"}

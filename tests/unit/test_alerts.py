@@ -50,6 +50,7 @@ FIRING = {
     "ArtemisProbesDelayed": {"artemis_check_delay_seconds": "0 11x30"},
     "ArtemisImportStale": {"artemis_import_stale": "0 1x30"},
     "ArtemisLongFailover": {"artemis_failover_services": "0 2x200"},
+    "ArtemisKubernetesSyncProblem": {"artemis_kubernetes_problems": "0 1x200"},
     "ArtemisFewFilesLeft": {"process_open_fds": "5 95x30", "process_max_fds": "100x30"},
 }
 """Samples every ``STEP_S`` seconds after which an alert fires."""
@@ -93,7 +94,8 @@ def test_every_alert_has_an_example() -> None:
 
 @pytest.mark.parametrize("alert", FIRING)
 def test_an_alert_fires(tmp_path: Path, alert: str) -> None:
-    firing = {890: [], 920: [alert]} if alert == "ArtemisLongFailover" else {0: [], 120: [alert]}
+    is_patient = alert in ("ArtemisLongFailover", "ArtemisKubernetesSyncProblem")
+    firing = {890: [], 920: [alert]} if is_patient else {0: [], 120: [alert]}
     check(tmp_path, {labelled(name): values for name, values in FIRING[alert].items()}, firing)
 
 
