@@ -7,9 +7,13 @@ from collections.abc import Callable
 from typing import Any
 
 from artemis.catalog.commands import Register, Registration, Unregister
+from artemis.commands import Proposal
 from artemis.model import Instance, key_of
 from artemis.part import Command
+from artemis.regions.commands import Confirmation, ImportBatch, PutImport
+from tests.support.http import NOW_MS
 from tests.support.loopback import LoopbackCluster, LoopbackNode
+from tests.support.regions import LINK, put
 
 TTL_MS = 20_000
 
@@ -27,6 +31,19 @@ class Start:
 
     def unregister(self, *instances: Instance) -> None:
         self._order(Unregister(tuple(key_of(instance) for instance in instances)))
+
+    def link(self) -> None:
+        """Import a region whose ids and addresses are those of the local instances in the cases."""
+        remote = java_instance(), java_instance("new"), rust_instance(service_id="MySvc"), java_instance("r", "remote")
+        self._commit(PutImport("eu", LINK))
+        step, confirmed = self.node.registry.imports.by_name["eu"].step, Confirmation(self.cluster.clock_ms, NOW_MS)
+        self._commit(ImportBatch("eu", step, "n1", tuple(put(*remote)), "cursor", 1, confirmed))
+        assert self.node.registry.imports.instance_count("eu") == len(remote)
+
+    def _commit(self, command: Command) -> None:
+        """Apply a command even if the node has no leader."""
+        self.cluster.order(Proposal("link", 1, len(self.cluster.log), None, self.cluster.clock_ms, command))
+        self.node.catch_up()
 
     def _order(self, command: Command) -> None:
         asyncio.run(self.node.propose(command, timeout_ms=1_000))

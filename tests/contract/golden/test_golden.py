@@ -7,6 +7,7 @@ differ from what is answered now; what it changes is to be read like a change of
 from __future__ import annotations
 
 import gzip
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -70,8 +71,39 @@ def test_the_answer_is_the_one_in_the_file(path: Path, pytestconfig: pytest.Conf
         ), where
 
 
-def answered(case: Case) -> list[httpx.Response]:
+@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
+def test_an_import_changes_no_response_apart_from_revisions(path: Path) -> None:
+    case = read_case(path)
+    for exchange, answer in zip(case.exchanges, answered(case, linked=True), strict=True):
+        expected = exchange.status, exchange.expected_headers, exchange.expected_body
+        assert without_revisions(*seen(exchange, answer)) == without_revisions(*expected), exchange.path
+        assert "x-artemis-import" not in answer.headers
+
+
+def without_revisions(status: int, headers: dict[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
+    """Mask revisions and lease epochs, which imported instances draw from the same counters as local ones."""
+    numbered = ("x-artemis-revision", "x-artemis-lease-epoch", "etag")
+    masked = {name: re.sub(r"\d+", "0", value) if name in numbered else value for name, value in headers.items()}
+    return status, masked, re.sub(rb'("(?:version|revision)":)\d+', rb"\g<1>0", body)
+
+
+def shift_cursors(case: Case, after: int, by: int) -> None:
+    """Renumber the later revisions that the requests of a case name, because an import has drawn some."""
+
+    def shifted(found: re.Match[bytes]) -> bytes:
+        return b"%d" % (int(found[0]) + by) if int(found[0]) > after else found[0]
+
+    for exchange in case.exchanges:
+        if exchange.body and "delta" in exchange.path:
+            exchange.body = re.sub(rb'(?<="version":)\d{1,9}\b', shifted, exchange.body)
+
+
+def answered(case: Case, *, linked: bool = False) -> list[httpx.Response]:
     start = STARTS[case.start]()
+    if linked:
+        last_local = start.node.registry.revision
+        start.link()
+        shift_cursors(case, last_local, start.node.registry.revision - last_local)
     fields: dict[str, Any] = {"region_id": "lab", "zone_id": "zone1"}
     fields |= {name: tuple(value) if isinstance(value, list) else value for name, value in case.settings.items()}
     # Later requests see what earlier ones did, through the same application.
