@@ -61,7 +61,6 @@ UNDESCRIBED = {
     "/api/status/debug": "text for people, which artemis debug packs",
     "/api/status/reload": "names of settings, which artemis config reload shows",
     "/api/snapshot": "a file, which artemis snapshot saves and checks",
-    "/api/export": "for the clusters of other regions; docs/regions.md",
     "/api/cluster/prometheus": "the format of another program",
     "/api/discovery/prometheus": "the format of another program",
     "/api/discovery/traefik": "the format of another program",
@@ -151,6 +150,21 @@ def _compare_examples_of_regions() -> None:
             assert _without_times(found) == _without_times(example), name
 
 
+def _compare_example_of_export() -> None:
+    responses = OPERATIONS.pop("readExport")[2]["responses"]
+    page, resync = (responses[code]["content"]["application/json"]["example"] for code in ("200", "409"))
+    with World() as world:
+        eu = world.region("eu")
+        headers = {"authorization": f"Bearer {world.invitation(eu, world.region('us'))['token']}"}
+        eu.register(snake_instance())
+        cursor = eu.get("/api/export?cursor=now&wait=0", headers=headers).json()["cursor"]
+        eu.register(page["changes"][0]["instance"])
+        found = eu.get(f"/api/export?cursor={cursor}", headers=headers).json()
+        assert found | {"cursor": "…", "current_ms": 0} == page
+        refused = eu.get("/api/export?cursor=other", headers=headers)
+        assert (refused.status_code, refused.json().keys()) == (409, resync.keys())
+
+
 def _without_times(value: object) -> bytes:
     return re.sub(rb'("(?:at|since|age_ms)":)\d+', rb"\g<1>0", orjson.dumps(value, option=orjson.OPT_SORT_KEYS))
 
@@ -159,6 +173,7 @@ def test_the_examples_are_what_a_node_answers() -> None:
     api = Api(LoopbackCluster()["n1"], SETTINGS)
     _compare_examples_of_checks()
     _compare_examples_of_regions()
+    _compare_example_of_export()
     for name in (
         "registerInstances",
         "getReport",

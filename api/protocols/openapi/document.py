@@ -23,6 +23,8 @@ from starlette.responses import Response
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
 from artemis.api.http.routing import ProtectedRoute
+from artemis.api.jobs.imports import wire
+from artemis.api.protocols.openapi import export
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
 from artemis.api.protocols.openapi.schemas import Fault
 from artemis.api.service.inventory import INSTANCE_COLUMNS, ROWS_MAX, SERVICE_COLUMNS, Health
@@ -124,7 +126,7 @@ _SCHEMAS = "#/components/schemas/"
 @cache
 def document() -> bytes:
     """``/openapi.json``, in UTF-8. It is the same on every node."""
-    kinds: set[type] = {Fault}
+    kinds: set[type] = {Fault, *export.SCHEMAS}
     paths: dict[str, Json] = {}
     for tag, operations in OPERATIONS.items():
         for one in operations:
@@ -132,6 +134,7 @@ def document() -> bytes:
             writes = method == "POST" and tag != "discovery"
             paths.setdefault(path, {})[method.lower()] = _operation(one, tag, writes=writes)
             kinds |= {one.response} | ({one.body} if one.body else set())
+    paths[wire.PATH] = {"get": export.export_operation(_SCHEMAS)}
     ordered = sorted(kinds, key=lambda one: one.__name__)
     _, schemas = msgspec.json.schema_components(ordered, ref_template=_SCHEMAS + "{name}")
     info = {"title": "Artemis", "version": version("artemis-registry"), "description": _DESCRIPTION}
