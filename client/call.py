@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Generic, NoReturn, TypeVar
 
@@ -23,11 +23,14 @@ from artemis.client.backpressure import AdaptiveTimeouts, RetryAfter
 from artemis.client.errors import Attempt, ClusterUnavailable
 from artemis.client.nodes import NodeSelector
 from artemis.client.policy import RetryBudget, RetryPolicy
-from artemis.client.responses import Accepted, Parser, Retryable, is_not_applied
+from artemis.client.responses import Accepted, Parser, Retryable, decode_warnings, is_not_applied
 from artemis.client.results import Provenance
 from artemis.errors import ArtemisError, InvalidInput
 
 logger = logging.getLogger("artemis.client")
+
+LOGGED_WARNINGS_MAX = 100
+"""Distinct ``Warning`` headers that one client logs and remembers."""
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -68,6 +71,14 @@ class ClientSession:
         self.outage_call: str | None = None
         """Description of the call whose failure began the current outage, or None."""
         self._outage_began = self._outage_ended = -math.inf
+        self._logged_warnings: set[str] = set()
+
+    def log_warnings(self, texts: Iterable[str]) -> None:
+        """Log each distinct warning of the registry once, because a registration may be repeated at any rate."""
+        for text in texts:
+            if text not in self._logged_warnings and len(self._logged_warnings) < LOGGED_WARNINGS_MAX:
+                self._logged_warnings.add(text)
+                logger.warning("the registry warns: %s", text)
 
     def failed(self, what: str, error: ArtemisError, started_at: float, now: float) -> None:
         """Record a failed call. Only the first failure of an outage is logged, not stragglers from an earlier one."""
@@ -208,6 +219,7 @@ class Call(Generic[T_co]):
                 current = provenance.consistency == "linearizable" and not is_repeated_write
                 self._session.observe_revision(provenance, revision_at_start=self._revision_at_start, current=current)
                 self._session.succeeded(self._operation.what, provenance.consistency, now)
+                self._session.log_warnings(decode_warnings(response))
                 return Done(result.value)
             case ArtemisError() if response.status == 401:
                 self._token_rejections[self._node] = result

@@ -42,6 +42,7 @@ AGE_UNKNOWN_MS = 9_007_199_254_740
 _FIELD_RULE = re.compile(r"(?:^|[:\s])(instance\.\w+):? (.+)$", re.DOTALL)
 # Nodes prefix the reason with this text, misspelled as Java and Rust clients expect it.
 _NOT_UP = re.compile(r"^Serivce \w+ is not in up state\. Current status: \{.*?\} ")
+_WARNING = re.compile(r'299 artemis "((?:[^"\\]|\\.){0,1000})"')
 
 
 class _ErrorBody(msgspec.Struct):
@@ -188,6 +189,11 @@ def decode_versions(raw: HttpResponse, count: int) -> list[InstanceVersion | Non
     return [InstanceVersion(int(revision) - count + 1 + number, int(epoch) + number) for number in range(count)]
 
 
+def decode_warnings(raw: HttpResponse) -> list[str]:
+    """Return the texts of a node's ``Warning`` headers, which arrive joined by commas. Those of proxies are ignored."""
+    return [re.sub(r"\\(.)", r"\1", text) for text in _WARNING.findall(raw.headers.get("warning", ""))]
+
+
 def is_not_applied(raw: HttpResponse) -> bool:
     """Whether the node guarantees that the failed write will never be applied."""
     return raw.headers.get("x-artemis-outcome") == "not-applied"
@@ -316,7 +322,7 @@ def _accept_services(response: wire.ServicesResponse, provenance: Provenance, ra
 def _accept_reply(_: wire.SnakeResponse, provenance: Provenance, raw: HttpResponse) -> Reply:
     content = msgspec.json.decode(raw.body)
     del content["response_status"]
-    return Reply(content=content, **_fields(provenance))
+    return Reply(content=content, warnings=tuple(decode_warnings(raw)), **_fields(provenance))
 
 
 def _accept_changes(response: wire.WatchResponse, *_: object) -> PollResult:

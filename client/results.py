@@ -34,6 +34,8 @@ class Reply(Provenance):
 
     content: Mapping[str, Any]
     """The JSON object without its ``response_status``."""
+    warnings: tuple[str, ...] = ()
+    """The texts of the ``Warning`` headers, such as for a field of a registration that was ignored."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -121,6 +121,8 @@ def register(service: str, instance: str, ttl: float, permanent: bool, request_i
     how_long = "permanently" if permanent else f"for {duration(ttl * 1000)}"
     text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
+    for warning in reply.warnings:
+        warn(warning)
 
 
 @click.command(cls=CliCommand, short_help="Remove an instance.")

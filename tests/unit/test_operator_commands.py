@@ -206,3 +206,18 @@ def test_a_missing_token_names_the_permission_and_the_admin_token(artemis) -> No
     assert done.code == 4
     for part in ("requires the admin permission", "admin-token in its data directory", "--token-file"):
         assert part in done.err
+
+
+def test_the_client_logs_each_warning_of_a_registration_once(client, caplog) -> None:
+    instance = Instance(service_id="web", instance_id="w2", ip="10.0.0.1:80", url="http://w2/", status='o"k, so')
+    body = {"instances": [{"service_id": "web", "instance_id": "w3", "url": "http://w3/", "status": 'o"k, so'}]}
+    client.register(instance).unregister()
+    client.request("/api/registry/register", body=body)
+    logged = [each.getMessage() for each in caplog.records if each.name == "artemis.client"]
+    assert len(logged) == 2
+    assert any(text.startswith("the registry warns: The status 'o\"k, so' is unknown") for text in logged)
+
+
+def test_the_register_command_prints_the_warnings(artemis) -> None:
+    done = artemis("register web w2 --url http://w2.test/ --metadata weight=heavy")
+    assert (done.code, done.err.count("warning: "), "'heavy'" in done.err) == (0, 1, True)
