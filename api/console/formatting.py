@@ -19,6 +19,8 @@ EVENT_LABELS = {
     "failover": "failover began",
     "failback": "failover ended",
     "unlinked": "import removed",
+    "policy-set": "policy set",
+    "policy-deleted": "policy deleted",
     "rule-changed": "weights changed",
     "rule-staged": "weights staged",
     "rule-released": "weights released",

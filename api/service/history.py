@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 
-from artemis.api.service.actions import Action, Actions, RuleEventName, collect_actions
+from artemis.api.service.actions import ROWS_MAX, Action, Actions, RuleEventName, collect_actions
 from artemis.api.service.check_text import verdict_text
 from artemis.api.service.clock import WallClock
 from artemis.api.service.slicing import Slicer, slices, weight
@@ -23,14 +23,16 @@ from artemis.api.service.traffic import PULL_OUT
 from artemis.catalog.tombstones import Tombstone
 from artemis.changes import IMPORTED, LOCAL, Change, InstanceChange
 from artemis.machines import canonical_address, machine_of
-from artemis.management.model import GroupOperation, LogRow, Target
+from artemis.management.model import FailoverChange, GroupOperation, LogRow, Target
 from artemis.model import Cause, InstanceKey, canonical
+from artemis.regions.commands import ALL_SERVICES
 from artemis.registry import Registry
 
 _WITHOUT_CAUSE: dict[str, EventName] = {"new": "registered", "change": "changed", "delete": "removed"}
 """Event names of changes that have no cause. Before log format 4, expiry and unregistration were not told apart."""
 
-EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back", RuleEventName, Cause]
+PolicyEventName = Literal["policy-set", "policy-deleted"]
+EventName = Literal["registered", "changed", "removed", "pull-out", "bring-back", RuleEventName, PolicyEventName, Cause]
 R = TypeVar("R")
 
 
@@ -96,7 +98,19 @@ class RuleEvent(NamedTuple):
     instances: int | UnsetType = UNSET
 
 
-Event = InstanceEvent | OperatorEvent | RuleEvent
+class PolicyEvent(NamedTuple):
+    """A change of a failover policy. Only in a collapsed history. That of all services has no ``service_id``."""
+
+    at: int
+    event: EventName
+    service_id: str | UnsetType
+    detail: str
+    by: str
+    reason: str | None
+    address: str | None
+
+
+Event = InstanceEvent | OperatorEvent | RuleEvent | PolicyEvent
 
 
 class History(NamedTuple):
@@ -166,6 +180,7 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     found += await _newest(ended, of_end, query)
     if query.collapse:
         found += await _newest(actions.found, lambda action: _action(action, query, ips), query)
+        found += await _newest(log[-ROWS_MAX:], lambda row: _policy(row, query), query)
     else:
         found += await _newest(log, lambda row: _operation(row, query, ips), query)
     found.sort(key=attrgetter("at"), reverse=True)
@@ -217,6 +232,23 @@ def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> OperatorEvent
     event: EventName = "bring-back" if row.complete else "pull-out"
     operation = None if row.operation == PULL_OUT else row.operation
     return OperatorEvent(by.at_ms, event, target, operation, by.operator_id, by.reason, by.address or None)
+
+
+def _policy(row: LogRow, query: HistoryQuery) -> PolicyEvent | None:
+    """The event for a row about a failover policy, if it concerns the query."""
+    change, by = row.subject, row.by
+    if not isinstance(change, FailoverChange) or query.instance_id:
+        return None
+    is_general = change.service_id == ALL_SERVICES
+    if not is_general and query.service_id not in ("", change.service_id):
+        return None
+    detail = "failover of all services" if is_general else "failover"
+    if change.regions:
+        condition = "always" if change.min_up is None else f"min-up {change.min_up}"
+        detail += f" to {', '.join(change.regions)}; {condition}"
+    event: EventName = "policy-set" if change.regions else "policy-deleted"
+    service_id = UNSET if is_general else change.service_id
+    return PolicyEvent(by.at_ms, event, service_id, detail, by.operator_id, by.reason, by.address or None)
 
 
 def _detail_of(change: InstanceChange) -> str | UnsetType:

@@ -176,9 +176,12 @@ class TrafficService:
             self._editing.release()
 
     def pull_outs(self, service_id: str) -> list[Operations]:
-        """Targets out of traffic, oldest first. A canonical ``service_id`` selects its own and the shared ones."""
-        found = self._node.registry.management.out_of_traffic()
-        return [each for each in found if not service_id or canonical(each.target.service_id) in ("", service_id)]
+        """Targets out of traffic, oldest first. A canonical ``service_id`` selects those that can affect it."""
+        registry = self._node.registry
+        policy = registry.failover.policy_of(service_id)
+        wanted = {"", service_id, *(f"{service_id}@{region}" for region in (policy.regions if policy else ()))}
+        found = registry.management.out_of_traffic()
+        return [each for each in found if not service_id or canonical(each.target.service_id) in wanted]
 
     def _reject_failover_target(self, target: Target) -> None:
         """Raise ``InvalidInput`` for the pull-out of a failover record, which would have no effect."""

@@ -44,8 +44,10 @@ def test_the_dialects_of_artemis(linked, service_id, instance_id):
         ("/api/registry/register", checked, "no-permission"),
     ):
         assert failure_codes(linked.api.post(path, body)) == [code], path
-    for operation in ("unregister", "heartbeat"):
-        assert linked.api.post(f"/api/registry/{operation}", keys).json()["failed_instance_keys"] == [snake_key(snake)]
+    assert linked.api.post("/api/registry/heartbeat", keys).json()["failed_instance_keys"] == [snake_key(snake)]
+    (failed,) = linked.api.post("/api/registry/unregister", keys).json()["failed_instance_keys"]
+    assert "is reserved" in failed.pop("error_message")
+    assert failed == snake_key(snake) | {"error_code": "no-permission"}
     report = {"region_id": "eu", "service_id": service_id, "instance_id": instance_id, "verdict": "failing"}
     assert "is not registered" in linked.api.post("/api/checks/report", report).text
 

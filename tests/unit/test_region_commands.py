@@ -137,3 +137,26 @@ def test_an_export_warns_of_a_prefix_that_matches_nothing(artemis, prefix):
     printed = artemis(f"region export ap --service VAU --service '{prefix}'")
     assert printed.count("warning:") == 1
     assert f"No service begins with {prefix!r} now." in printed
+
+
+def test_the_history_has_the_changes_of_failover_policies(artemis, linked):
+    artemis("failover set vault --to ap,eu --always --by bob --reason drill")
+    artemis("failover unset vault --by cy")
+    artemis("failover unset '*' --by di")
+    rows = [" ".join(line.split()[1:]) for line in artemis("history vault --since 2000-01-01").splitlines()]
+    assert {row for row in rows if row.startswith("policy-")} == {
+        "policy-set vault - bob drill (failover to ap, eu; always)",
+        "policy-deleted vault - cy failover",
+        "policy-deleted - - di failover of all services",
+    }
+    assert "policy-" not in artemis("history vault db-1") + artemis("history --no-collapse")
+    for _ in range(12):  # the overview groups similar events
+        artemis("failover set '*' --to eu")
+    for page in ("/ui/", "/ui/history"):
+        assert "policy set" in linked.api.send("GET", page, headers=ADMIN).text
+
+
+def test_the_traffic_of_a_service_has_the_pull_outs_of_the_imports_in_its_policy(artemis):
+    for region in ("eu", "ap"):
+        artemis(f"pull-out orders@{region} db-1@{region} --reason x")
+    assert column(artemis("traffic orders"), "INSTANCE") == ["db-1@eu"]

@@ -205,7 +205,9 @@ Event = derive(
     event=EventName,
     address=described(str, "IP address of the client that requested it."),
     in_traffic=described(bool, "Whether lookups list the instance since then."),
-    detail=described(str, "The verdicts of the checks that caused the event, or the weights of a rule."),
+    detail=described(
+        str, "The verdicts of the checks that caused the event, the weights of a rule, or a failover policy."
+    ),
     instances=described(int, "With `collapse`: how many instances left or entered lookups."),
     operation=OperationName,
 )
