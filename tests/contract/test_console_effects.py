@@ -40,7 +40,7 @@ def submit(console, action, **form):
 )
 def test_the_last_available_instance_needs_a_typed_confirmation(console, action, target, name):
     page = console.get(action, **target)
-    assert "vault would have no available instance." in page.text
+    assert "This leaves vault without an available instance." in page.text
     assert f"To confirm, type “ {name} ”" in page.text
     assert console.post(action, {**target, **AUTHOR, "sure": "yes"}).status_code == 400
     assert "healthy" in console.get("service", id="vault").states()
