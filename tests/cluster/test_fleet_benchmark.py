@@ -1,0 +1,31 @@
+"""The fleet benchmark drives both systems, and its summary counts what the applications saw."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from benchmarks.etcd import Etcd
+from benchmarks.fleet import load, scenarios
+from benchmarks.fleet.command import life_table
+from jepsen_lite.cluster import Cluster
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.tools,
+    pytest.mark.skipif(not (shutil.which("go") and shutil.which("etcd")), reason="needs go and etcd"),
+]
+
+
+def test_a_small_fleet_arrives_and_renews_on_both_systems(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(scenarios, "SETTLE_S", 1)
+    program, lives = load.build(tmp_path), {}
+    durations = scenarios.Durations(idle=1, arrival=1, steady=10, failover=0)
+    for system, cluster in {"artemis": Cluster(tmp_path / "a", secure=True), "etcd": Etcd(tmp_path / "e", 0)}.items():
+        with cluster:
+            life = lives[system] = scenarios.life(program, system, cluster, 50, durations)
+        counts = life.arrival.counts + life.steady.counts + life.failover.counts
+        assert (counts["arrived"], counts["watching"] - counts["unwatched"], counts["lost"]) == (50, 50, 0)
+        assert life.steady.latencies["renew"].count > 0
+        assert life.steady_cpu > 0
+    assert "| leases lost | 0 | 0 |  |" in life_table(50, lives)
