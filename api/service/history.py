@@ -9,7 +9,7 @@ It merges three sources with different retention:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Literal, NamedTuple, TypeVar
 
@@ -24,7 +24,7 @@ from artemis.catalog.tombstones import Tombstone
 from artemis.changes import IMPORTED, LOCAL, Change, InstanceChange
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import FailoverChange, GroupOperation, LogRow, Target
-from artemis.model import Cause, InstanceKey, canonical
+from artemis.model import Cause, Instance, InstanceKey, canonical
 from artemis.regions.commands import ALL_SERVICES
 from artemis.registry import Registry
 
@@ -122,6 +122,17 @@ class History(NamedTuple):
     """The time from which every change is known; 0 if none was dropped yet."""
 
 
+class _Places(NamedTuple):
+    """Where the selected instances are or were. Pull-outs of these machines and zones concern them."""
+
+    machines: set[str]
+    zones: set[str]
+
+    def add(self, instance: Instance) -> None:
+        self.machines.add(machine_of(instance))
+        self.zones.add(canonical(instance.zone_id))
+
+
 async def read_history(registry: Registry, clock: WallClock, query: HistoryQuery) -> History:
     """Search the applied state. The caller has waited for the consistency that it needs."""
     sources = LOCAL if registry.reserved.region_of(query.service_id) is None else IMPORTED
@@ -140,17 +151,19 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     view = registry.whole_service(query.service_id) if query.service_id else None
     records = () if view is None else view.all_records
     seen: set[InstanceKey] = set()
-    ips: set[str] = set()
+    places = _Places(set(), set())
     actions = await collect_actions(registry, log, query.since_ms) if query.collapse else Actions(registry)
     async for chunk in slices(records):
-        ips.update([machine_of(each.instance) for each in chunk if query.instance_id in ("", each.instance_id)])
+        for record in chunk:
+            if query.instance_id in ("", record.instance_id):
+                places.add(record.instance)
 
     def of_change(change: Change) -> Event | None:
         if change.type == "reload" or not query.matches(change.service_id, change.key.instance_id):
             return None
         instance = change.instance
         seen.add(change.key)
-        ips.add(machine_of(instance))
+        places.add(instance)
         if actions.absorb(change, _time_of(change, offset_ms)):
             return None
         return InstanceEvent(
@@ -169,7 +182,7 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     def of_end(row: Tombstone) -> Event | None:
         if not query.matches(row.key.service_id, row.key.instance_id):
             return None
-        ips.add(canonical_address(row.ip or ""))
+        places.machines.add(canonical_address(row.ip or ""))
         key = row.key
         if key in seen:  # the change log still has this removal
             return None
@@ -179,10 +192,10 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     found = await _newest(changes, of_change, query)
     found += await _newest(ended, of_end, query)
     if query.collapse:
-        found += await _newest(actions.found, lambda action: _action(action, query, ips), query)
+        found += await _newest(actions.found, lambda action: _action(action, query, places), query)
         found += await _newest(log[-ROWS_MAX:], lambda row: _policy(row, query), query)
     else:
-        found += await _newest(log, lambda row: _operation(row, query, ips), query)
+        found += await _newest(log, lambda row: _operation(row, query, places), query)
     found.sort(key=attrgetter("at"), reverse=True)
     return found
 
@@ -200,11 +213,11 @@ async def _newest(rows: Sequence[R], event_of: Callable[[R], Event | None], quer
     return found
 
 
-def _action(action: Action, query: HistoryQuery, ips: Set[str]) -> Event | None:
+def _action(action: Action, query: HistoryQuery, places: _Places) -> Event | None:
     """The one event for an action, if it concerns the query."""
     instances = action.instances or UNSET
     if action.rule is None:
-        event = _operation(action.rows[0], query, ips)
+        event = _operation(action.rows[0], query, places)
         return event and event._replace(instances=instances)
     if query.instance_id and not action.instances:
         return None
@@ -215,18 +228,19 @@ def _action(action: Action, query: HistoryQuery, ips: Set[str]) -> Event | None:
     return RuleEvent(by.at_ms, action.rule_event, rule.service_id, rule.name, detail, *author, instances)
 
 
-def _operation(row: LogRow, query: HistoryQuery, ips: Set[str]) -> OperatorEvent | None:
-    """The event for a row of the operation log, if it concerns the query. ``ips``: of the selected instances."""
+def _operation(row: LogRow, query: HistoryQuery, places: _Places) -> OperatorEvent | None:
+    """The event for a row of the operation log, if it concerns the query."""
     target = row.subject.target if isinstance(row.subject, GroupOperation) else row.subject
     if not isinstance(target, Target):
         return None
     if query.service_id:
         if target.kind == "server":
-            if canonical_address(target.name) not in ips:
+            if canonical_address(target.name) not in places.machines:
                 return None
-        elif not target.is_whole_zone and not query.matches(
-            target.service_id, target.name if target.kind == "instance" else query.instance_id
-        ):
+        elif target.is_whole_zone:
+            if canonical(target.zone_id) not in places.zones:
+                return None
+        elif not query.matches(target.service_id, target.name if target.kind == "instance" else query.instance_id):
             return None
     by = row.by
     event: EventName = "bring-back" if row.complete else "pull-out"

@@ -173,6 +173,9 @@ def test_a_zone_is_drained_for_all_services(artemis: Artemis, service: str) -> N
     for verb, state in (("pull-out", "pulled-out"), ("bring-back", "up")):
         assert artemis(f"{verb} --zone drained --reason test").out.count("1 of 1 instances") == 2
         assert artemis("instances --zone drained").out.count(f" {state} ") == 2
+    assert artemis(f"register {service}-3 a --port 80 --zone other").code == 0
+    assert "zone=drained" in artemis(f"history {service}").out
+    assert "zone=drained" not in artemis(f"history {service}-3").out
 
 
 EXAMPLE = re.compile(r"^    \$ artemis (.*)\n((?:    [^$\n].*\n|\n(?=    [^$\n]))*)", re.MULTILINE)
