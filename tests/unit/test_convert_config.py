@@ -226,6 +226,12 @@ def test_a_lease_as_short_as_the_clients_renewals_is_not_taken(convert: Convert)
     assert "lease.ttl_secs: leases do expire here" in made.out
 
 
+@pytest.mark.parametrize("value", ['"2m"', '"120"', "120", '"120000 ms"'])
+def test_the_older_key_for_the_ttl_is_converted(convert: Convert, value: str) -> None:
+    content = f'[server]\nlisten_addr = "127.0.0.1:8080"\n[registry]\nlease_ttl = {value}\n'
+    assert convert(content, name="old.toml").config.http.snake_ttl_ms == 120_000
+
+
 def test_how_others_reach_a_rust_member_is_asked(convert: Convert) -> None:
     content = RUST.replace("127.0.0.1:8080", "0.0.0.0:8080")
     assert "add --advertise" in convert(content, name="old.toml").err

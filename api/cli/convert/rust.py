@@ -23,6 +23,9 @@ SKIP_REASONS = {
     "cache": "a cached response is replaced when its service changes; see cache_bytes_max",
 }
 """Why a key has no counterpart, by section."""
+LEGACY_TTL = "registry.lease_ttl"
+_DURATION = re.compile(r"([0-9]{1,12})\s*(ms|s|m|h|d)?")
+_MILLISECONDS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int | None) -> None:
@@ -49,17 +52,30 @@ def convert_rust(draft: Draft, data: bytes, advertise: Url | None, offset: int |
         draft.set(
             "log_format", "json" if str(keys.pop("logging.format")).lower() == "json" else "text", "logging.format"
         )
-    ttl_s = _pop_integer(draft, keys, "lease.ttl_secs")
-    if ttl_s is not None and ttl_s > RENEWAL_S:
-        for setting in ("default_ttl_ms", "snake_ttl_ms"):
-            draft.set(setting, ttl_s * 1_000, "lease.ttl_secs")
-    elif ttl_s is not None:
-        draft.skipped["lease.ttl_secs"] = (
-            f"leases do expire here, and clients renew only every {RENEWAL_S} s: the default is kept"
-        )
+    _convert_ttl(draft, keys)
     _convert_addresses(draft, keys, advertise, offset)
     for key in keys:
         draft.skipped[key] = SKIP_REASONS.get(key.partition(".")[0], "there is no such setting")
+
+
+def _convert_ttl(draft: Draft, keys: dict[str, object]) -> None:
+    key, legacy = "lease.ttl_secs", keys.pop(LEGACY_TTL, None)
+    ttl_s = _pop_integer(draft, keys, key)
+    if ttl_s is not None:
+        ttl_ms = ttl_s * 1_000
+        if legacy is not None:
+            draft.skipped[LEGACY_TTL] = f"{key} is given as well"
+    elif legacy is None:
+        return
+    elif duration := _DURATION.fullmatch(str(legacy).strip()):
+        key, ttl_ms = LEGACY_TTL, int(duration[1]) * _MILLISECONDS[duration[2] or "s"]
+    else:
+        raise ConvertError(f"{draft.source}: {LEGACY_TTL}: must be a duration such as 90s, not {quote(str(legacy))}")
+    if ttl_ms > RENEWAL_S * 1_000:
+        for setting in ("default_ttl_ms", "snake_ttl_ms"):
+            draft.set(setting, ttl_ms, key)
+    else:
+        draft.skipped[key] = f"leases do expire here, and clients renew only every {RENEWAL_S} s: the default is kept"
 
 
 def _convert_addresses(draft: Draft, keys: dict[str, object], advertise: Url | None, offset: int | None) -> None:
