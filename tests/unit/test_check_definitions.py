@@ -142,4 +142,5 @@ def test_secrets_are_sent_but_never_shown():
 
 def test_stored_order_and_defaults():
     stored = ["tcp", None, None, "GET", [], None, False, "", None, False, 10_000, 2_000, 2, 1, "starting", None, None]
+    stored += [True, None]
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(tcp())) == stored

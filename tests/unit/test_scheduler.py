@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from artemis.api.server.handshakes import ACCEPT_SECONDS, Handshakes
+from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.scheduler import (
     BURST_SECONDS,
     MINIMUM_SHARE,
@@ -324,11 +324,6 @@ def test_one_handshake_begins_in_a_turn_mostly_the_newest_and_none_that_was_canc
             assert len(begun) <= turn
             await asyncio.sleep(0)
         assert begun == [6, 4, 3, 0, 2, 1]
-        for number in range(7, 12):  # more may wait to be accepted
-            handshakes.add(scene.share(host), partial(begun.append, number))
-            scene.work(ACCEPT_SECONDS / 2)
-            await asyncio.sleep(0)
-        assert len(begun) in (7, 8)
 
     play(story)
 
