@@ -94,8 +94,8 @@ class Limits:
     append_batch_bytes: int = 2 * 1024 * 1024
     """Log bytes per ``AppendEntries`` message. Must be smaller than a frame and larger than any entry, because
     PySyncObj would split a larger entry into pickled pieces."""
-    reread_records_per_second: int = 1_000
-    """Records re-read per second to detect corruption (``digests``). Uses about 0.1 % of a core."""
+    reread_records_per_second: int = 250
+    """Records re-read per second to detect corruption (``digests``). A pass over 100,000 takes seven minutes."""
 
     def validate(self) -> None:
         """Raise ``InvalidInput`` if the limits are inconsistent."""

@@ -21,7 +21,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError, Unavailable
 from artemis.part import Command
 
-PATIENCE_S_MAX = 0.3
+PATIENCE_S_MAX = 0.4
 PATIENCE_S_MIN = 0.02
 """A shorter delay would save next to nothing."""
 EXPIRY_MARGIN_MS = 1_000
