@@ -21,7 +21,6 @@ from artemis.health.table import Check
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import Operation, Target
 from artemis.model import Instance, InstanceKey, Record, canonical, is_available
-from artemis.region_ids import suffix_of
 from artemis.registry import Registry
 
 FINDINGS_MAX = 100
@@ -145,8 +144,9 @@ class Diagnosis:
         else:
             names = [record.instance_id for record in view.all_records]
             wanted, what = instance, f"instance of {view.service_id}"
-        qualified = f"{wanted}@{region}" if region and suffix_of(canonical(wanted)) != region else wanted
-        if similar := await closest_name(qualified, names):
+        qualified = {canonical(f"{wanted}@{each}") for each in self._registry.imports.by_name}
+        imported = next((name for name in names if name in qualified), None) if qualified else None
+        if similar := imported or await closest_name(wanted, names):
             return Finding("other-spelling", f"No {what} named {wanted!r}. Did you mean {similar!r}?")
         named = "" if instance is None else f" {instance!r}"
         if region:

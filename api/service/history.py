@@ -193,7 +193,8 @@ async def _events(query: HistoryQuery, registry: Registry, changes: Sequence[Cha
     found += await _newest(ended, of_end, query)
     if query.collapse:
         found += await _newest(actions.found, lambda action: _action(action, query, places), query)
-        found += await _newest(log[-ROWS_MAX:], lambda row: _policy(row, query), query)
+        if not registry.reserved.region_of(query.service_id):  # no policy applies to an import
+            found += await _newest(log[-ROWS_MAX:], lambda row: _policy(row, query), query)
     else:
         found += await _newest(log, lambda row: _operation(row, query, places), query)
     found.sort(key=attrgetter("at"), reverse=True)

@@ -166,7 +166,8 @@ def _checked_urls(given: Sequence[str]) -> tuple[str, ...]:
             urls.append(str(Url(text)))
         except ValueError as exc:
             # Not quoted, because a rejected URL may contain a password.
-            raise InvalidInput(f"urls[{number}]", "must be http:// or https://, a host, a port and a path") from exc
+            rule = "must be an HTTP or HTTPS URL such as https://10.1.0.1:8443, without credentials or a query"
+            raise InvalidInput(f"urls[{number}]", rule) from exc
         if len(text) > URL_CHARACTERS_MAX:
             raise InvalidInput(f"urls[{number}]", f"must have at most {URL_CHARACTERS_MAX} characters")
     return tuple(dict.fromkeys(urls))

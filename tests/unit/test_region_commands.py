@@ -80,6 +80,7 @@ def test_a_filter_without_a_match_does_not_deny_a_service_in_failover(artemis):
     [
         ("instances orders@mars", "The region 'mars' is not imported"),
         ("instances only-ap", "It has instances in ap, but"),
+        ("describe stock db-2", "Did you mean 'db-2@eu'?"),
         ("describe orders@eu db-1", "Did you mean 'db-1@eu'?"),
     ],
 )
@@ -150,8 +151,7 @@ def test_the_history_has_the_changes_of_failover_policies(artemis, linked):
         "policy-deleted - - di failover of all services",
     }
     assert "policy-" not in artemis("history vault db-1") + artemis("history --no-collapse")
-    for _ in range(12):  # the overview groups similar events
-        artemis("failover set '*' --to eu")
+    assert "policy-" not in artemis("history orders@eu")
     for page in ("/ui/", "/ui/history"):
         assert "policy set" in linked.api.send("GET", page, headers=ADMIN).text
 
@@ -160,3 +160,7 @@ def test_the_traffic_of_a_service_has_the_pull_outs_of_the_imports_in_its_policy
     for region in ("eu", "ap"):
         artemis(f"pull-out orders@{region} db-1@{region} --reason x")
     assert column(artemis("traffic orders"), "INSTANCE") == ["db-1@eu"]
+
+
+def test_a_url_without_a_scheme_gets_an_example(artemis):
+    assert "such as https://10.1.0.1:8443" in artemis("region export ap --all --url 10.1.0.1:8443", code=2)
