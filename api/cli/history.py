@@ -68,7 +68,7 @@ def history(service: str, instance: str, since: int | None, limit: int, collapse
 @click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
-@click.option("--ip", metavar="IP", help="All instances that are or were at this address.")
+@click.option("--ip", metavar="IP", help="All local instances that are or were at this address.")
 @click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
 @click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
 def why(service: str, instance: str, **place: str | None) -> None:

@@ -128,10 +128,6 @@ class Diagnosis:
         ]
         if not any(finding.key for finding in findings):
             findings.insert(0, self._never_seen(f"No instance has registered with the address {address}"))
-            if self._registry.imports.by_name:
-                findings.append(
-                    Finding("link", "Imported instances are not searched; see `artemis find --from REGION`.")
-                )
         return findings
 
     async def _unknown(self, service: str, instance: str | None) -> Finding:

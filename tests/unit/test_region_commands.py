@@ -120,7 +120,6 @@ def test_why_follows_a_failover_instance_to_its_source(artemis, linked):
     for service_id in ("orders", "orders@eu"):
         assert "The region eu stopped exporting it at" in artemis(f"why {service_id} db-1@eu")
     assert "only while" in artemis("why orders db-1@ap")
-    assert "Imported instances are not searched" in artemis("why --ip 10.3.0.1")
 
 
 @pytest.mark.parametrize("service_id", ["orders", "orders@eu"])

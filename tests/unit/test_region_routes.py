@@ -95,7 +95,7 @@ def test_whole_exports_are_frozen_sliced_and_limited(world):
         ({"name": "us", "services": ["ord*"]}, 400, "need no *"),
         ({"name": "EU", "all": True}, 400, "is eu itself"),
         ({"name": "u s", "all": True}, 400, "1 to 63 letters"),
-        ({"name": "us", "all": True, "urls": ["n1:8080"]}, 400, "urls[0]: must be http"),
+        ({"name": "us", "all": True, "urls": ["n1:8080"]}, 400, "urls[0]: must be an HTTP"),
         ({"name": "us", "all": True, "update": True}, 404, "no export to us"),
         ({"name": "ap", "all": True}, 409, "export-ap exists and is not an export"),
     ],
