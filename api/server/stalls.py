@@ -10,7 +10,7 @@ INTERVAL_S = 0.03
 """Time between two measurements. A stall may appear shorter by up to this."""
 QUIET_INTERVAL_S = 0.08
 """Replaces ``INTERVAL_S`` while the loop is punctual and has little to do, when waking up is most of its work."""
-QUIET_WORK_S = 0.005
+QUIET_WORK_S = 0.015
 THRESHOLD_S = 0.1
 
 

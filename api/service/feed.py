@@ -83,7 +83,7 @@ WAKE_BATCH_SIZE = 128
 """Subscribers that are woken per event-loop iteration: a few milliseconds of work."""
 TIMER_SECONDS = 0.001
 """Precision of the event loop's timers."""
-GRID_SECONDS = 0.1
+GRID_SECONDS = 0.25
 """Periodic messages of all sockets are due at multiples of this, so that they share wake-ups of the process."""
 RECENT_CHANGES_MAX = 32
 """Up to this many new changes are filtered for each subscriber, rather than looked up by service."""
