@@ -145,6 +145,7 @@ CACHES = {
     "api/protocols/dns/access.py:__init__": "4,096 addresses",
     "api/protocols/openapi/document.py:document": "one value",
     "api/protocols/openapi/document.py:page": "one value",
+    "api/protocols/openapi/schemas.py:response_of": "by class",
     "api/server/scheduler.py:__init__": "4,096 addresses",
     "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
     "artemis/lower_case.py:_later": "one value",
