@@ -101,4 +101,4 @@ async def test_mass_silence_is_held_over_a_change_of_leader_and_ends_by_itself(c
     for node in survivors:
         log = cluster.nodes[node].log_path.read_text()
         assert log.count("protection began, because too many leases are overdue: 60 of 60 of 'mass'") == 1
-        assert log.count("of 65 held leases 55 ended") == 1, "five were renewed once and held again"
+        assert log.count("of 65 held leases 55 expired") == 1, "five were renewed once and held again"
