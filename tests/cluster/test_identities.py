@@ -120,6 +120,7 @@ def test_a_member_that_bootstrapped_alone_does_not_do_so_again(operator):
     assert "bootstrap" not in operator.run("n2", "status")[1]
 
 
+@pytest.mark.slow
 def test_a_stateful_set_loses_a_volume_and_is_scaled_down_and_up(tmp_path, capsys):
     with Cluster(tmp_path, arguments=["--auto-rejoin"]) as cluster:
         operator = Operator(cluster, capsys)

@@ -62,6 +62,7 @@ class Load:
 
 
 @pytest.mark.parametrize(("size", "secure"), [(3, False), pytest.param(5, True, marks=pytest.mark.slow)])
+@pytest.mark.slow
 async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
     tmp_path: Path, service: str, size: int, secure: bool
 ) -> None:

@@ -136,6 +136,7 @@ async def test_c13_a_stopped_node_does_not_hold_up_the_others(
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.slow
 async def test_c14_a_stopped_node_ends_no_living_lease(calls: Calls, cluster: Cluster, service: str, role: str) -> None:
     stopped = node_of(cluster, role)
     others = tuple(node for node in NODES if node != stopped)

@@ -137,6 +137,7 @@ class Load:
         await eventually(done, f"{count} more calls")
 
 
+@pytest.mark.slow
 async def test_c9_a_rolling_restart_fails_no_request_and_loses_no_lease(
     calls: Calls, cluster: Cluster, service: str
 ) -> None:

@@ -76,6 +76,7 @@ def terminal(tmp_path: Path) -> Iterator[Callable[..., Terminal]]:
         each.process.wait(DEADLINE_S)
 
 
+@pytest.mark.slow
 def test_run_prints_lines_that_work_and_finds_its_data_again(terminal: Callable[..., Terminal], tmp_path: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
@@ -129,6 +130,7 @@ def test_run_regions_prints_lines_that_end_in_a_failover(terminal: Callable[...,
     assert processes_of(tmp_path / "data") == []
 
 
+@pytest.mark.slow
 def test_the_demo_ends_by_itself_and_succeeds(terminal: Callable[..., Terminal]) -> None:
     demo = terminal("-m", "tools.demo")
     assert demo.process.wait(2 * DEADLINE_S) == 0, demo.text

@@ -61,6 +61,7 @@ class Follower:
         assert not self._thread.is_alive()
 
 
+@pytest.mark.slow
 def test_a_clients_watch_goes_on_when_leaders_are_killed(cluster: Cluster, service: str) -> None:
     with client_of(cluster) as writer:
         watcher = client_of(cluster)

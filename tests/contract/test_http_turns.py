@@ -58,6 +58,7 @@ def longest_turn(api: Api, path: str, monkeypatch: pytest.MonkeyPatch) -> int:
 
 
 @pytest.mark.parametrize("service_of", ["s{}x".format, "big".format], ids=["many-services", "one-service"])
+@pytest.mark.slow
 def test_the_longest_turn_does_not_depend_on_the_size_of_the_registry(
     service_of: Callable[[int], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

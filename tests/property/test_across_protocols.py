@@ -185,6 +185,7 @@ async def resolve(node, service):
 @pytest.mark.parametrize("register", [register_java, register_snake_case, register_eureka, register_consul])
 @settings(max_examples=15, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data(), service=st.sampled_from(["orders", "Stock-2", "eu.shop"]))
+@pytest.mark.slow
 def test_every_view_leads_to_the_instance(endpoints, register, data, service):
     at = data.draw(st.sampled_from(endpoints))
     node = LoopbackCluster()["n1"]

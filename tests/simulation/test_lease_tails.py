@@ -113,6 +113,7 @@ def test_on_a_quiet_cluster_a_lease_ends_within_stamp_bound_step_and_commit() ->
         (kill_all, 0.3, 3),
     ],
 )
+@pytest.mark.slow
 def test_no_lease_ends_early_or_late_whatever_happens_to_leaders(
     fault: Callable[[Cluster, str], None], seconds: float, changes_at_least: int
 ) -> None:

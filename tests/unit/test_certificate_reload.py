@@ -78,6 +78,7 @@ def keep_logging_configuration(monkeypatch):
         (CA.issue("n1", [HOST])._replace(key=CA.issue("n1").key), "tls_key_file", False),
     ],
 )
+@pytest.mark.slow
 def test_an_unusable_certificate_is_rejected_with_the_reason(tmp_path, members, issued, reason, links_only):
     member = Member(tmp_path, tls_members=members)
     member.install(issued)

@@ -103,6 +103,7 @@ def fleet(request):
 
 @pytest.mark.parametrize("together_s", [0, 4 * TTL_S])
 @pytest.mark.parametrize("order", [(0, 1), (1, 0), (2, 1, 0), (2, 0, 1), (1, 0, 2)], ids=str)
+@pytest.mark.slow
 def test_the_instance_stays_until_the_last_worker_exits(fleet, order, together_s):
     workers = [fleet.start() for _ in order]
     revision = fleet.revision()

@@ -104,6 +104,7 @@ def instances(node: NodeProcess) -> list[object]:
 
 
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
+@pytest.mark.slow
 def test_a_node_finds_acknowledged_instances_after_its_end(start: Start, end: signal.Signals) -> None:
     node = start()
     answer = node.http.post("/api/registry/register.json", json={"instances": [INSTANCE]})
