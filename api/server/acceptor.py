@@ -31,6 +31,7 @@ logger = logging.getLogger(__name__)
 ACCEPTED_PER_ITERATION: Final = 512
 """About 10 ms of work."""
 ADMITTED_PER_ITERATION: Final = 4
+INSPECTED_PER_ITERATION: Final = 128
 SHED_PER_ITERATION: Final = 128
 WAITING_MAX: Final = 4_096
 """Connections that wait for admission. They also count towards ``connections_max``, for their file descriptors."""
@@ -166,7 +167,9 @@ class Acceptor:
     def _admit(self) -> None:
         now, regular, surplus = self._config.age_tracker.now(), self._regular, self._surplus
         for queue in (regular, surplus):
-            while queue.new and now - queue.new[0].accepted_at >= TRIAGE_SECONDS:
+            for _ in range(INSPECTED_PER_ITERATION):
+                if not queue.new or now - queue.new[0].accepted_at < TRIAGE_SECONDS:
+                    break
                 connection = queue.new.popleft()
                 (queue.urgent if self._is_urgent(connection.socket) else queue.overdue).append(connection)
         for turn in range(ADMITTED_PER_ITERATION):
