@@ -384,8 +384,10 @@ class Engine:
             self._participate()
         else:
             self.changes.expire(self._clock())
-        # The other members must not wait for the responses and watch messages that this step has made due.
-        self._env.transport.flush()
+        if self.proposals.batcher.in_flight < 2 and len(self.proposals.session) < 2:
+            # The other members must not wait for the responses and watch messages that this step has made due. Under
+            # load they do: a slower pipeline makes larger entries, which cost less for each write.
+            self._env.transport.flush()
         self.durability.sync()
 
     def _participate(self) -> None:

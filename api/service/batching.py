@@ -28,6 +28,10 @@ EXPIRY_MARGIN_MS = 1_000
 """Covers the lag of the applied lease clock. A heartbeat this close to its expiry is never delayed."""
 WAIT_S = 0.05
 """Longest time that a heartbeat without patience waits for the command in flight."""
+GATHER_S = 0.003
+"""Pause after a batch with ``GATHER_CALLERS_MIN`` callers. Those that send back to back can then join the next one,
+instead of forming two groups that take turns and double the commits."""
+GATHER_CALLERS_MIN = 8
 SPREAD_S = 0.02
 """A batch expires this long before its first heartbeat does, so that heartbeats with earlier deadlines can join."""
 BATCHES_TRIED = 4
@@ -102,6 +106,7 @@ class Batcher(Generic[Item, Result]):
         self._in_flight: dict[asyncio.Task[None], int] = {}
         """The tasks that wait for proposed batches, and how long these may linger at the leader."""
         self._finished_at = -inf
+        self._gather_s = 0.0
         self._collector: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
 
@@ -134,7 +139,7 @@ class Batcher(Generic[Item, Result]):
 
     def _due_at(self) -> float:
         if not self._in_flight:
-            return min(self._send_by, self._finished_at + self._patience_s / 2)
+            return min(self._send_by, self._finished_at + (self._patience_s / 2 or self._gather_s))
         # A proposal that cannot wait also ends the wait of those that linger at the leader.
         return -inf if not self._patience_s and all(self._in_flight.values()) else self._send_by
 
@@ -161,6 +166,8 @@ class Batcher(Generic[Item, Result]):
         finally:
             del self._in_flight[task]
             self._finished_at = loop.time()
+            is_busy = not linger_ms and len(batches) == 1 and len(batches[0].waiters) >= GATHER_CALLERS_MIN
+            self._gather_s = GATHER_S if is_busy else 0.0
             self._wake()
 
     async def _send(self, batch: Batch[Item, Result], linger_ms: int) -> None:

@@ -30,6 +30,7 @@ PROTOCOL = "ignored"
 WarningReason = Literal["unknown-field", "unknown-status", "invalid-value"]
 
 STATUSES = ("up", "down", "starting", "unhealthy", "unknown", "out_of_service")
+_USUAL_WEIGHTS = frozenset(map(str, range(101)))
 _USUAL_STATUSES = frozenset((None, "", *STATUSES, *map(str.upper, STATUSES)))
 _STATUS_SYNONYMS = {
     "up": "healthy passing pass ok running ready active alive online available enabled serving true 1",
@@ -121,7 +122,7 @@ def looks_usual(spec: InstanceSpec) -> bool:
         and " " not in ids
         and not (ip and (":" in ip or "/" in ip))
         and not (url and not spec.port and _LONG_PORT.search(url))
-        and not (metadata and "weight" in metadata)
+        and not (metadata and metadata.get("weight", "1") not in _USUAL_WEIGHTS)
     )
 
 
