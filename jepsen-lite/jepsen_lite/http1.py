@@ -87,7 +87,10 @@ class Connection:
     def close(self) -> None:
         """Drop the connection. The next request opens a new one."""
         if self._streams is not None:
-            self._streams[1].close()
+            if self._tls is None:
+                self._streams[1].close()
+            else:  # an orderly close waits for the peer, and would outlive the event loop
+                self._streams[1].transport.abort()
             self._streams = None
 
     async def aclose(self) -> None:

@@ -75,7 +75,10 @@ class Wan:
 
         accepting = [asyncio.create_task(accept(route)) for route in self._routes]
         await self._stop.wait()
-        await _cancel([*accepting, *connections])
+        await _cancel(accepting)
+        await asyncio.sleep(0)  # a task that is cancelled before its first step would not close its socket
+        await _cancel([*connections])
+        await asyncio.sleep(0)  # transports release their sockets one iteration after they are closed
 
     async def _forward(self, route: Route, accepted: socket.socket) -> None:
         gate = self._open[route.name]
