@@ -331,8 +331,8 @@ def test_rejoin_is_a_decision_for_one_start(monkeypatch: pytest.MonkeyPatch) -> 
     assert "rejoin" not in settings()
 
 
-def test_a_node_does_not_load_what_only_tls_and_the_console_need() -> None:
+def test_a_node_does_not_load_what_only_tls_links_and_the_console_need() -> None:
     code = "import sys, artemis.api.cli.node; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert "pysyncobj" in loaded
-    assert not {"cryptography", "jinja2"} & set(loaded)
+    assert not {"cryptography", "httpx", "jinja2"} & set(loaded)

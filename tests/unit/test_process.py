@@ -103,6 +103,20 @@ def instances(node: NodeProcess) -> list[object]:
     return found
 
 
+@pytest.mark.slow
+def test_a_running_node_without_a_link_has_not_imported_httpx(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+    node = start()
+    assert node.http.post("/api/registry/register.json", json={"instances": [INSTANCE]}).status_code == 200
+    assert len(instances(node)) == 1
+    assert node.http.get("/metrics").status_code == node.http.get("/api/regions").status_code == 200
+
+    lines = node.log.read_text(encoding="utf-8").splitlines()
+    imported = {line.rpartition("|")[2].strip() for line in lines if line.startswith("import time:")}
+    assert "pysyncobj" in imported
+    assert not {"cryptography", "httpx", "jinja2"} & imported
+
+
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
 @pytest.mark.slow
 def test_a_node_finds_acknowledged_instances_after_its_end(start: Start, end: signal.Signals) -> None:

@@ -1,25 +1,27 @@
 """Requests to one exporter. It is another system, so every response is bounded in time and size, and validated.
 
 The client uses an httpx transport directly. That leaves out redirects, cookies, proxies from the environment and
-decompression, none of which a link may have.
+decompression, none of which a link may have. Functions import httpx when they run: see ``transport``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from http import HTTPStatus
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-import httpx
 import msgspec
 
 from artemis.api.jobs.imports.transport import Connector
 from artemis.api.jobs.imports.wire import LINE_BYTES_MAX, PATH, VERSION, Chunk, Head, Resync, Versioned
 from artemis.api.service.links import Endpoint, LinkErrorReason
 from artemis.api.service.text import shown
+
+if TYPE_CHECKING:
+    import httpx
 
 SILENCE_SECONDS = 2.0
 """How long an exporter may take to connect, and how long it may send nothing beyond the wait that it was asked for."""
@@ -53,7 +55,7 @@ class _Body:
     """Reads a response line by line."""
 
     def __init__(self, response: httpx.Response, silence_s: float, bytes_max: int) -> None:
-        assert isinstance(response.stream, httpx.AsyncByteStream)
+        assert isinstance(response.stream, AsyncIterable)
         self.status_code = response.status_code
         self._pieces = aiter(response.stream)
         self._silence_s = silence_s
@@ -145,9 +147,11 @@ class ExporterClient:
     ) -> AsyncIterator[_Body]:
         """Send a request. Whatever goes wrong until the end of the block becomes a ``LinkError``."""
         headers = {"authorization": f"Bearer {self._endpoint.secret}", "accept-encoding": "identity"}
+        transport = await self._open(url)
+        import httpx
+
         try:
             async with asyncio.timeout(total_s):
-                transport = await self._open()
                 request = httpx.Request("GET", url + PATH, params=query, headers=headers)
                 request.extensions["timeout"] = {"connect": SILENCE_SECONDS}
                 async with asyncio.timeout(silence_s):
@@ -163,12 +167,13 @@ class ExporterClient:
             # Without the cause, which may quote what the exporter has sent.
             raise LinkError(reason, self._safe(f"{url}: {text}")) from None
 
-    async def _open(self) -> httpx.AsyncBaseTransport:
+    async def _open(self, url: str) -> httpx.AsyncBaseTransport:
         if self._transport is None:
             try:
                 self._transport = await self._connect(self._endpoint.ca)
             except OSError as exc:
-                raise LinkError("tls", f"import_cert_file and import_key_file cannot be used: {exc}") from exc
+                text = f"{url}: import_cert_file and import_key_file cannot be used: {exc}"
+                raise LinkError("tls", self._safe(text)) from None
         return self._transport
 
     def _head(self, content: bytes) -> Head:
@@ -214,6 +219,8 @@ def _decode(content: bytes, schema: type[T]) -> T:
 
 
 def _explain(exc: Exception) -> tuple[LinkErrorReason, str]:
+    import httpx
+
     if isinstance(exc, LinkError):
         return exc.reason, exc.message
     if isinstance(exc, TimeoutError | httpx.TimeoutException):

@@ -1,16 +1,21 @@
-"""The HTTP connections of a link."""
+"""The HTTP connections of a link.
+
+httpx is imported with the first connection, because it takes megabytes of memory and most clusters have no link.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
-
-import httpx
+from typing import TYPE_CHECKING
 
 from artemis.api.config.settings import ImportSettings
 
-Connector = Callable[[str | None], Awaitable[httpx.AsyncBaseTransport]]
+if TYPE_CHECKING:
+    import httpx
+
+Connector = Callable[[str | None], Awaitable["httpx.AsyncBaseTransport"]]
 """Makes a transport that trusts the given PEM certificates, or those of the system. Raises ``OSError``."""
 
 KEEP_ALIVE_SECONDS = 30.0
@@ -20,11 +25,17 @@ def connector(settings: ImportSettings) -> Connector:
     """The connector of a real node. It reads the client certificate anew for each transport."""
 
     async def connect(ca: str | None) -> httpx.AsyncBaseTransport:
-        # In a thread, because loading the CAs of the system takes tens of milliseconds.
-        context = await asyncio.to_thread(_tls_context, ca, settings)
-        return httpx.AsyncHTTPTransport(context, limits=httpx.Limits(keepalive_expiry=KEEP_ALIVE_SECONDS))
+        # In a thread, because importing httpx and loading the CAs of the system each take tens of milliseconds.
+        return await asyncio.to_thread(_transport, ca, settings)
 
     return connect
+
+
+def _transport(ca: str | None, settings: ImportSettings) -> httpx.AsyncBaseTransport:
+    import httpx
+
+    limits = httpx.Limits(keepalive_expiry=KEEP_ALIVE_SECONDS)
+    return httpx.AsyncHTTPTransport(_tls_context(ca, settings), limits=limits)
 
 
 def _tls_context(ca: str | None, settings: ImportSettings) -> ssl.SSLContext:
