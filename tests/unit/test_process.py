@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import resource
+import select
 import signal
 import socket
 import subprocess
@@ -233,9 +234,8 @@ def test_connections_that_ask_for_nothing_leave_files_for_the_rest(start: Start)
         first = stack.enter_context(httpx.Client())
         assert first.get(node.url + "/livez").status_code == 200
         idle = [stack.enter_context(socket.create_connection(("127.0.0.1", node.port))) for _ in range(250)]
-        with contextlib.suppress(ConnectionResetError):
-            idle[0].settimeout(DEADLINE_S)
-            assert idle[0].recv(1) == b"", "the oldest gives way to new ones, without a word"
+        # Any of them may keep a place: when several wait, the acceptor admits the newest first.
+        until(lambda: len(idle) - len(select.select(idle, [], [], 0)[0]) < 10, "fewer than ten stay open")
         found = re.search(r"^process_open_fds (\d+)", first.get(node.url + "/metrics").text, re.MULTILINE)
         assert found is not None
         assert int(found[1]) < 180
