@@ -1,14 +1,17 @@
 """How a client adapts to an overloaded cluster. No IO: the caller passes time and randomness.
 
 A client that gives up too early wastes the work that a node has begun, and its retry adds more. So timeouts grow
-while attempts time out, and a node's ``Retry-After`` is honoured across calls.
+while attempts time out, and a node's ``Retry-After`` is honoured across calls. Only a lease that would
+expire meanwhile cuts it short.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Mapping
 from email.utils import parsedate_to_datetime
+from typing import NamedTuple
 
 from artemis.client.actions import Timeouts
 
@@ -18,6 +21,7 @@ STRETCH_MAX = 4.0
 EXPIRED_FRACTION = 0.8
 """An attempt that fails after this part of a timeout has timed out. Nodes give up at 0.9 of the read timeout."""
 RETRY_AFTER_S_MAX = 30.0
+JITTER_MAX = 1.5
 
 
 class AdaptiveTimeouts:
@@ -47,23 +51,37 @@ class AdaptiveTimeouts:
             self._connect, self._read = max(1.0, self._connect / GROWTH), max(1.0, self._read / GROWTH)
 
 
+class _Delay(NamedTuple):
+    since: float
+    seconds: float
+    jitter: float
+
+    def ends_at(self, seconds_max: float = math.inf) -> float:
+        return self.since + min(self.seconds, seconds_max) * self.jitter
+
+
 class RetryAfter:
     """The times before which nodes do not want a request again. They apply to one path each, so that a throttled
     lookup does not hold back heartbeats."""
 
     def __init__(self) -> None:
-        self._until: dict[tuple[str, str], float] = {}
+        self._delays: dict[tuple[str, str], _Delay] = {}
 
     def note(self, node: str, path: str, headers: Mapping[str, str], now: float, rng: random.Random) -> None:
         """Record the ``Retry-After`` of a refusal, if it has one. Jitter keeps clients from returning together."""
         if (seconds := _seconds(headers)) > 0:
-            self._until = {key: until for key, until in self._until.items() if until > now}
-            self._until[node, path.partition("?")[0]] = now + min(seconds, RETRY_AFTER_S_MAX) * rng.uniform(1.0, 1.5)
+            delay = _Delay(now, min(seconds, RETRY_AFTER_S_MAX), rng.uniform(1.0, JITTER_MAX))
+            self._delays = {key: each for key, each in self._delays.items() if each.ends_at() > now}
+            self._delays[node, path.partition("?")[0]] = delay
 
-    def waits_s(self, path: str, now: float) -> dict[str, float]:
-        """The seconds to wait, for each node that must not get a request for ``path`` now."""
-        path = path.partition("?")[0]
-        return {node: until - now for (node, of), until in tuple(self._until.items()) if of == path and until > now}
+    def waits_s(self, path: str, now: float, backoff_s_max: float) -> dict[str, float]:
+        """The seconds to wait, for each node that must not get a request for ``path`` now.
+
+        No wait ends later than ``backoff_s_max`` after the refusal.
+        """
+        path, seconds_max = path.partition("?")[0], backoff_s_max / JITTER_MAX
+        ends = {node: delay.ends_at(seconds_max) for (node, of), delay in tuple(self._delays.items()) if of == path}
+        return {node: end - now for node, end in ends.items() if end > now}
 
 
 def _seconds(headers: Mapping[str, str]) -> float:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Generic, NoReturn, TypeVar
 
@@ -56,6 +56,9 @@ class Operation(Generic[T_co]):
     """The timeout sent to the node. None derives it from the attempt's read timeout."""
     interruptible: bool = False
     """Closing the client aborts the request."""
+    backoff_s_max: Callable[[float], float] | None = None
+    """For a request that keeps a lease or a TTL check alive. Given the current time, it returns how long a failure or
+    a ``Retry-After`` may keep the request from a node."""
 
 
 class ClientSession:
@@ -145,14 +148,9 @@ class Call(Generic[T_co]):
         self.started_at = 0.0
         """Start of the first attempt, in seconds of the client's clock."""
         self.attempt_started_at = 0.0
-
-    @property
-    def applied_not_before(self) -> float:
-        """The earliest time at which the acknowledged write can have taken effect.
-
-        A retry with a request ID may return the outcome of the first attempt. Without one, the last attempt counts.
-        """
-        return self.started_at if "x-artemis-request-id" in self._operation.headers else self.attempt_started_at
+        self.applied_not_before = 0.0
+        """The earliest time at which the acknowledged write can have taken effect. A retry with a request ID may return
+        the outcome of the first attempt that may have been applied. Without one, the last attempt counts."""
 
     @property
     def definite(self) -> bool:
@@ -180,13 +178,17 @@ class Call(Generic[T_co]):
         remaining_s = self._deadline - now
         if remaining_s <= 0:
             self._fail_deadline(now)
-        waits_s = self._session.retry_after.waits_s(self._operation.path, now)
-        self._node = self._nodes.pick(now, avoid={*self._token_rejections, *waits_s})
-        if self._node in waits_s:
+        backoff_s_max = self._backoff_s_max(now)
+        waits_s = self._session.retry_after.waits_s(self._operation.path, now, backoff_s_max)
+        avoid = {*self._token_rejections, *waits_s}
+        self._node = self._nodes.pick(now, avoid, backoff_s_max)
+        if waits_s and self._node in avoid:
             if (wait_s := min(waits_s.values())) >= remaining_s:
                 self._give_up(f"Retry-After asks for {wait_s:.1f} s, which is beyond the deadline", now)
             return wait_s
         self.attempt_started_at = now
+        if self.definite or "x-artemis-request-id" not in self._operation.headers:
+            self.applied_not_before = now
         self._base_timeouts = self._policy.timeouts(remaining_s)
         timeouts = self._session.timeouts.stretch(self._base_timeouts, remaining_s)
         # The node gives up a little earlier than the client. So its response arrives before the timeout, and says
@@ -206,6 +208,10 @@ class Call(Generic[T_co]):
             timeouts=timeouts,
             interruptible=self._operation.interruptible,
         )
+
+    def _backoff_s_max(self, now: float) -> float:
+        limit = self._operation.backoff_s_max
+        return math.inf if limit is None else limit(now)
 
     def _on_response(self, response: HttpResponse, now: float) -> Action[T_co]:
         result = self._operation.parse(response, self._node)
@@ -265,7 +271,7 @@ class Call(Generic[T_co]):
         failures = len(self._attempts) - len(self._token_rejections)
         if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts have failed", now)
-        delay_s = self._policy.backoff_s(failures, self._rng)
+        delay_s = self._policy.backoff_s(failures, self._rng, self._backoff_s_max(now))
         if now + delay_s >= self._deadline:
             self._fail_deadline(now)
         if not self._retries.withdraw(now):

@@ -123,8 +123,13 @@ class ClientCore:
             state="registering",
         )
 
-    def register(self, items: Sequence[wire.WriteItem], what: str, budget_s: float | None = None) -> Call[BatchResult]:
-        """Build a registration. ``budget_s`` is given for background work, which has its own retry budget."""
+    def register(
+        self, items: Sequence[wire.WriteItem], what: str, budget_s: float | None = None, leases: Sequence[Lease] = ()
+    ) -> Call[BatchResult]:
+        """Build a registration. ``budget_s`` is given for background work, which has its own retry budget.
+
+        ``leases`` are those that depend on it.
+        """
         return self._call(
             what,
             wire.REGISTER_PATH,
@@ -133,6 +138,7 @@ class ClientCore:
             changes=True,
             budget_s=budget_s or math.inf,
             retries=None if budget_s is None else self._lease_retries,
+            backoff_s_max=_backoff_limit(leases),
         )
 
     def unregister(self, leases: Sequence[Lease], budget_s: float = math.inf) -> Call[BatchResult]:
@@ -147,8 +153,17 @@ class ClientCore:
             raise InvalidInput("verdict", f"must be passing, warning or failing, not {verdict!r}")
         key = {"regionId": lease.key.region_id, "serviceId": lease.key.service_id, "instanceId": lease.key.instance_id}
         body = msgspec.json.encode({**key, "name": name, "verdict": verdict, "note": note})
-        what, retries = f"report of {describe([lease])}", self._lease_retries
-        return self._call(what, REPORT_PATH, _parse_report, body, changes=True, idempotent=True, retries=retries)
+        ttl_s = min([check.ttl_ms / 1000 for check in lease.checks if check.ttl_ms], default=math.inf)
+        return self._call(
+            f"report of {describe([lease])}",
+            REPORT_PATH,
+            _parse_report,
+            body,
+            changes=True,
+            idempotent=True,
+            retries=self._lease_retries,
+            backoff_s_max=lambda _: ttl_s / 6,
+        )
 
     def stored_registrations(self, leases: Sequence[Lease], after: str | None, budget_s: float) -> Call[InstancePage]:
         """Read one page of the registrations of ``leases``, which all belong to one service."""
@@ -158,9 +173,15 @@ class ClientCore:
             query["instance"] = key.instance_id
         if after is not None:
             query["after"] = after
-        what, path = f"lookup of {describe(leases)}", f"{sharing.INSTANCES_PATH}?{urlencode(query)}"
-        headers, retries = self._consistency_headers("linearizable"), self._lease_retries
-        return self._call(what, path, sharing.parse_instance_page, headers=headers, budget_s=budget_s, retries=retries)
+        return self._call(
+            f"lookup of {describe(leases)}",
+            f"{sharing.INSTANCES_PATH}?{urlencode(query)}",
+            sharing.parse_instance_page,
+            headers=self._consistency_headers("linearizable"),
+            budget_s=budget_s,
+            retries=self._lease_retries,
+            backoff_s_max=_backoff_limit(leases),
+        )
 
     def changes_since(self, lease: Lease, revision: int, budget_s: float) -> Call[PollResult]:
         """Read the changes to the service of ``lease`` after ``revision``, without waiting for new ones."""
@@ -274,7 +295,8 @@ class ClientCore:
         """Build a short members request without retries if node discovery is due."""
         if not self.nodes.discovery_is_due(now):
             return None
-        return self.members(DISCOVERY_BUDGET_S, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
+        budget_s = min(DISCOVERY_BUDGET_S, self.scheduler.slack_s(now))
+        return self.members(budget_s, RetryBudget(burst=0.0, ratio=0.0, per_s=0.0))
 
     def heartbeat(self, batch: HeartbeatBatch) -> Call[BatchResult]:
         """Build a batch of renewals or unregistrations.
@@ -292,6 +314,7 @@ class ClientCore:
             idempotent=batch.kind == "renew",
             budget_s=batch.budget_s,
             retries=self._lease_retries,
+            backoff_s_max=_backoff_limit(batch.leases),
         )
 
     def log_lines(self, events: Sequence[LeaseEvent]) -> Iterator[tuple[int, str]]:
@@ -339,6 +362,7 @@ class ClientCore:
         retries: RetryBudget | None = None,
         node_budget_ms: int | None = None,
         interruptible: bool = False,
+        backoff_s_max: Callable[[float], float] | None = None,
     ) -> Call[T]:
         """Build a call. An empty ``body`` makes it a GET request.
 
@@ -351,13 +375,19 @@ class ClientCore:
         if changes and not idempotent and "x-artemis-request-id" not in merged:
             merged["x-artemis-request-id"] = self._new_request_id()
         return Call(
-            Operation(what, path, body, merged, parse, changes, node_budget_ms, interruptible),
+            Operation(what, path, body, merged, parse, changes, node_budget_ms, interruptible, backoff_s_max),
             policy=policy or self.policy.within(budget_s),
             nodes=self.nodes,
             retries=retries or self._retries,
             session=self.session,
             rng=self._rng,
         )
+
+
+def _backoff_limit(leases: Sequence[Lease]) -> Callable[[float], float]:
+    """The ``Operation.backoff_s_max`` of a request for ``leases``. A first registration has nothing to lose yet."""
+    owned = [lease for lease in leases if lease.state in ("active", "lost") and lease.ttl_ms]
+    return lambda now: min([lease.backoff_s_max(now) for lease in owned], default=math.inf)
 
 
 def _describe_watch(names: Sequence[str] | None) -> str:

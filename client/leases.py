@@ -9,6 +9,10 @@ The schedule of one lease, in fractions of its TTL::
 An attempt therefore starts at least every third of the TTL. An outage shorter than 1/24 of the TTL, including its
 failed attempts, delays the next renewal to half of the TTL at most.
 
+Nothing keeps an owner from trying again in time. Every backoff shrinks as the lease nears its end
+(``Lease.backoff_s_max``), and no other request of the heartbeat loop delays a renewal by more than a sixth of its TTL
+(``HeartbeatScheduler.slack_s``).
+
 No lease is lost silently: leaving ``active`` always produces a ``LeaseEvent``.
 """
 
@@ -86,6 +90,10 @@ class Lease:
     @property
     def ttl_s(self) -> float:
         return self.ttl_ms / 1000
+
+    def backoff_s_max(self, now: float) -> float:
+        """The longest backoff, including ``Retry-After``, that leaves time for several more attempts."""
+        return min(self.ttl_s / 6, max(self.ttl_s / 24, (self.lost_at - now) / 4))
 
     @property
     def expected(self) -> Precondition:
@@ -200,6 +208,11 @@ class HeartbeatScheduler:
         next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
         return max(0.0, next_at - now) if next_at < math.inf else None
 
+    def slack_s(self, now: float) -> float:
+        """Seconds that the heartbeat loop may spend on a request without endangering the leases that wait for it."""
+        active = [lease for lease in self._leases.values() if lease.state == "active"]
+        return min([max(0.0, lease.due_at - now) + lease.ttl_s / 6 for lease in active], default=math.inf)
+
     def take(self, now: float) -> HeartbeatBatch | None:
         """Return the next batch if one is due. Renewals that are due soon are included, so that leases registered one
         by one converge into one request."""
@@ -308,7 +321,7 @@ class HeartbeatScheduler:
             # An overloaded cluster needs longer attempts. They must not delay other leases, or the report of a loss.
             next_at = min([min(lease.due_at, lease.lost_at) for lease in self._leases.values()], default=math.inf)
             budget_s = max(budget_s, min(1.5 * budget_s, next_at - now))
-        return HeartbeatBatch(kind, taken, budget_s)
+        return HeartbeatBatch(kind, taken, min(budget_s, self.slack_s(now)))
 
     def _acknowledged(self, lease: Lease, batch: HeartbeatBatch, began_at: float, jitter: float) -> list[LeaseEvent]:
         was_lost = lease.state == "lost"
@@ -345,7 +358,7 @@ class HeartbeatScheduler:
     def _retry_later(self, lease: Lease, reason: str, now: float) -> None:
         lease.last_error = reason
         # Beyond 2**8 the limit of a sixth applies anyway.
-        ceiling_s = min(lease.ttl_s / 6, lease.ttl_s / 24 * 2.0 ** min(lease.failures, 8))
+        ceiling_s = min(lease.backoff_s_max(now), lease.ttl_s / 24 * 2.0 ** min(lease.failures, 8))
         lease.failures += 1
         lease.due_at = now + self._rng.uniform(ceiling_s / 2, ceiling_s)
 

@@ -24,7 +24,8 @@ DISCOVERED_MAX = 50
 @dataclass(slots=True)
 class _NodeHealth:
     failures: int = 0
-    avoid_until: float = float("-inf")
+    failed_at: float = -math.inf
+    backoff_s: float = 0.0
 
 
 class NodeSelector:
@@ -78,18 +79,20 @@ class NodeSelector:
         self._health = {node: self._health.get(node) or _NodeHealth() for node in self._order}
         self._current = self._order.index(current)
 
-    def pick(self, now: float, avoid: Container[str] = ()) -> str:
+    def pick(self, now: float, avoid: Container[str] = (), backoff_s_max: float = math.inf) -> str:
         """Return the current node while it works, otherwise the next one without a recent failure.
 
         If all have failed, return the one whose backoff ends first: refusing to pick would turn three brief failures
-        into an outage. Nodes in ``avoid`` are the last resort.
+        into an outage. If several backoffs have ended, return the node that failed longest ago. Nodes in ``avoid`` are
+        the last resort.
         """
         count = len(self._order)
 
-        def preference(position: int) -> tuple[bool, bool, float, int]:
+        def preference(position: int) -> tuple[bool, bool, float, float, int]:
             node = self._order[position]
             health = self._health[node]
-            return node in avoid, health.failures > 0, max(now, health.avoid_until), (position - self._current) % count
+            usable_at = max(now, health.failed_at + min(health.backoff_s, backoff_s_max))
+            return node in avoid, health.failures > 0, usable_at, health.failed_at, (position - self._current) % count
 
         self._current = min(range(count), key=preference)
         return self._order[self._current]
@@ -104,7 +107,7 @@ class NodeSelector:
         health = self._health.get(node) or _NodeHealth()  # the node may have left the cluster
         ceiling_s = min(AVOID_MAX_S, AVOID_BASE_S * 2.0 ** min(health.failures, 30))
         health.failures += 1
-        health.avoid_until = now + self._rng.uniform(ceiling_s / 2, ceiling_s)
+        health.failed_at, health.backoff_s = now, self._rng.uniform(ceiling_s / 2, ceiling_s)
 
 
 def _parse_node_url(node: str) -> tuple[str, Mapping[str, str]]:

@@ -44,13 +44,13 @@ class RetryPolicy:
         scale = min(1.0, max(0.0, remaining_s) / whole_s)
         return Timeouts(self.connect_timeout_s * scale, self.read_timeout_s * scale)
 
-    def backoff_s(self, failures: int, rng: random.Random) -> float:
-        """Return the delay in seconds after ``failures`` failed attempts (1 or more).
+    def backoff_s(self, failures: int, rng: random.Random, limit_s: float = math.inf) -> float:
+        """Return the delay in seconds after ``failures`` failed attempts (1 or more), at most ``limit_s``.
 
         Exponential backoff with full jitter, so that clients that failed together do not retry together.
         """
         # Beyond 2**30 every ceiling is the maximum, and a float would overflow.
-        ceiling_s = min(self.backoff_max_s, self.backoff_base_s * 2.0 ** min(failures - 1, 30))
+        ceiling_s = min(limit_s, self.backoff_max_s, self.backoff_base_s * 2.0 ** min(failures - 1, 30))
         return rng.uniform(0.0, ceiling_s)
 
     def within(self, budget_s: float) -> RetryPolicy:

@@ -42,7 +42,7 @@ class Registrar(BaseClient[HttpT, TransportT, RegistrationT]):
                 (each.instance, each.ttl_ms, condition, each.checks)
                 for each, condition in zip(subset, conditions, strict=True)
             ]
-            call = self._core.register(items, f"registration of {describe(subset)}", budget_s)
+            call = self._core.register(items, f"registration of {describe(subset)}", budget_s, subset)
             result = await self._drive(call, interrupt)
             rejected = match_failures(result.failed, subset)
             registered = [lease for lease in subset if lease not in rejected]
