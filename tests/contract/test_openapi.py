@@ -118,25 +118,25 @@ def test_every_answer_is_as_the_document_says(method: str, path: str, data: st.D
         case.validate_response(response, checks=CHECKS)
 
 
-def _compare_examples_of_checks() -> None:
+def _compare_examples_of_checks(unchecked) -> None:
     api = checked_api(LoopbackCluster()["n1"])
     instance = snake_instance("orders", "orders-1", region_id="lab", ip="10.0.0.7", url="http://10.0.0.7:8080/")
     tcp, ttl = {"type": "tcp"}, {"type": "ttl", "ttl_ms": 10_000}
     for name, check in ("listChecks", tcp), ("runChecks", tcp), ("reportCheck", ttl):
         api.post("/api/registry/register", {"instances": [{**instance, "checks": [check]}]})
-        method, path, operation = OPERATIONS.pop(name)
+        method, path, operation = unchecked.pop(name)
         sent = operation.get("requestBody", {"content": {"application/json": {}}})["content"]["application/json"]
         example = operation["responses"]["200"]["content"]["application/json"]["example"]
         assert api.send(method, path, body=sent.get("example")).json() == example, name
 
 
-def _compare_examples_of_regions() -> None:
+def _compare_examples_of_regions(unchecked) -> None:
     with World() as world:
         eu, us, secret = world.region("eu"), world.region("us"), {}
         eu.register(snake_instance("orders", "orders-1"))
         names = "exportToRegion importRegion listRegions setFailover listFailover removeImport deleteExport"
         for name in names.split():
-            method, path, operation = OPERATIONS.pop(name)
+            method, path, operation = unchecked.pop(name)
             sent = operation.get("requestBody", {"content": {"application/json": {}}})["content"]["application/json"]
             example = operation["responses"]["200"]["content"]["application/json"]["example"]
             if name == "removeImport":
@@ -150,8 +150,8 @@ def _compare_examples_of_regions() -> None:
             assert _without_times(found) == _without_times(example), name
 
 
-def _compare_example_of_export() -> None:
-    responses = OPERATIONS.pop("readExport")[2]["responses"]
+def _compare_example_of_export(unchecked) -> None:
+    responses = unchecked.pop("readExport")[2]["responses"]
     page, resync = (responses[code]["content"]["application/json"]["example"] for code in ("200", "409"))
     with World() as world:
         eu = world.region("eu")
@@ -171,9 +171,10 @@ def _without_times(value: object) -> bytes:
 
 def test_the_examples_are_what_a_node_answers() -> None:
     api = Api(LoopbackCluster()["n1"], SETTINGS)
-    _compare_examples_of_checks()
-    _compare_examples_of_regions()
-    _compare_example_of_export()
+    unchecked = dict(OPERATIONS)
+    _compare_examples_of_checks(unchecked)
+    _compare_examples_of_regions(unchecked)
+    _compare_example_of_export(unchecked)
     for name in (
         "registerInstances",
         "getReport",
@@ -202,7 +203,7 @@ def test_the_examples_are_what_a_node_answers() -> None:
         "changeMembers",
         "listListeners",
     ):
-        method, path, operation = OPERATIONS.pop(name)
+        method, path, operation = unchecked.pop(name)
         queries = [
             f"{parameter['name']}={parameter['schema']['example']}"
             for parameter in operation["parameters"]
@@ -221,7 +222,7 @@ def test_the_examples_are_what_a_node_answers() -> None:
     rule = {"service_id": "orders", "rule": "canary", "groups": [{"group_id": "default", "weight": 1}]}
     api.post("/api/registry/register", {"instances": [snake_instance("orders", region_id="lab")]})
     api.post("/api/rules/set", {**rule, "by": "ann", "reason": "a test"})
-    assert not OPERATIONS, "each operation has an example"
+    assert not unchecked, "each operation has an example"
     for path, query, rare in (
         ("/api/watch", {"since": "0"}, "because"),
         ("/api/discovery/service", {"service_id": "orders"}, "route_rules"),
