@@ -250,7 +250,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True, rename={"region_id": "regi
         "Without a quorum, whether reads that specify no consistency level are refused or return stale data.",
     ] = "refuse"
     fast_path: Annotated[
-        bool, "Serve lookups, heartbeats and registrations without the router. Affects only speed."
+        bool, "Serve lookups, heartbeats, registrations and WebSockets without the router. Affects only speed."
     ] = True
     consul: Annotated[bool, "Serve the Consul API under /v1/."] = False
     consul_trusted_proxies: Annotated[

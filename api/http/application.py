@@ -1,8 +1,9 @@
 """The Starlette application of a node, and the fast path in front of its middleware and router.
 
 Lookups, heartbeats and registrations are nearly all requests, and the middleware and router would add half to their
-cost. The fast path finds their route in a dictionary and passes it to the same ``Dispatcher``. It takes only requests
-that no middleware would touch, so switching it off changes nothing but speed.
+cost. Their frames would also stay in memory for as long as a WebSocket is open. The fast path finds these routes in a
+dictionary and serves them as the router would. It takes only requests that no middleware would touch, so switching it
+off changes nothing but speed and memory.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.exceptions import ExceptionMiddleware
+from starlette.requests import HTTPConnection
 from starlette.routing import BaseRoute
 from starlette.types import Receive, Scope, Send
 
@@ -55,7 +57,7 @@ class Application(Starlette):
         self.router.redirect_slashes = False
         self.router.default = self._not_found
         self.state.dispatcher, self.state.sockets = dispatcher, sockets
-        self._dispatcher = dispatcher
+        self._dispatcher, self._sockets = dispatcher, sockets
         self.resources = resources
         self.on_reload: list[Callable[[HttpSettings], None]] = [origins.use]
         self.on_drain: list[Callable[[], None]] = []
@@ -69,6 +71,7 @@ class Application(Starlette):
             path: route for path, route in self.api_routes.items() if route.fast and settings.fast_path
         }
         self._socket_routes = {path: route for path, route in declared if isinstance(route, SocketRoute)}
+        self._fast_sockets = self._socket_routes if settings.fast_path else {}
         self._heartbeat_routes = [
             (path.removesuffix(route.path_format), route)
             for path, route in declared
@@ -86,14 +89,25 @@ class Application(Starlette):
         route = self._fast_routes.get(scope["path"])
         if route is not None and scope.get("method") in route.methods:
             request = route.new_request(scope, receive, self.resources)
-            if (
-                BROWSER_HEADERS.isdisjoint(request.raw_headers)
-                and b"%" not in scope.get("raw_path", b"")
-                and (self._probe_port is None or scope["server"][1] != self._probe_port)
-            ):
+            if self._needs_no_middleware(scope, request.raw_headers):
                 await self._dispatcher.serve(route, request, send)
                 return
-        await super().__call__(scope, receive, send)
+        socket = self._fast_sockets.get(scope["path"]) if scope["type"] == "websocket" else None
+        if socket is None or not self._needs_no_middleware(scope, dict(scope["headers"])):
+            await super().__call__(scope, receive, send)
+            return
+        try:
+            await self._sockets.serve(socket.endpoint, socket.operation, socket.permission, scope, receive, send)
+        except (HTTPException, LimitReached) as exc:
+            rejection = await self._dispatcher.handle_error(HTTPConnection(scope), exc)
+            await rejection(scope, receive, send)
+
+    def _needs_no_middleware(self, scope: Scope, header_names: Iterable[bytes]) -> bool:
+        return (
+            BROWSER_HEADERS.isdisjoint(header_names)
+            and b"%" not in scope.get("raw_path", b"")
+            and (self._probe_port is None or scope["server"][1] != self._probe_port)
+        )
 
     async def _not_found(self, scope: Scope, _receive: Receive, _send: Send) -> NoReturn:
         path = scope["path"]

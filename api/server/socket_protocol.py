@@ -264,6 +264,10 @@ class SocketProtocol(WebSocketsSansIOProtocol):
 
     async def send(self, message: ASGISendEvent) -> None:
         await super().send(message)
+        if message["type"] == "websocket.accept":
+            # The handshake would take 2 kB for as long as the socket is open.
+            self.request.headers.clear()
+            self.response.headers.clear()
         if self._unparsed or message["type"] == "websocket.accept":
             self._continue_reading()  # a close has made uvicorn read again, or reading was paused for the handshake
         if message["type"] == "websocket.http.response.body" and self.close_sent:
