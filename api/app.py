@@ -32,7 +32,7 @@ from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.components import Components
 from artemis.api.protocols.consul import urls as consul
 from artemis.api.protocols.eureka import urls as eureka
-from artemis.api.protocols.openapi.document import openapi_routes
+from artemis.api.protocols.openapi.routes import openapi_routes
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import DiscoveryFilters, Filter
 from artemis.api.service.processes import Processes

@@ -8,7 +8,6 @@ It has each operation once, in snake_case below ``/api/``. The other routes are 
 
 from __future__ import annotations
 
-from asyncio import to_thread
 from collections.abc import Iterator
 from functools import cache
 from html import escape
@@ -17,12 +16,9 @@ from typing import Any, get_args
 
 import msgspec
 import orjson
-from starlette.requests import Request
-from starlette.responses import Response
 
 from artemis.api.config.settings import CONSISTENCIES
 from artemis.api.http.options import REQUEST_ID_CHARACTERS_MAX
-from artemis.api.http.routing import ProtectedRoute
 from artemis.api.jobs.imports import wire
 from artemis.api.protocols.openapi import export
 from artemis.api.protocols.openapi.operations import OPERATIONS, DocumentedOperation, Example
@@ -204,21 +200,6 @@ def _parameter(name: str) -> Json:
 def _json(schema: type, example: Example | None = None) -> Json:
     content: Json = {"schema": {"$ref": _SCHEMAS + schema.__name__}}
     return {"application/json": content if example is None else {**content, "example": example}}
-
-
-def openapi_routes() -> list[ProtectedRoute]:
-    """``/openapi.json`` and ``/openapi.html``. A thread builds them on first use, which most nodes never see."""
-
-    async def json(_request: Request) -> Response:
-        return Response(await to_thread(document), media_type="application/json")
-
-    async def html(_request: Request) -> Response:
-        return Response(await to_thread(page), media_type="text/html")
-
-    return [
-        ProtectedRoute("/openapi.json", json, permission=None),
-        ProtectedRoute("/openapi.html", html, permission=None),
-    ]
 
 
 @cache
