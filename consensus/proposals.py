@@ -222,6 +222,7 @@ class ProposalBatcher:
         self._queue: deque[bytes] = deque()
         self._highest: dict[tuple[str, int], int] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # index, and when it was appended
+        self._last_entry_size = 0
         self.lingers_until: float | None = None
         """While all queued proposals may wait for others: until when, in monotonic seconds."""
         self.commits = DurationHistogram()
@@ -243,7 +244,13 @@ class ProposalBatcher:
         self.lingers_until = None
 
     def is_due(self, now: float) -> bool:
-        """Whether the queued proposals need an entry now."""
+        """Whether the queued proposals need an entry now.
+
+        An entry costs every member as much as ten writes. So while one is in flight, the next one waits for its commit
+        unless it would have at least as many proposals. Single writes never wait for each other.
+        """
+        if self._in_flight and len(self._queue) < self._last_entry_size:
+            return False
         return bool(self._queue) and (self.lingers_until is None or now >= self.lingers_until)
 
     def add(
@@ -279,7 +286,7 @@ class ProposalBatcher:
             data = self._queue.popleft()
             batch.append(data)
             size += len(data)
-        self.lingers_until = None
+        self.lingers_until, self._last_entry_size = None, len(batch)
         return encode_entry(clock_ms, batch, log_format, at_ms)
 
     def on_appended(self, index: int, now: float) -> None:

@@ -152,6 +152,21 @@ def test_entries_are_counted_and_timed_until_they_are_applied() -> None:
     assert (sum(batcher.commits.counts), batcher.commits.seconds) == (2, 1.5)
 
 
+def test_a_smaller_entry_waits_for_the_commit_of_a_larger_one() -> None:
+    batcher = ProposalBatcher(Limits())
+    batcher.add("n1", 1, [(1, b"\x90"), (2, b"\x90")])
+    batcher.on_appended(5, now=1.0)
+    batcher.next_entry(0)
+    batcher.add("n1", 1, [(3, b"\x90")])
+    assert not batcher.is_due(1.0)
+    batcher.on_applied(5, now=1.0)
+    assert batcher.is_due(1.0)
+    batcher.on_appended(6, now=1.0)
+    batcher.next_entry(0)
+    batcher.add("n2", 1, [(1, b"\x90")])
+    assert batcher.is_due(1.0), "single writes do not wait for each other"
+
+
 def test_a_proposal_past_its_deadline_is_not_sent_to_the_next_leader() -> None:
     mine, results = session(), list[Outcome | ArtemisError]()
     propose(mine, results, deadline=1.0)
