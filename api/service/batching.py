@@ -28,10 +28,13 @@ EXPIRY_MARGIN_MS = 1_000
 """Covers the lag of the applied lease clock. A heartbeat this close to its expiry is never delayed."""
 WAIT_S = 0.05
 """Longest time that a heartbeat without patience waits for the command in flight."""
-GATHER_S = 0.003
-"""Pause after a batch with ``GATHER_CALLERS_MIN`` callers. Those that send back to back can then join the next one,
-instead of forming two groups that take turns and double the commits."""
-GATHER_CALLERS_MIN = 8
+GATHER_S = 0.01
+"""How long the next batch waits for the callers of the previous one. Clients that send back to back would otherwise
+form two groups that take turns and double the commits."""
+GATHER_CALLERS = range(8, 65)
+"""Callers that are waited for. Fewer save little, and with more the node would idle during their commit."""
+YIELD_S = 0.015
+"""If a change ends the wait of a paced batch at the leader, the responses wait this long for its watchers."""
 SPREAD_S = 0.02
 """A batch expires this long before its first heartbeat does, so that heartbeats with earlier deadlines can join."""
 BATCHES_TRIED = 4
@@ -106,7 +109,9 @@ class Batcher(Generic[Item, Result]):
         self._in_flight: dict[asyncio.Task[None], int] = {}
         """The tasks that wait for proposed batches, and how long these may linger at the leader."""
         self._finished_at = -inf
-        self._gather_s = 0.0
+        self._callers = 0
+        """Callers in the open batches."""
+        self._callers_expected = 0
         self._collector: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
 
@@ -125,7 +130,8 @@ class Batcher(Generic[Item, Result]):
         # A future of its own, so that a cancelled caller does not cancel the batch. asyncio.shield is slower.
         batch.waiters.append(waiter := loop.create_future())
         send_by = now + (0.75 * patience if patience else min(WAIT_S, timeout_s / 10))
-        if send_by < self._send_by or patience < self._patience_s:
+        self._callers += 1
+        if send_by < self._send_by or patience < self._patience_s or self._callers == self._callers_expected:
             self._send_by, self._patience_s = min(send_by, self._send_by), min(patience, self._patience_s)
             self._wake()
         return batch, first, waiter
@@ -139,7 +145,8 @@ class Batcher(Generic[Item, Result]):
 
     def _due_at(self) -> float:
         if not self._in_flight:
-            return min(self._send_by, self._finished_at + (self._patience_s / 2 or self._gather_s))
+            gather_s = GATHER_S if self._callers < self._callers_expected else 0.0
+            return min(self._send_by, self._finished_at + (self._patience_s / 2 or gather_s))
         # A proposal that cannot wait also ends the wait of those that linger at the leader.
         return -inf if not self._patience_s and all(self._in_flight.values()) else self._send_by
 
@@ -156,7 +163,7 @@ class Batcher(Generic[Item, Result]):
             await self._changed
             timer.cancel()
         batches, linger_ms = self._open, int(250 * self._patience_s) if has_waited else 0
-        self._open, self._patience_s, self._send_by = [], inf, inf
+        self._open, self._callers, self._patience_s, self._send_by = [], 0, inf, inf
         self._in_flight[task] = linger_ms
         try:
             if len(batches) == 1:
@@ -166,18 +173,22 @@ class Batcher(Generic[Item, Result]):
         finally:
             del self._in_flight[task]
             self._finished_at = loop.time()
-            is_busy = not linger_ms and len(batches) == 1 and len(batches[0].waiters) >= GATHER_CALLERS_MIN
-            self._gather_s = GATHER_S if is_busy else 0.0
+            callers = 0 if linger_ms else self._callers + len(batches[0].waiters)
+            self._callers_expected = min(callers, GATHER_CALLERS[-1]) if callers >= GATHER_CALLERS[0] else 0
             self._wake()
 
     async def _send(self, batch: Batch[Item, Result], linger_ms: int) -> None:
         outcome: Result | ArtemisError = Unavailable("internal error; see the log of the node", definite=False)
+        loop = asyncio.get_running_loop()
         try:
-            timeout_ms = int((batch.deadline - asyncio.get_running_loop().time()) * 1000)
+            timeout_ms = int((batch.deadline - loop.time()) * 1000)
             if timeout_ms <= 0:
                 raise Unavailable("the deadline passed before the write was sent", definite=True)
-            command = self._command(tuple(batch.items))
+            command, revision = self._command(tuple(batch.items)), self._node.registry.revision
+            lingers_until = loop.time() + linger_ms / 1000
             outcome = await propose(self._node, command, self._expected, timeout_ms, linger_ms=linger_ms)
+            if self._node.registry.revision != revision and (spare_s := lingers_until - loop.time()) > 0:
+                await asyncio.sleep(min(YIELD_S, spare_s))
         except ArtemisError as exc:
             outcome = exc.with_traceback(None)
         finally:

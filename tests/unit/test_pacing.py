@@ -2,40 +2,21 @@
 
 import asyncio
 import random
-import selectors
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from artemis.api.service.batching import PATIENCE_S_MAX
+from artemis.api.service.batching import PATIENCE_S_MAX, YIELD_S
 from artemis.api.service.renewals import RenewalBatcher
 from artemis.catalog.commands import Register, Registration
 from artemis.model import key_of
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance
+from tests.support.virtual_time import run
 
 COMMIT_S = 0.003
 TIMEOUT_MS = 1_800
-
-
-class JumpingSelector(selectors.SelectSelector):
-    now = 0.0
-
-    def select(self, timeout=None):
-        assert timeout is not None, "nothing would ever happen"
-        self.now += timeout
-        return []
-
-
-def run(story):
-    selector = JumpingSelector()
-    loop = asyncio.SelectorEventLoop(selector)
-    loop.time = lambda: selector.now
-    try:
-        return loop.run_until_complete(story)
-    finally:
-        loop.close()
 
 
 class Fleet:
@@ -121,3 +102,38 @@ def test_the_delay_is_a_small_part_of_the_idle_time_and_of_the_timeout(heartbeat
     fleet = Fleet()
     for delay, (_, idle_s, timeout_ms) in zip(run(story()), heartbeats, strict=True):
         assert delay <= max(min(idle_s / 10, timeout_ms / 4_000, PATIENCE_S_MAX), 0.05) + 2 * COMMIT_S
+
+
+@pytest.mark.parametrize("clients", [8, 32, 64])
+def test_clients_that_send_back_to_back_share_one_command(clients):
+    async def client(key, number):
+        for _ in range(50):
+            await fleet.renew(key, 0.0, after_s=0.0001 * number)  # the node reads their requests one after the other
+
+    async def story():
+        key = await fleet.register()
+        await asyncio.gather(*(client(key, number) for number in range(clients)))
+
+    fleet = Fleet()
+    run(story())
+    assert fleet.commits <= 55
+
+
+@pytest.mark.parametrize(("is_change", "expected_s"), [(True, YIELD_S), (False, 0.0)])
+def test_responses_yield_to_the_watchers_of_a_change_in_their_entry(is_change, expected_s):
+    class Interrupted(Fleet):
+        async def propose(self, command, *, linger_ms, **options):
+            await asyncio.sleep(COMMIT_S)
+            if is_change:
+                await self.register()
+            self.committed_at = asyncio.get_running_loop().time()
+            return await self.node.propose(command, **options)
+
+    async def story():
+        key = await fleet.register()
+        await fleet.renew(key, 6.7)
+        await fleet.renew(key, 6.7)
+        return asyncio.get_running_loop().time() - fleet.committed_at
+
+    fleet = Interrupted()
+    assert run(story()) == pytest.approx(expected_s)
