@@ -287,6 +287,7 @@ def _parts(
         report=partial(_while_serving, reloader, config.http.request_timeout_ms),
         stopping=workers.stopping if workers else asyncio.Event(),
         drain=workers.stop if workers else None,
+        on_wake=Node.on_peer_message,
     )
 
 

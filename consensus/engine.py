@@ -72,6 +72,8 @@ class Engine:
         self.node_id = node_id
         self._env = env
         self._on_fatal = on_fatal
+        self.after_message: Callable[[], None] = lambda: None
+        """Called after each message of a peer. Must not raise."""
         self._seen_leadership: tuple[int, str | None] = (0, None)
         self._clock = clock = env.clock
         self._timing = timing
@@ -483,6 +485,8 @@ class Engine:
         self._guarded(self._dispatcher.receive, peer, message)
         if not self._settled:
             self.timer.wake()
+        self.timer.tick_early()
+        self.after_message()
 
     def _on_synced(self) -> None:
         self._guarded(self.core.replication.on_synced)

@@ -275,6 +275,10 @@ class Node(RegistryNode):
         node.announce_later(config.member, config.cluster_settings)
         return node
 
+    def on_peer_message(self, listener: Callable[[], None]) -> None:
+        """Call ``listener`` after each message of another member, instead of the previous listener."""
+        self._engine.after_message = listener
+
     def reconnect(self, secrets: Sequence[bytes]) -> None:
         """Reconnect to the other members, using these secrets and the current TLS settings."""
         self._transport.set_secrets(secrets)

@@ -47,9 +47,13 @@ STALL_GRACE_SECONDS = 0.05
 """How long a node drains its sockets after a stall before it checks deadlines. Otherwise it would depose a healthy
 leader because of its own pause, and fail writes whose acknowledgements have already arrived."""
 
-PERIODS_MAX = 10
+PERIODS_MAX = 11
 """Maximum number of periods (``Timing.timer_ms``) between ticks. Together with ``STALL_SECONDS`` it keeps undetected
 stalls well below the minimum election timeout."""
+
+PERIODS_EARLY = 3
+"""A tick that serves no deadline may come this much earlier, with a message. By default every second heartbeat of the
+leader then replaces a wake-up of its follower."""
 
 LATE_SECONDS = 0.001
 """The timer fires this long after a deadline, so that the deadline has certainly passed. Event loops count whole
@@ -75,7 +79,7 @@ class Timer:
         self._step = step
         self._tick = tick
         self._timer: TimerHandle | None = None
-        self._due = float("inf")
+        self._due = self._early_from = float("inf")
 
     def wake(self) -> None:
         """Schedule one call of ``step`` at the end of this event loop iteration."""
@@ -121,12 +125,19 @@ class Timer:
         seconds = min(wait + LATE_SECONDS, self._period * PERIODS_MAX)
         self._cancel()
         self._due = now + seconds
+        self._early_from = self._due - self._period * PERIODS_EARLY if seconds < wait else float("inf")
         self._timer = self._scheduler.call_later(seconds, self._on_due)
 
     def set_by(self, deadline: float) -> None:
         """Tick at ``deadline`` at the latest."""
         if deadline < self._due:
             self.set(deadline)
+
+    def tick_early(self) -> None:
+        """Tick now if the event loop would soon wake up only to notice stalls. Call this when it is awake anyway."""
+        if self._timer is not None and self._early_from <= self._clock() < self._due:
+            self._cancel()
+            self._tick()
 
     def stop(self) -> None:
         """Never call the engine again."""

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from artemis.api.server.config import NodeApplication, ServerConfig
+from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, RETRY_AFTER
 from artemis.api.service.limits import Client
 
@@ -194,8 +194,7 @@ class Acceptor:
             return False
         method, _, rest = line.partition(" ")
         path = rest.partition(" ")[0].partition("?")[0]
-        app: object = self._config.app
-        return path in ALWAYS_SERVED or (isinstance(app, NodeApplication) and app.is_heartbeat(method, path))
+        return path in ALWAYS_SERVED or self._config.is_heartbeat(method, path)
 
     def _open(self, connection: WaitingConnection) -> None:
         self._remove(connection)

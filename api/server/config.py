@@ -8,6 +8,7 @@ import uvicorn
 
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.header_cache import ParsedHeaderCache
+from artemis.api.server.heartbeat_queue import HeartbeatQueue
 from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.scheduler import FairScheduler
 from artemis.api.service.limits import ResourceLimits
@@ -32,7 +33,14 @@ class NodeApplication(Protocol):
 class ServerConfig(uvicorn.Config):
     """uvicorn's configuration, which is the only object it passes to every connection, with our shared objects."""
 
+    node_app: NodeApplication | None
+    """The application if it has the hooks. ``isinstance`` with a protocol is too slow for each request."""
     age_tracker: RequestAgeTracker
     limiter: ConnectionLimiter
     scheduler: FairScheduler
     header_cache: ParsedHeaderCache
+    heartbeats: HeartbeatQueue
+
+    def is_heartbeat(self, method: str, path: str) -> bool:
+        """Whether a request, or the WebSocket that it opens, keeps instances alive."""
+        return self.node_app is not None and self.node_app.is_heartbeat(method, path)

@@ -31,9 +31,10 @@ from urllib.parse import unquote
 import httptools
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from artemis.api.server.config import NodeApplication, ServerConfig
+from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
 from artemis.api.server.header_cache import HEAD_END
+from artemis.api.server.heartbeat_queue import IDLE_S_MIN
 from artemis.api.server.http_cycle import WHOLE_RESPONSE, BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CERTIFICATE, ELAPSED, IDLE
 from artemis.api.server.runner import RequestRunner
@@ -165,7 +166,10 @@ class HttpProtocol(HttpToolsProtocol):
         self.scope = {**head.scope, **self._connection_scope, ELAPSED: self._elapsed(), IDLE: self._idle_s}
         cycle = self.cycle = self._new_cycle(expect_100_continue=False, keep_alive=True)
         cycle.whole_body, cycle.more_body = data[head.start :], False
-        self._start_asgi_task(cycle, self.app)
+        if head.is_heartbeat and self._idle_s >= IDLE_S_MIN:
+            self.config.heartbeats.add(self.loop, partial(self._start_asgi_task, cycle, self.app))
+        else:
+            self._start_asgi_task(cycle, self.app)
         return True
 
     def _cache_head(self, data: bytes) -> None:
@@ -174,7 +178,8 @@ class HttpProtocol(HttpToolsProtocol):
         assert cycle is not None
         # A refused connection parses WebSocket handshakes as plain requests, which is wrong for other connections.
         if cycle.keep_alive and not cycle.waiting_for_100_continue and self._refusal is None:
-            self._header_cache.put(data, cycle.scope, len(cycle.body))
+            is_heartbeat = self.config.is_heartbeat(cycle.scope["method"], cycle.scope["path"])
+            self._header_cache.put(data, cycle.scope, len(cycle.body), is_heartbeat=is_heartbeat)
 
     def _add_to_buffer(self, data: bytes, start: int, *, first: bool = False) -> None:
         elapsed = self._buffered_elapsed or self._age_tracker.elapsed(
@@ -243,7 +248,7 @@ class HttpProtocol(HttpToolsProtocol):
         if self._refusal or self.parser.get_method() != b"GET" or b"websocket" not in map(bytes.strip, offers):
             return False
         path = httptools.parse_url(self.url).path.decode("latin-1")
-        return not isinstance(self.app, NodeApplication) or self.app.has_socket(path)
+        return self.config.node_app is None or self.config.node_app.has_socket(path)
 
     def handle_websocket_upgrade(self) -> None:
         # The handshake may name only one protocol, and the client may have offered several.

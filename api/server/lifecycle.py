@@ -34,6 +34,7 @@ from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.header_cache import ParsedHeaderCache
+from artemis.api.server.heartbeat_queue import HeartbeatQueue
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.server.scheduler import FairScheduler
@@ -105,6 +106,8 @@ class Parts(Generic[N]):
     """Set when the node begins to stop. Setting it stops the node as a signal does."""
     drain: Callable[[], Awaitable[None]] | None = None
     """Completes the requests of other processes, before the node is closed. Raises their ``StartError``."""
+    on_wake: Callable[[N, Callable[[], None]], None] | None = None
+    """Lets the node call a function whenever it wakes the event loop anyway."""
     backlog_empty_at: Callable[[], float] | None = None
     """For sockets that listened before this process began: when their backlog was last empty, on ``CLOCK``."""
 
@@ -152,9 +155,8 @@ class _Server(uvicorn.Server):
                 await asyncio.wait_for(self._asked_to_stop.wait(), 1.0)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        app: object = self.config.app
-        if isinstance(app, NodeApplication):
-            app.drain()
+        if self._config.node_app is not None:
+            self._config.node_app.drain()
         self._stop_accepting()
         for acceptor in self._acceptors:
             await acceptor.wait_opened()  # uvicorn closes only the connections that it knows now, but waits for all
@@ -241,6 +243,8 @@ async def serve(parts: Parts[N]) -> int:
         node = await _start(parts, stop)
         if node is None:
             return stop.exit_code
+        if parts.on_wake is not None:
+            parts.on_wake(node, stalls.measure_early)
         try:
             await _serve_http(parts, node, age_tracker, stop)
         finally:
@@ -348,8 +352,10 @@ def uvicorn_config(
         timeout_graceful_shutdown=shutdown_timeout_s,
     )
     config.age_tracker = age_tracker or RequestAgeTracker()
-    resources = app.resources if isinstance(app, NodeApplication) else ResourceLimits()
+    config.node_app = app if isinstance(app, NodeApplication) else None
+    resources = ResourceLimits() if config.node_app is None else config.node_app.resources
     config.limiter = ConnectionLimiter(resources, connections_max)
     config.scheduler = FairScheduler(resources, clock, worked)
     config.header_cache = ParsedHeaderCache()
+    config.heartbeats = HeartbeatQueue()
     return config

@@ -7,9 +7,9 @@ after it was sent, or never: the timeout starts when the request can have arrive
 ``RequestAgeTracker`` maintains ``read_to``: every byte that arrived before that time has been read, so whatever is read
 now arrived later. Proof, for a mark at m that is confirmed at t:
 
-- ``tick`` runs in a timer, ``_mark`` in the ready queue of the same iteration. A mark is confirmed two iterations
-  later, or by the next timer. The event loop polls all sockets in between, so what was in the buffer of an open
-  connection at m is read before t.
+- ``tick`` runs in a timer, or early in a quiet loop, and ``_mark`` in the ready queue. A mark is confirmed two
+  iterations later, or by the next timer. The event loop polls all sockets in between, so what was in the buffer of an
+  open connection at m is read before t.
 - The poll also reports the listener, and the ``Acceptor`` then empties its backlog unless it is out of room. So if no
   listener is ``backlogged`` at t, every connection made before m has been accepted: ``accepted_to``. A connection may
   then wait for admission. Data that it already has when it is opened is as old as ``accepted_to`` was at its accept.
@@ -35,7 +35,7 @@ _CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 CLOCK: Final[Callable[[], float]] = partial(time.clock_gettime, _CLOCK_ID)
 """A monotonic clock that also counts the time in which the host is suspended, if the system has one."""
 
-GAP_SECONDS: Final = 0.1
+GAP_SECONDS: Final = 0.13
 """The normal time between confirmed marks: an interval of the ``StallMonitor`` and some work."""
 
 ELAPSED: Final = "artemis.elapsed"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 from prometheus_client import CollectorRegistry, generate_latest
 
@@ -18,6 +19,7 @@ class ManualLoop:
 
     def call_later(self, delay, callback, *arguments):
         self._timer = delay, callback, arguments
+        return Mock()
 
     def fire(self, late_s):
         delay, callback, arguments = self._timer
@@ -42,6 +44,20 @@ def test_only_a_quiet_and_punctual_loop_is_measured_less_often() -> None:
         loop.fire(late_s)
         intervals.append(loop._timer[0])
     assert intervals == [QUIET_INTERVAL_S, INTERVAL_S, QUIET_INTERVAL_S, INTERVAL_S]
+
+
+def test_a_quiet_loop_is_measured_when_it_is_awake_anyway_but_never_instead_of_a_stall() -> None:
+    loop, lags = ManualLoop(), []
+    monitor = StallMonitor(Mock(), clock=lambda: loop.now, worked=lambda: 0.0, on_lag=lambda late, _: lags.append(late))
+    monitor.start(loop, QUIET_INTERVAL_S)
+    for _ in range(5):
+        for pause_s in (0.001, 0.1):  # the replies of two followers, once per heartbeat
+            loop.now += pause_s
+            monitor.measure_early()
+    assert lags == [0.0] * 5
+    loop.now += 5
+    monitor.measure_early()
+    assert len(lags) == 5, "the sockets have not all been read yet"
 
 
 def test_a_real_loop_that_was_held_up_reports_it() -> None:

@@ -76,6 +76,19 @@ def test_without_a_deadline_it_ticks_often_enough_to_notice_a_stop() -> None:
     assert loop.ticks == [pytest.approx(100 + PERIOD * PERIODS_MAX)]
 
 
+@pytest.mark.parametrize(
+    ("deadline", "now", "ticks"),
+    [(float("inf"), 100.2, [100.2]), (float("inf"), 100.1, []), (100.21, 100.2, []), (float("inf"), 105.0, [])],
+    ids=["nearly due", "too early", "a deadline", "a stall"],
+)
+def test_only_a_tick_that_serves_no_deadline_comes_early(deadline, now, ticks) -> None:
+    loop = Loop()
+    loop.timer.set(deadline)
+    loop.now = now
+    loop.timer.tick_early()
+    assert (loop.ticks, len(loop.open)) == (ticks, 1 - len(ticks))
+
+
 def test_what_is_overdue_is_looked_at_once_per_period() -> None:
     loop = Loop()
     loop.timer.set(99.0)
