@@ -27,7 +27,7 @@ from artemis.api.console.pages import HEIGHT, PAGES, WIDTH, PageContent, build_u
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, Compressor, accepts_gzip
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.api.service.limits import LimitReached, ResourceLimit
+from artemis.api.service.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -230,11 +230,7 @@ class Console:
 
     async def _stream(self, request: Request, send: Send) -> None:
         client = self._client_of(request.scope)
-        try:
-            self._streams.acquire(client)
-        except LimitReached as fault:
-            await Response(fault.message, HTTPStatus.SERVICE_UNAVAILABLE, HEADERS)(request.scope, request.receive, send)
-            return
+        self._streams.acquire(client)
         try:
             shown = request.headers.get("last-event-id") or request.query_params.get("state", "")
             headers = {**HEADERS, "x-accel-buffering": "no"}

@@ -23,6 +23,7 @@ from artemis.api.http.errors import ValidationError, error_body
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
+from artemis.api.server.connection_limiter import RETRY_AFTER
 from artemis.api.service.audit import Audit
 from artemis.api.service.auth import Authorizer
 from artemis.api.service.limits import LimitReached, ResourceLimits
@@ -30,6 +31,8 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError, Unavailable
 
 INTERNAL_ERROR = "internal-error"
+_RETRY_AFTER: Headers = [(b"retry-after", RETRY_AFTER.encode())]
+"""For every request that exceeds a rate limit or a resource limit, whatever its protocol and status."""
 
 
 class Dispatcher:
@@ -75,6 +78,7 @@ class Dispatcher:
                 response = await (route.endpoint(request) if admitted else route.on_rate_limit(request))
             except (ArtemisError, Refusal) as exc:
                 response = route.on_refusal(request, exc)
+                response.raw_headers += [] if admitted else _RETRY_AFTER
             outcome, revision, headers = response.outcome, response.revision, response.raw_headers
             encodings = request.raw_headers.get(b"accept-encoding")
             if (
@@ -115,6 +119,8 @@ class Dispatcher:
 
     def _error_response(self, scope: Scope, error: HTTPException | LimitReached, headers: Headers) -> Response:
         """``headers`` are added unless the error has its own."""
+        if isinstance(error, LimitReached) or error.status_code == HTTPStatus.TOO_MANY_REQUESTS:
+            headers = headers + _RETRY_AFTER
         if isinstance(error, LimitReached):
             error = HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, error.message)
         body = error_body(error, scope["path"], self._now_ms())

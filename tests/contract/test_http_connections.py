@@ -173,6 +173,7 @@ def test_incomplete_bodies_take_a_bounded_part_of_memory() -> None:
                 await until(lambda: site.metric("artemis_http_held_bytes") == 39_999)
                 refused.write(incomplete)
                 assert b" 503 " in await reader.readline()
+                assert b"retry-after: 1\r\n" in await reader.readuntil(b"\r\n\r\n")
             finally:
                 waiting.close()
                 refused.close()

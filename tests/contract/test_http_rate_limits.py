@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import httpx
@@ -10,6 +11,7 @@ import httpx
 from artemis.api.config.rate_limits import WINDOW_S
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.rate_limits import CLIENTS_MAX, RateLimit
+from artemis.api.http.routing import walk
 from tests.support.http import Api, camel_instance, snake_instance
 from tests.support.loopback import LoopbackCluster
 
@@ -75,10 +77,11 @@ def test_requests_beyond_the_limit_are_refused_and_change_nothing() -> None:
         answer = api.call("/artemis/api/registry/register.json", body_of(camel_instance(instance_id="c")))
         assert answer.status_code == 200
         assert answer.json() == {"failedInstances": None, "responseStatus": REFUSED}
-        assert answer.headers["x-artemis-outcome"] == "not-applied"
+        assert (answer.headers["x-artemis-outcome"], answer.headers["retry-after"]) == ("not-applied", "1")
         assert api.node.registry.instance_count == 2
         other = api.call("/artemis/api/registry/heartbeat.json", body_of(camel_instance(instance_id="a")))
         assert other.json()["responseStatus"]["status"] == "success"
+        assert "retry-after" not in other.headers
 
 
 def test_clients_of_the_rust_server_are_told_by_the_status_too() -> None:
@@ -110,6 +113,18 @@ def test_orders_share_the_limit_of_the_management_plane() -> None:
         for order in ("pull-out", "bring-back", "release"):
             answer = api.call(f"/api/{order}")
             assert (answer.status_code, answer.json()["response_status"]["error_code"]) == (429, "rate-limited")
+
+
+def test_every_route_with_a_rate_limit_sends_retry_after() -> None:
+    with OneLoop() as api:
+        limited = [(path, route) for path, route in walk(api.app.routes) if getattr(route, "rate_limit", None)]
+        assert {"api", "artemis", "eureka", "v1"} <= {path.split("/")[1] for path, _ in limited}
+        api.clock(100.0)
+        for path, route in limited:
+            route.rate_limit = RateLimit(0)
+            method = min(route.methods - {"HEAD"})
+            response = api.call(re.sub("{.*?}", "x", path), b"" if method == "GET" else b"{}", method)
+            assert response.headers.get("retry-after") == "1", (method, path, response.text)
 
 
 def test_room_comes_back_as_requests_leave_the_window() -> None:

@@ -208,7 +208,7 @@ async def test_more_sockets_than_allowed_are_refused_and_a_place_becomes_free_ag
             with pytest.raises(InvalidStatus) as caught:
                 async with site.open(WATCH):
                     raise AssertionError("accepted")
-            assert caught.value.response.status_code == 503
+            assert (caught.value.response.status_code, caught.value.response.headers["retry-after"]) == (503, "1")
             assert site.metric("artemis_sockets", kind="watch") == 1
         await until(lambda: site.metric("artemis_sockets", kind="watch") == 0)
         async with site.open(WATCH) as talk:

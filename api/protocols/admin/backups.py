@@ -12,6 +12,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.jobs.backups import label_of
+from artemis.api.service.limits import LimitReached
 from artemis.errors import Unavailable
 
 
@@ -24,17 +25,18 @@ class BackupRoute:
         self._streams = deps.processes.usage("backups")
 
     async def get(self, request: ApiRequest) -> ApiResponse:
-        """Stream the whole state, including the token hashes. Raises ``HTTPException`` (503)."""
+        """Stream the whole state, including the token hashes. Raises ``HTTPException`` (503) and ``LimitReached``."""
         node = self._deps.node
         try:
             read = await self._deps.layer.cluster.prepare_backup(
                 self._deps.options.read(request, default="linearizable")
             )
         except Unavailable as exc:
-            raise _unavailable(exc.message) from exc
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, exc.message) from exc
         if self._streams.total():
             # Each backup pins a copy of everything that changes while it is sent.
-            raise _unavailable("this node is sending a backup to another client; try again later, or ask another node")
+            text = "this node is sending a backup to another client; try again later, or ask another node"
+            raise LimitReached(text, by_client=False)
         label = label_of(node, self._cluster, self._deps.layer.clock.now_ms())
         stream = backup.encode(label, node.registry.freeze())
         self._streams.add(None, 1)
@@ -48,7 +50,3 @@ class BackupRoute:
             media_type=b"application/octet-stream",
             stream=stream,
         )
-
-
-def _unavailable(message: str) -> HTTPException:
-    return HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, message)

@@ -100,6 +100,7 @@ PARAMETERS: dict[str, tuple[str, Json]] = {
 ``since`` of another operation."""
 
 _REVISION: Json = {"x-artemis-revision": {"description": "The revision of the response.", "schema": _COUNT}}
+_RETRY_AFTER: Json = {"retry-after": {"description": "Seconds to wait before a retry at this node.", "schema": _COUNT}}
 _OUTCOME: Json = {
     "x-artemis-outcome": {
         "description": "Whether an unacknowledged write may still be applied.",
@@ -179,7 +180,11 @@ def _operation(one: DocumentedOperation, tag: str, *, writes: bool) -> Json:
                 "headers": headers,
                 "content": _json(one.response, example),
             },
-            "429": {"description": "Too many requests.", "headers": headers, "content": _json(one.response)},
+            "429": {
+                "description": "Too many requests.",
+                "headers": headers | _RETRY_AFTER,
+                "content": _json(one.response),
+            },
             "default": {"description": "The request is malformed.", "content": _json(Fault)},
         },
     }
