@@ -18,8 +18,8 @@ from artemis.client.actions import Timeouts
 GROWTH = 1.5
 """A timeout grows by this factor when it expires, and shrinks by it after a prompt response."""
 STRETCH_MAX = 4.0
-EXPIRED_FRACTION = 0.8
-"""An attempt that fails after this part of a timeout has timed out. Nodes give up at 0.9 of the read timeout."""
+EXPIRED_FRACTION = 0.6
+"""An attempt that fails after this part of a timeout has timed out. Nodes give up before the read timeout."""
 RETRY_AFTER_S_MAX = 30.0
 JITTER_MAX = 1.5
 
@@ -37,6 +37,12 @@ class AdaptiveTimeouts:
             return base
         part = min(1.0, max(0.0, remaining_s - base.total_s) / (connect_s + read_s))
         return Timeouts(base.connect_s + part * connect_s, base.read_s + part * read_s)
+
+    def fill(self, base: Timeouts, remaining_s: float) -> Timeouts:
+        """Like ``stretch``, but if time is short, the timeout that expires more often takes it from the other."""
+        connect_s, read_s = base.connect_s * self._connect, base.read_s * self._read
+        scale = min(1.0, remaining_s / (connect_s + read_s))
+        return Timeouts(scale * connect_s, scale * read_s)
 
     def failed(self, base: Timeouts, took_s: float, *, reached: bool) -> None:
         """Record a failed attempt. ``reached``: the request was sent."""

@@ -7,6 +7,8 @@
 3. No attempt starts or ends after the deadline.
 4. HTTP 401 from one node is not final: that node may not have a new token yet, and each node has its own admin token.
    The next node is tried without backoff, until all have rejected the token or are unreachable.
+5. A call that is repeated in the background makes few, long attempts. A timeout costs the connection, and the TLS
+   handshakes of a fleet that retries in haste keep a cluster overloaded.
 """
 
 from __future__ import annotations
@@ -37,6 +39,10 @@ T_co = TypeVar("T_co", covariant=True)
 NODE_BUDGET_MS_MAX = 30_000
 """The longest request timeout that nodes accept by default."""
 TIMEOUT_HEADER = "x-artemis-timeout-ms"
+RESPONSE_S = 0.25
+"""Time for the response of a busy node to arrive after that node has given up."""
+WHOLE_ATTEMPT = 0.75
+"""A background call makes another attempt only if this part of the usual timeouts is left."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +65,8 @@ class Operation(Generic[T_co]):
     backoff_s_max: Callable[[float], float] | None = None
     """For a request that keeps a lease or a TTL check alive. Given the current time, it returns how long a failure or
     a ``Retry-After`` may keep the request from a node."""
+    background: bool = False
+    """The heartbeat loop sends it, and repeats it after a failure."""
 
 
 class ClientSession:
@@ -136,7 +144,7 @@ class Call(Generic[T_co]):
         self._session = session
         self._rng = rng
         self._revision_at_start = session.revision
-        self._deadline = 0.0
+        self._deadline = self._last_start = 0.0
         self._has_started = False
         self._node = ""
         self._base_timeouts = Timeouts(0.0, 0.0)
@@ -170,7 +178,9 @@ class Call(Generic[T_co]):
         if not self._has_started:
             self._has_started = True
             self.started_at = now
-            self._deadline = now + self._policy.budget_s
+            self._deadline = self._last_start = now + self._policy.budget_s
+            if self._operation.background:
+                self._last_start -= WHOLE_ATTEMPT * self._policy.timeouts(self._policy.budget_s).total_s
             self._retries.deposit(now)
         return self._send(now)
 
@@ -183,17 +193,19 @@ class Call(Generic[T_co]):
         avoid = {*self._token_rejections, *waits_s}
         self._node = self._nodes.pick(now, avoid, backoff_s_max)
         if waits_s and self._node in avoid:
-            if (wait_s := min(waits_s.values())) >= remaining_s:
+            if now + (wait_s := min(waits_s.values())) >= self._last_start:
                 self._give_up(f"Retry-After asks for {wait_s:.1f} s, which is beyond the deadline", now)
             return wait_s
         self.attempt_started_at = now
         if self.definite or "x-artemis-request-id" not in self._operation.headers:
             self.applied_not_before = now
         self._base_timeouts = self._policy.timeouts(remaining_s)
-        timeouts = self._session.timeouts.stretch(self._base_timeouts, remaining_s)
+        adapt = self._session.timeouts.fill if self._operation.background else self._session.timeouts.stretch
+        timeouts = adapt(self._base_timeouts, remaining_s)
         # The node gives up a little earlier than the client. So its response arrives before the timeout, and says
         # whether the write may still happen.
-        wanted_ms = self._operation.node_budget_ms or int(min(timeouts.read_s * 900, timeouts.read_s * 1000 - 50))
+        margin_s = max(0.05, timeouts.read_s / 10, min(RESPONSE_S, timeouts.read_s / 3))
+        wanted_ms = self._operation.node_budget_ms or int((timeouts.read_s - margin_s) * 1000)
         self._node_budget_ms = max(1, min(self._session.node_budget_ms_max, wanted_ms))
         return SendRequest(
             method="POST" if self._operation.body else "GET",
@@ -272,7 +284,7 @@ class Call(Generic[T_co]):
         if failures >= self._policy.attempts_max:
             self._give_up(f"all {self._policy.attempts_max} attempts have failed", now)
         delay_s = self._policy.backoff_s(failures, self._rng, self._backoff_s_max(now))
-        if now + delay_s >= self._deadline:
+        if now + delay_s >= self._last_start:
             self._fail_deadline(now)
         if not self._retries.withdraw(now):
             self._give_up("the client's retry budget is exhausted", now)
@@ -283,7 +295,8 @@ class Call(Generic[T_co]):
 
     def _give_up(self, stopped_by: str, now: float) -> NoReturn:
         error = self.error(stopped_by, now)
-        self._session.failed(self._operation.what, error, self.started_at, now)
+        if not self._operation.background or self._nodes.all_have_failed:  # one hung node is no outage
+            self._session.failed(self._operation.what, error, self.started_at, now)
         raise error
 
     def error(self, stopped_by: str, now: float) -> ClusterUnavailable:

@@ -139,6 +139,7 @@ class ClientCore:
             budget_s=budget_s or math.inf,
             retries=None if budget_s is None else self._lease_retries,
             backoff_s_max=_backoff_limit(leases),
+            background=budget_s is not None and bool(leases),
         )
 
     def unregister(self, leases: Sequence[Lease], budget_s: float = math.inf) -> Call[BatchResult]:
@@ -315,6 +316,7 @@ class ClientCore:
             budget_s=batch.budget_s,
             retries=self._lease_retries,
             backoff_s_max=_backoff_limit(batch.leases),
+            background=batch.kind == "renew",
         )
 
     def log_lines(self, events: Sequence[LeaseEvent]) -> Iterator[tuple[int, str]]:
@@ -363,6 +365,7 @@ class ClientCore:
         node_budget_ms: int | None = None,
         interruptible: bool = False,
         backoff_s_max: Callable[[float], float] | None = None,
+        background: bool = False,
     ) -> Call[T]:
         """Build a call. An empty ``body`` makes it a GET request.
 
@@ -374,9 +377,16 @@ class ClientCore:
             merged["content-type"] = "application/json"
         if changes and not idempotent and "x-artemis-request-id" not in merged:
             merged["x-artemis-request-id"] = self._new_request_id()
+        policy = policy or self.policy.within(budget_s)
+        if background:  # its first attempt may take the whole budget
+            policy = replace(
+                policy, connect_timeout_s=self.policy.connect_timeout_s, read_timeout_s=self.policy.read_timeout_s
+            )
         return Call(
-            Operation(what, path, body, merged, parse, changes, node_budget_ms, interruptible, backoff_s_max),
-            policy=policy or self.policy.within(budget_s),
+            Operation(
+                what, path, body, merged, parse, changes, node_budget_ms, interruptible, backoff_s_max, background
+            ),
+            policy=policy,
             nodes=self.nodes,
             retries=retries or self._retries,
             session=self.session,

@@ -54,6 +54,11 @@ class NodeSelector:
         """The URLs in the order in which they are tried."""
         return tuple(self._order)
 
+    @property
+    def all_have_failed(self) -> bool:
+        """Whether the last attempt at every node has failed."""
+        return all(health.failures for health in self._health.values())
+
     def credentials(self, node: str) -> Mapping[str, str]:
         """Return the authorization header for the ``user:password@`` part of the node's URL, if any."""
         return self._configured.get(node, self._credentials)

@@ -89,7 +89,7 @@ class _ResponseStream(httpx.SyncByteStream):
         self._is_complete = False
 
     def __iter__(self) -> Iterator[bytes]:
-        with _translate_errors():
+        with _translate_errors(self._connection):
             while chunk := self._response.read1(65536):
                 yield chunk
             if self._response.length:
@@ -131,7 +131,7 @@ class SyncTransport(httpx.BaseTransport):
                 raise httpx.ConnectTimeout(str(exc)) from exc
             except OSError as exc:
                 raise httpx.ConnectError(str(exc)) from exc
-        with _translate_errors():
+        with _translate_errors(connection):
             connection.sock.settimeout(timeouts["read"])
             connection.putrequest(
                 request.method, url.raw_path.decode("ascii"), skip_host=True, skip_accept_encoding=True
@@ -161,10 +161,12 @@ class SyncTransport(httpx.BaseTransport):
 
 
 @contextmanager
-def _translate_errors() -> Iterator[None]:
+def _translate_errors(connection: _Connection) -> Iterator[None]:
+    """Raise the exceptions of httpx, and close the connection: it cannot send while a response is outstanding."""
     try:
         yield
-    except TimeoutError as exc:
-        raise httpx.ReadTimeout(str(exc)) from exc
     except (OSError, http.client.HTTPException) as exc:
+        connection.close()
+        if isinstance(exc, TimeoutError):
+            raise httpx.ReadTimeout(str(exc)) from exc
         raise httpx.ReadError(f"{type(exc).__name__}: {exc}") from exc

@@ -115,7 +115,7 @@ def test_no_retry_after_costs_a_lease(nodes, ttl_s, policy):
 def test_a_heartbeat_honours_a_retry_after_that_its_lease_can_afford():
     client = Client(refusing(1, **{"retry-after": "2"}), NODES[:1])
     client.own()
-    client.keep_leases(until=1)
+    client.keep_leases(until=10)
     assert client.sent[1][0] - client.sent[0][0] >= 2
 
 
@@ -131,6 +131,23 @@ def test_a_lease_reaches_the_one_node_that_works_whatever_the_client_has_learned
         client.core.session.timeouts.failed(RetryPolicy().timeouts(5.0), 5.0, reached=reached)
     client.own(6_000)
     client.keep_leases(until=12)
+
+
+@pytest.mark.parametrize("ttl_s", [5, 20, 300])
+def test_heartbeats_make_no_attempts_that_are_too_short_for_a_busy_node(ttl_s):
+    """Each would cost the node a TLS handshake."""
+    client = Client(lambda request: (request.timeouts.connect_s, TransportFailure("connect timeout", True)))
+    lease = client.own(ttl_s * 1000)
+    with pytest.raises(AssertionError, match="lost"):
+        client.keep_leases(until=2 * ttl_s)
+    assert min(request.timeouts.total_s for _, request in client.sent) >= 0.75 * min(3.5, lease.ttl_s / 6)
+
+
+def test_one_hung_node_is_no_outage(caplog):
+    client = Client(lambda request: hang(request) if len(client.sent) == 1 else (0.001, answer()))
+    client.own()
+    client.keep_leases(until=20)
+    assert caplog.messages == []
 
 
 def test_the_heartbeat_of_a_long_lease_does_not_hold_up_a_short_one():

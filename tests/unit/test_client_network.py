@@ -105,6 +105,14 @@ def test_a_bad_node_is_given_up_within_the_budget_and_named(
     assert took_s < 5.0, "the trickle alone would last for half an hour"
 
 
+def test_an_attempt_after_a_timeout_does_not_use_the_abandoned_connection() -> None:
+    policy = RetryPolicy(budget_s=DEADLINE_S, attempts_max=2, read_timeout_s=0.05)
+    with node_that("hangs") as address, ArtemisClient([address], policy=policy) as client:
+        with pytest.raises(ClusterUnavailable) as raised:
+            client.register(ORDERS)
+    assert not any("CannotSendRequest" in attempt.reason for attempt in raised.value.attempts)
+
+
 def test_waiting_ends_with_the_event_or_the_time() -> None:
     async def run() -> None:
         event = asyncio.Event()
