@@ -5,6 +5,7 @@ import sys
 from benchmarks import (
     checks,
     client_soak,
+    client_storm,
     commit,
     handling,
     hostile,
@@ -24,6 +25,7 @@ from benchmarks.fleet import command as fleet
 NAMED = {
     "checks": checks.main,
     "client-soak": client_soak.main,
+    "client-storm": client_storm.main,
     "commit": commit.main,
     "fleet": fleet.main,
     "handling": handling.main,

@@ -1,0 +1,18 @@
+"""The benchmark of Python clients in a storm measures what it says. Speed is not tested."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.cluster, pytest.mark.tools]
+
+
+def test_it_reports_the_time_between_renewals():
+    command = [sys.executable, "-m", "benchmarks", "client-storm", "--clients=3", "--ttl=6", "--busy=0"]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    ttl, losses, expired, gaps = (cell.strip() for cell in done.stdout.splitlines()[-1].strip("|").split("|"))
+    assert (ttl, losses.isdigit(), expired.isdigit()) == ("6", True, True)
+    assert float(gaps.split("/")[1]) > 1, "renewals are a third of the TTL apart"
