@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from artemis.api.service.check_text import verdict_text
@@ -66,18 +66,45 @@ def describe(target: Target) -> str:
 
 
 async def availability_of(
+    registry: Registry, filters: DiscoveryFilters | None, service_id: str, assumed: Assumed
+) -> list[Availability]:
+    """The registered and logical instances of a service, under one assumption."""
+    return [each async for (batch,) in availability_batches(registry, filters, service_id, assumed) for each in batch]
+
+
+async def availability_batches(
     registry: Registry, filters: DiscoveryFilters | None, service_id: str, *assumptions: Assumed
-) -> list[list[Availability]]:
-    """The registered and logical instances of a service, once for each assumption and always in the same order."""
+) -> AsyncIterator[list[list[Availability]]]:
+    """Yield the registered and logical instances of a service in batches, each once for every assumption.
+
+    Other tasks run between batches. A caller that only counts should not keep them: freeing 100,000 rows at once takes
+    about 50 ms.
+    """
     management, view = registry.management, registry.whole_service(service_id)
     records, held = ((), frozenset[int]()) if view is None else (view.all_records, view.held)
     records = tuple([record for record in records if record.source != "failover"])  # those follow their import
     logical = [
         row.instance.replace(status="up") for row in management.routing.logical.of_service(canonical(service_id))
     ]
-    results: list[list[Availability]] = [[] for _ in assumptions]
     members: list[Record | Instance] = [*records, *logical]
+    hidden: list[set[int]] = [set() for _ in assumptions]
+    if filters is not None and view is not None:
+        # A filter gets the whole service at once, so this takes a pass of its own.
+        listed: list[list[Record]] = [[] for _ in assumptions]
+        async for batches in _unfiltered(registry, members, held, assumptions):
+            for found, batch in zip(listed, batches, strict=True):
+                found += [each.record for each in batch if each.record is not None and each.listed]
+        hidden = [await _hidden_leases(filters, view.service_id, tuple(found)) for found in listed]
+    async for batches in _unfiltered(registry, members, held, assumptions):
+        yield [_filtered(batch, leases) if leases else batch for batch, leases in zip(batches, hidden, strict=True)]
+
+
+async def _unfiltered(
+    registry: Registry, members: Sequence[Record | Instance], held: Container[int], assumptions: Sequence[Assumed]
+) -> AsyncIterator[list[list[Availability]]]:
+    management = registry.management
     async for chunk in slices(members, HEAVY_BATCH_SIZE):
+        results: list[list[Availability]] = [[] for _ in assumptions]
         for each in chunk:
             record, instance = (each, each.instance) if isinstance(each, Record) else (None, each)
             key = each.key
@@ -92,9 +119,7 @@ async def availability_of(
                 out = _assuming(assumed, targets, actual)
                 listed = not out and not is_hidden
                 result.append(Availability(instance, record, targets, out, is_held, listed, listed and is_up))
-    if filters is None or view is None:
-        return results
-    return [await _filtered(filters, view.service_id, result) for result in results]
+        yield results
 
 
 def _assuming(assumed: Assumed, targets: tuple[Target, ...], actual: list[Target]) -> tuple[Target, ...]:
@@ -104,10 +129,12 @@ def _assuming(assumed: Assumed, targets: tuple[Target, ...], actual: list[Target
     return tuple([target for target in targets if assumed.get(target, target in actual)])
 
 
-async def _filtered(filters: DiscoveryFilters, service_id: str, instances: list[Availability]) -> list[Availability]:
-    listed = tuple(each.record for each in instances if each.record is not None and each.listed)
-    hidden = {record.lease_id for record in listed}
-    hidden -= {record.lease_id for record in await filters.apply(service_id, listed)}
+async def _hidden_leases(filters: DiscoveryFilters, service_id: str, listed: tuple[Record, ...]) -> set[int]:
+    kept = {record.lease_id for record in await filters.apply(service_id, listed)}
+    return {record.lease_id async for chunk in slices(listed) for record in chunk if record.lease_id not in kept}
+
+
+def _filtered(instances: list[Availability], hidden: set[int]) -> list[Availability]:
     return [
         each._replace(listed=False, available=False, filtered=True)
         if each.record and each.record.lease_id in hidden
@@ -116,7 +143,27 @@ async def _filtered(filters: DiscoveryFilters, service_id: str, instances: list[
     ]
 
 
-def count_available(instances: list[Availability]) -> int:
-    """The available instances. Most clients ignore logical ones, so those count only if none is registered."""
-    registered = [each for each in instances if each.record is not None]
-    return sum(each.available for each in registered or instances)
+class AvailableCount:
+    """Counts the instances of one service. Most clients ignore logical ones, so those count only without others."""
+
+    def __init__(self) -> None:
+        self.instances = self._registered = self._registered_available = self._all_available = 0
+
+    def add(self, instances: Sequence[Availability]) -> None:
+        registered = [each.available for each in instances if each.record is not None]
+        self.instances += len(instances)
+        self._registered += len(registered)
+        self._registered_available += sum(registered)
+        self._all_available += sum(each.available for each in instances)
+
+    @property
+    def available(self) -> int:
+        return self._registered_available if self._registered else self._all_available
+
+
+async def count_available(instances: Sequence[Availability]) -> int:
+    """The number of available instances of one service, as ``AvailableCount`` defines it."""
+    count = AvailableCount()
+    async for chunk in slices(instances):
+        count.add(chunk)
+    return count.available

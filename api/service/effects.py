@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from heapq import merge
 from itertools import chain, islice
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from artemis.api.service.availability import Availability, availability_of, count_available, describe
+from artemis.api.service.availability import Availability, AvailableCount, availability_batches, describe
 from artemis.api.service.consul.model import NODES
 from artemis.api.service.filters import DiscoveryFilters
-from artemis.api.service.shares import available_members, routed_links
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
+from artemis.api.service.shares import GroupCounter, routed_links
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
 from artemis.api.service.unmatched import explain_unmatched
 from artemis.management.model import Target
@@ -25,7 +26,16 @@ SERVICES_MAX = 1_000
 WARNINGS_MAX = 20
 
 WarningCode = Literal[
-    "no-match", "none-available", "still-out", "already-out", "not-out", "empty-group", "unrouted", "unchanged", "more"
+    "no-match",
+    "none-available",
+    "still-out",
+    "already-out",
+    "replaced",
+    "not-out",
+    "empty-group",
+    "unrouted",
+    "unchanged",
+    "more",
 ]
 
 
@@ -62,40 +72,121 @@ class Effect(Struct, frozen=True):
     needs_confirmation: Annotated[bool, Meta(description="A service loses its last available instance.")]
 
 
+class _ServiceTally:
+    """Adds up the effect on one service, batch by batch."""
+
+    def __init__(self, registry: Registry, service_id: str, target: Target, *, is_out: bool) -> None:
+        view, routing = registry.whole_service(service_id), registry.management.routing
+        self._service_id = service_id if view is None else view.service_id
+        self._target, self._is_out = target, is_out
+        self._covered = self._changed = self._listed = 0
+        self._before, self._after = AvailableCount(), AvailableCount()
+        self._routed = [
+            (rule.name, [group for _, group, weight in routed_links(rule, routing) if weight])
+            for rule in routing.rules.of_service(canonical(service_id))[:WARNINGS_MAX]
+        ]
+        groups = [group for _, routed in self._routed for group in routed]
+        self._groups_before, self._groups_after = GroupCounter(groups), GroupCounter(groups)
+        self.unchanged: list[TrafficWarning] = []
+        """Warnings for the first covered instances that were out anyway, or that stay out."""
+
+    def add(self, before: list[Availability], after: list[Availability]) -> None:
+        covered = [(old, new) for old, new in zip(before, after, strict=True) if self._target in new.targets]
+        self._covered += len(covered)
+        self._changed += sum(
+            (old.listed and not new.listed) or (new.available and not old.available) for old, new in covered
+        )
+        self._listed += sum(each.listed for each in after)
+        self._before.add(before)
+        self._after.add(after)
+        if self._routed:
+            self._groups_before.add(before)
+            self._groups_after.add(after)
+        self.unchanged += islice(_unchanged(covered, is_out=self._is_out), WARNINGS_MAX + 1 - len(self.unchanged))
+
+    def result(self) -> CoveredService:
+        return CoveredService(
+            self._service_id,
+            instances=self._covered,
+            registered=self._after.instances,
+            in_traffic=self._listed,
+            changed=self._changed,
+            available_before=self._before.available,
+            available=self._after.available,
+        )
+
+    def emptied_groups(self) -> Iterator[TrafficWarning]:
+        """A warning for each group that loses its last available instance while a route rule sends requests to it."""
+        for rule, groups in self._routed:
+            names = {canonical(group.key.name) for group in groups if self._groups_before.count(group)}
+            names -= {canonical(group.key.name) for group in groups if self._groups_after.count(group)}
+            for name in sorted(names):
+                subject = f"Group {shown(name)} of rule {shown(rule)} of {shown(self._service_id)}"
+                text = f"{subject} loses its last available instance, so other instances get its share."
+                yield TrafficWarning("empty-group", text)
+
+
+class _CoveredServices:
+    """Keeps as many services as a response can show, and counts the others."""
+
+    def __init__(self) -> None:
+        self.losing_all: list[CoveredService] = []
+        self._others: list[CoveredService] = []
+        self._named: list[CoveredService] = []
+        self.count = self._unnamed_changes = 0
+
+    def add(self, service: CoveredService) -> None:
+        self.count += 1
+        if len(kept := self.losing_all if service.loses_all else self._others) < SERVICES_MAX:
+            kept.append(service)
+        if len(self._named) < SUMMARY_SERVICES_MAX:
+            self._named.append(service)
+        else:
+            self._unnamed_changes += service.changed
+
+    def first(self) -> list[CoveredService]:
+        return [*self.losing_all, *self._others][:SERVICES_MAX]
+
+    def summary(self) -> str:
+        """A phrase such as "3 of 5 instances of orders"."""
+        parts = [f"{each.changed} of {each.registered} instances of {each.service_id}" for each in self._named]
+        if unnamed := self.count - len(self._named):
+            parts.append(f"and {counted(self._unnamed_changes, 'instance')} of {counted(unnamed, 'other service')}")
+        return ", ".join(parts) or "no registered instance"
+
+
 async def measure(
     registry: Registry, filters: DiscoveryFilters | None, target: Target, *, was_out: bool, is_out: bool
 ) -> Effect:
     """Compare what clients get with ``target`` in its old and its new state, and all else as it is now."""
     key = target.canonical
-    services: list[CoveredService] = []
+    services = _CoveredServices()
     urgent: list[TrafficWarning] = []
     others: list[TrafficWarning] = []
     slicer = Slicer(HEAVY_BATCH_SIZE)
     for service_id in await _services_of(registry, key):
-        before, after = await availability_of(registry, filters, service_id, {key: was_out}, {key: is_out})
-        await slicer.spend(1 + len(before))
-        covered = await _covered(key, before, after)
-        if not covered:
+        tally = _ServiceTally(registry, service_id, key, is_out=is_out)
+        async for before, after in availability_batches(registry, filters, service_id, {key: was_out}, {key: is_out}):
+            tally.add(before, after)
+        service = tally.result()
+        await slicer.spend(1 + service.registered)
+        if not service.instances:
             continue
-        service = _count(registry, service_id, before, after, covered)
-        services.append(service)
+        services.add(service)
         if is_out and not service.available:
             urgent.append(none_available(registry, service.service_id))
         elif is_out and not was_out:
-            others += await _emptied_groups(registry, service, before, after)
+            others += tally.emptied_groups()
         if not (is_out and was_out):
-            others += islice(_unchanged(covered, is_out=is_out), WARNINGS_MAX + 1)
-        del others[WARNINGS_MAX + 1 :]
-    if not services and (is_out or not was_out):
+            others += tally.unchanged
+        del urgent[WARNINGS_MAX + 1 :], others[WARNINGS_MAX + 1 :]
+    if not services.count and (is_out or not was_out):
         urgent.append(TrafficWarning("no-match", await explain_unmatched(registry, target, pulling_out=is_out)))
     elif was_out and is_out:
         urgent.append(TrafficWarning("already-out", f"The {describe(target)} was already pulled out."))
     elif not was_out and not is_out:
         urgent.append(TrafficWarning("not-out", f"The {describe(target)} had no pull-out of its own."))
-    summary = _summary(services)
-    services.sort(key=lambda each: not each.loses_all)
-    needs_confirmation = any(each.loses_all for each in services)
-    return Effect(summary, services[:SERVICES_MAX], bounded(chain(urgent, others)), needs_confirmation)
+    return Effect(services.summary(), services.first(), bounded(chain(urgent, others)), bool(services.losing_all))
 
 
 def none_available(registry: Registry, service_id: str) -> TrafficWarning:
@@ -129,43 +220,19 @@ def bounded(warnings: Iterable[TrafficWarning]) -> list[TrafficWarning]:
     return first
 
 
-async def _services_of(registry: Registry, target: Target) -> list[str]:
-    """The canonical ids of the services that a canonical target may cover, sorted."""
+async def _services_of(registry: Registry, target: Target) -> Iterable[str]:
+    """The canonical ids of the services that a canonical target may cover, in order."""
     if target.is_whole_zone:
-        return sorted(set(registry.service_ids()) - {NODES})
-    if target.kind != "server":
+        service_ids = registry.service_ids()
+    elif target.kind == "server":
+        found = set(registry.management.routing.services_at({target.name}))
+        async for chunk in slices(registry.candidates(target)):
+            found.update(record.service_id for record in chunk)
+        service_ids = list(found)
+    else:
         return [target.service_id]
-    found = set(registry.management.routing.services_at({target.name}))
-    async for chunk in slices(registry.candidates(target)):
-        found.update(record.service_id for record in chunk)
-    return sorted(found - {NODES})
-
-
-async def _covered(
-    target: Target, before: list[Availability], after: list[Availability]
-) -> list[tuple[Availability, Availability]]:
-    """Each instance that a canonical target covers, before and after the change."""
-    pairs = slices(list(zip(before, after, strict=True)), MEDIUM_BATCH_SIZE)
-    return [(old, new) async for chunk in pairs for old, new in chunk if target in new.targets]
-
-
-def _count(
-    registry: Registry,
-    service_id: str,
-    before: list[Availability],
-    after: list[Availability],
-    covered: Sequence[tuple[Availability, Availability]],
-) -> CoveredService:
-    view = registry.whole_service(service_id)
-    return CoveredService(
-        service_id if view is None else view.service_id,
-        instances=len(covered),
-        registered=len(after),
-        in_traffic=sum(each.listed for each in after),
-        changed=sum((old.listed and not new.listed) or (new.available and not old.available) for old, new in covered),
-        available_before=count_available(before),
-        available=count_available(after),
-    )
+    runs = [sorted(chunk) async for chunk in slices(service_ids)]
+    return (service_id for service_id in merge(*runs) if service_id != NODES)
 
 
 def _unchanged(covered: Iterable[tuple[Availability, Availability]], *, is_out: bool) -> Iterator[TrafficWarning]:
@@ -178,31 +245,3 @@ def _unchanged(covered: Iterable[tuple[Availability, Availability]], *, is_out: 
             yield TrafficWarning("already-out", f"{name} was already out: {'; '.join(old.obstacles())}.")
         else:
             yield TrafficWarning("still-out", f"{name} is still out: {'; '.join(new.obstacles())}.")
-
-
-async def _emptied_groups(
-    registry: Registry, service: CoveredService, before: list[Availability], after: list[Availability]
-) -> list[TrafficWarning]:
-    """A warning for each group that loses its last available instance while a route rule sends requests to it."""
-    routing = registry.management.routing
-    warnings: list[TrafficWarning] = []
-    for rule in routing.rules.of_service(canonical(service.service_id))[:WARNINGS_MAX]:
-        groups = [group for _, group, weight in routed_links(rule, routing) if weight]
-        old, new = await available_members(groups, before), await available_members(groups, after)
-        names = {canonical(group.key.name) for group, count in zip(groups, old, strict=True) if count}
-        names -= {canonical(group.key.name) for group, count in zip(groups, new, strict=True) if count}
-        for name in sorted(names):
-            subject = f"Group {shown(name)} of rule {shown(rule.name)} of {shown(service.service_id)}"
-            text = f"{subject} loses its last available instance, so other instances get its share."
-            warnings.append(TrafficWarning("empty-group", text))
-    return warnings
-
-
-def _summary(services: list[CoveredService]) -> str:
-    """A phrase such as "3 of 5 instances of orders"."""
-    first, rest = services[:SUMMARY_SERVICES_MAX], services[SUMMARY_SERVICES_MAX:]
-    parts = [f"{each.changed} of {each.registered} instances of {each.service_id}" for each in first]
-    if rest:
-        changed = counted(sum(each.changed for each in rest), "instance")
-        parts.append(f"and {changed} of {counted(len(rest), 'other service')}")
-    return ", ".join(parts) or "no registered instance"

@@ -20,7 +20,7 @@ from artemis.api.service.rule_plans import CanaryShare, GroupWeight, Planner, We
 from artemis.api.service.shares import RuleShares, group_of, routed_links, shares_of
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.spelling import suggestion
-from artemis.api.service.text import counted, shown
+from artemis.api.service.text import counted, percent, shown
 from artemis.api.service.traffic import Intent, TrafficService
 from artemis.api.service.unmatched import unknown_service
 from artemis.management.edits import Begin, DeleteLink, DeleteRule, Edit, End, PutGroup, PutLink, PutRule, ReleaseLink
@@ -188,12 +188,13 @@ class RuleService:
             new, after = _copy_of(self._node.registry.management.routing, key), await self._instances(service_id)
         rule = await shares_of(new.rules[key], new, after)
         was = await shares_of(old.rules[key], old, before) if key in old.rules else None
-        loses_all = count_available(before) > 0 == count_available(after)
+        available = await count_available(after)
+        loses_all = not available and await count_available(before) > 0
         warnings = list(plan.warnings)
         if loses_all:
             warnings.append(none_available(registry, service_id))
         if new.rules[key].deleted:
-            summary = f"callers choose among the {counted(count_available(after), 'available instance')}"
+            summary = f"callers choose among the {counted(available, 'available instance')}"
         else:
             summary = _summary(was, rule)
             linked = [group for _, group, _ in routed_links(new.rules[key], new)]
@@ -214,7 +215,7 @@ class RuleService:
         return assumed
 
     async def _instances(self, service_id: str, assumed: Assumed | None = None) -> list[Availability]:
-        return (await availability_of(self._node.registry, self._filters, service_id, assumed or {}))[0]
+        return await availability_of(self._node.registry, self._filters, service_id, assumed or {})
 
     async def _planner(self, service_id: str, rule: RouteRule | None) -> Planner:
         """Plan as if no group had been rolled back: a new weight ends that pull-out."""
@@ -273,16 +274,12 @@ def _by_name(rule: RuleShares | None, field: str) -> dict[str, float]:
     return sums
 
 
-def _percent(share: float) -> str:
-    return f"{round(100 * share, 1 if share >= 0.001 else 2):g}%"
-
-
 def _summary(old: RuleShares | None, new: RuleShares) -> str:
     """A phrase such as "stable 100% -> 90%, next 0% -> 10%"."""
     before, after = _by_name(old, "effective_share"), _by_name(new, "effective_share")
     parts = []
     for name in sorted(after, key=lambda name: (-after[name], name))[:WARNINGS_MAX]:
-        was, now = _percent(before.get(name, 0)), _percent(after[name])
+        was, now = percent(before.get(name, 0)), percent(after[name])
         parts.append(f"{name} {was} -> {now}" if any(before.values()) and was != now else f"{name} {now}")
     return ", ".join(parts) or "no groups"
 
@@ -295,7 +292,7 @@ async def _rule_warnings(
     wanted, effective = _by_name(rule, "share"), _by_name(rule, "effective_share")
     for name, available in _by_name(rule, "available").items():
         if wanted[name] and not available and not quiet:
-            text = f"Group {shown(name)} has no available instance, so other groups get its {_percent(wanted[name])}."
+            text = f"Group {shown(name)} has no available instance, so other groups get its {percent(wanted[name])}."
             warnings.append(TrafficWarning("empty-group", text))
         elif effective[name] and not wanted[name]:
             text = f"Group {shown(name)} gets requests despite its weight of 0: no other group has available instances."

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -55,26 +55,34 @@ def group_of(instance: Availability) -> Target:
     return next(target for target in instance.targets if target.kind == "group")
 
 
-async def available_members(groups: Sequence[Group], instances: Sequence[Availability]) -> list[int]:
-    """The number of available instances in each group, including its static members."""
-    by_group = Counter[Target]()
-    by_id: dict[str, Target] = {}
-    async for chunk in slices(instances if groups else (), MEDIUM_BATCH_SIZE):
-        for each in chunk:
+class GroupCounter:
+    """Counts the available instances of some groups, including their static members."""
+
+    def __init__(self, groups: Iterable[Group]) -> None:
+        self._static_ids = {member.instance_id for group in groups for member in group.members}
+        self._by_group = Counter[Target]()
+        self._group_by_id: dict[str, Target] = {}
+
+    def add(self, instances: Iterable[Availability]) -> None:
+        for each in instances:
             if each.available:
-                by_id[each.instance.instance_id] = own = group_of(each)
-                by_group[own] += 1
-    targets = [group.key.canonical.target for group in groups]
-    return [
-        by_group[target] + sum(by_id.get(member.instance_id, target) != target for member in group.members)
-        for group, target in zip(groups, targets, strict=True)
-    ]
+                self._by_group[own := group_of(each)] += 1
+                if each.instance.instance_id in self._static_ids:
+                    self._group_by_id[each.instance.instance_id] = own
+
+    def count(self, group: Group) -> int:
+        target = group.key.canonical.target
+        static = sum(self._group_by_id.get(member.instance_id, target) != target for member in group.members)
+        return self._by_group[target] + static
 
 
 async def shares_of(rule: RouteRule, routing: Routing, instances: Sequence[Availability]) -> RuleShares:
     """How a rule divides requests among its groups, given the instances of its service."""
     links = routed_links(rule, routing)
-    counts = await available_members([group for _, group, _ in links], instances)
+    counter = GroupCounter(group for _, group, _ in links)
+    async for chunk in slices(instances if links else (), MEDIUM_BATCH_SIZE):
+        counter.add(chunk)
+    counts = [counter.count(group) for _, group, _ in links]
     usable = [weight if count else 0 for (_, _, weight), count in zip(links, counts, strict=True)]
     if not any(usable) and is_active(rule.status) and not rule.deleted:
         # Callers then choose equally among the groups that have instances.

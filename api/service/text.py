@@ -31,3 +31,10 @@ def shown(value: object) -> str:
 def counted(number: int, noun: str) -> str:
     """A number with its noun, such as "1 instance" or "2 instances"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def percent(share: float) -> str:
+    """Format a share between 0 and 1. One that is not exactly 0 or 1 is never rounded to that."""
+    value = 100 * round(share, 9)  # sums of shares have rounding errors
+    digits = next((digits for digits in range(1, 8) if 0 < round(value, digits) < 100), 0)
+    return f"{value:.{digits}f}".removesuffix(".0") + "%"

@@ -9,7 +9,7 @@ register later, and it does not affect leases. Each call is one command, so all 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from time import monotonic
 from typing import NamedTuple
 
@@ -19,7 +19,7 @@ from artemis.api.service.clock import WallClock
 from artemis.api.service.consistency import ReadConsistency, ReadOptions
 from artemis.api.service.context import CallContext
 from artemis.api.service.edit_limits import bounded_edits, check_cost
-from artemis.api.service.effects import Effect, TrafficWarning, measure
+from artemis.api.service.effects import Effect, TrafficWarning, bounded, measure
 from artemis.api.service.errors import Rejected
 from artemis.api.service.filters import DiscoveryFilters
 from artemis.api.service.proposals import idempotency_key, propose
@@ -114,11 +114,15 @@ class TrafficService:
             stored = ":" not in target.name or registry.management.is_out(target.canonical)
             target = target if stored else replace(target, name=canonical_address(target.name))
         # A retry reports the effect of the first attempt.
-        was_out = not out if self.is_retry(call, intent) else registry.management.is_out(target.canonical)
+        is_retry = self.is_retry(call, intent)
+        was_out = not out if is_retry else registry.management.is_out(target.canonical)
+        standing = registry.management.operations.get(target.canonical) if out and not is_retry else None
+        replaced = list(_time_limit_warnings(standing, duration_ms))
 
         async def effect() -> Effect:
             state = self._node.registry  # a snapshot may have replaced it
-            return await measure(state, self._filters, target, was_out=was_out, is_out=out)
+            measured = await measure(state, self._filters, target, was_out=was_out, is_out=out)
+            return replace(measured, warnings=bounded([*replaced, *measured.warnings]))
 
         if intent.dry_run or intent.strict:
             expected = await effect()
@@ -206,3 +210,13 @@ class TrafficService:
                 )
             await asyncio.sleep(SWEEP_POLL_S)
         return node.registry.revision
+
+
+def _time_limit_warnings(standing: Operations | None, duration_ms: int | None) -> Iterator[TrafficWarning]:
+    """A pull-out replaces an earlier one of its target, and can thus end it sooner or later than its author meant."""
+    for earlier in () if standing is None else standing.operations:
+        if earlier.name == PULL_OUT and (earlier.until_ms, duration_ms) != (None, None):
+            had = "no time limit" if earlier.until_ms is None else "a time limit"
+            now = "lasts until it is brought back" if duration_ms is None else "expires at the new time"
+            text = f"This replaces the pull-out by {shown(earlier.by.operator_id)}, which had {had}. It now {now}."
+            yield TrafficWarning("replaced", text)

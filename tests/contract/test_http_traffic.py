@@ -95,9 +95,10 @@ def test_an_instance_that_is_out_twice_stays_out_and_the_answer_says_so() -> Non
     assert reasons(api, "service=orders&instance=a") == ["pulled-out"]
 
 
-def test_an_operation_ends_at_its_time() -> None:
+@pytest.mark.parametrize("limit", [{"until": NOW_MS + 60_000}, {"duration_ms": 60_000}])
+def test_an_operation_ends_at_its_time(limit: dict[str, int]) -> None:
     cluster, api = cluster_of(order(lease_ttl_ms=600_000))
-    body = {"instance": {"service_id": "orders", "instance_id": "a"}, **ANN, "until": NOW_MS + 60_000}
+    body = {"instance": {"service_id": "orders", "instance_id": "a"}, **ANN, **limit}
     done(api.post("/api/pull-out", body).json())
     cluster.advance(59_999)
     assert listed(api) == []
@@ -118,6 +119,7 @@ MACHINE = {"machine": {"ip": "10.0.0.1"}}
         (ANN, "body: must have exactly one of instance, machine, zone, group, not 0"),
         ({**MACHINE, "zone": {"service_id": "a", "zone_id": "b"}, **ANN}, "body: must have exactly one of "),
         ({**MACHINE, **ANN, "until": NOW_MS}, "until: must be a time within the next 366 days, in milliseconds, not "),
+        ({**MACHINE, **ANN, "until": NOW_MS + 1, "duration_ms": 1}, "body: must have either until or duration_ms"),
         ([], "body: expected `object`, got `array`"),
     ],
 )

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
+from artemis.api.service import availability, effects, slicing
+from artemis.management.model import Target
 from tests.support.operating import ANN, Lab, member, succeeded, warnings_of
 
 V1 = {"instance": {"service_id": "vault", "instance_id": "v1"}}
@@ -182,3 +186,50 @@ def test_a_stale_dry_run_needs_no_leader() -> None:
     lab.cluster["n1"].cut_off = True
     response = lab.api.post("/api/pull-out", {**V1, **ANN, "dry_run": True}, x_artemis_consistency="stale")
     assert succeeded(response)["summary"] == "1 of 2 instances of vault"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "text"),
+    [
+        ({}, {"duration_ms": 1_000}, "which had no time limit. It now expires at the new time."),
+        ({"duration_ms": 1_000}, {}, "which had a time limit. It now lasts until it is brought back."),
+    ],
+)
+def test_a_pull_out_says_that_it_changes_when_an_earlier_one_ends(first, second, text) -> None:
+    lab = vault()
+    lab.change("pull-out", **V1, **first)
+    warning = warnings_of(lab.change("pull-out", **V1, **second))[0]
+    assert warning == ("replaced", f"This replaces the pull-out by 'ann', {text}")
+    lab.cluster.advance(1_000)
+    assert ("v1" in lab.served("vault")) == bool(second)
+
+
+def longest_slice(work) -> int:
+    """The most function calls that a coroutine makes between two yields to the event loop."""
+    calls = [0]
+
+    def count(*_):
+        calls[-1] += 1
+
+    previous = sys.getprofile()
+    sys.setprofile(count)
+    try:
+        for _ in work.__await__():
+            calls.append(0)
+    finally:
+        sys.setprofile(previous)
+    return max(calls)
+
+
+@pytest.mark.parametrize("instances_per_service", [1, 10_000])
+def test_the_slices_of_a_zone_preview_do_not_grow_with_the_registry(instances_per_service, monkeypatch) -> None:
+    monkeypatch.setattr(effects, "HEAVY_BATCH_SIZE", 5)
+    monkeypatch.setattr(availability, "HEAVY_BATCH_SIZE", 5)
+    monkeypatch.setattr(effects, "slices", lambda rows, size=20: slicing.slices(rows, size))
+
+    def longest_with(count):
+        lab = Lab(*(member(f"i{number}", f"s{number // instances_per_service}") for number in range(count)))
+        zone = Target("zone", "lab", "", "a")
+        return longest_slice(effects.measure(lab.cluster["n1"].registry, None, zone, was_out=False, is_out=True))
+
+    assert longest_with(1_000) < 1.5 * longest_with(100)

@@ -23,7 +23,7 @@ from artemis.api.protocols.admin.bodies import Fields, parse_body, report, to_fi
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import respond
 from artemis.api.service.context import CallContext
-from artemis.api.service.traffic import PULL_OUT, Intent
+from artemis.api.service.traffic import PULL_OUT, UNTIL_MS_MAX, Intent
 from artemis.errors import InvalidInput
 from artemis.management.model import Operations, Target
 from artemis.model import canonical
@@ -101,7 +101,7 @@ class BringBack(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Exactly one of `instance`, `machine`, `zone` and `group`. The pull-out expires at `until`, if that is given."""
+    """Exactly one of `instance`, `machine`, `zone` and `group`. It expires at `until` or after `duration_ms`."""
 
     until: (
         Annotated[
@@ -109,6 +109,18 @@ class PullOut(BringBack, frozen=True, kw_only=True, forbid_unknown_fields=True):
             Meta(
                 ge=0,
                 description="When the pull-out expires, in milliseconds since 1970-01-01 UTC.",
+                extra_json_schema={"format": "int64"},
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+    duration_ms: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=UNTIL_MS_MAX,
+                description="Instead of `until`: how long the pull-out lasts. It needs no clock on the client.",
                 extra_json_schema={"format": "int64"},
             ),
         ]
@@ -126,10 +138,14 @@ class TrafficRoutes:
     async def pull_out(self, request: DialectRequest) -> ApiResponse:
         """Take a target out of traffic."""
         body = await parse_body(request, self._deps.settings, PullOut)
-        try:
-            duration_ms = None if body.until is UNSET else self._traffic.duration_until(body.until)
-        except InvalidInput as exc:
-            raise bad_request(exc.message) from exc
+        duration_ms = None if body.duration_ms is UNSET else body.duration_ms
+        if body.until is not UNSET:
+            if duration_ms is not None:
+                raise bad_request("body: must have either until or duration_ms, not both")
+            try:
+                duration_ms = self._traffic.duration_until(body.until)
+            except InvalidInput as exc:
+                raise bad_request(exc.message) from exc
         return await self._change(request, body, out=True, duration_ms=duration_ms)
 
     async def bring_back(self, request: DialectRequest) -> ApiResponse:
