@@ -14,6 +14,7 @@ import click
 from artemis.api.cli.options import options
 from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error
 from artemis.api.config.text_files import decode_text, parse_token
+from artemis.api.service.endpoints import node_urls
 from artemis.errors import ArtemisError, Unavailable
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
@@ -23,7 +24,6 @@ if TYPE_CHECKING:  # imported lazily, to keep --help fast
 
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 50.0
-DEFAULT_PORT = 8080
 
 _CONSISTENCY = "artemis.consistency"
 _IS_LONG = "artemis.is_long"
@@ -35,18 +35,11 @@ REQUEST_ID = click.option(
 
 
 def servers() -> list[str]:
-    """Return the URLs of ``--server``."""
-    return [_url_of(each.strip()) for given in options().server for each in given.split(",") if each.strip()]
-
-
-def _url_of(server: str) -> str:
-    """Complete ``HOST`` or ``HOST:PORT`` to a URL. The options for TLS imply https."""
-    if "://" in server:
-        return server
-    scheme = "https" if options().cacert or options().cert else "http"
-    address, slash, path = server.partition("/")
-    port = "" if ":" in address.rpartition("]")[2] else f":{DEFAULT_PORT}"
-    return f"{scheme}://{address}{port}{slash}{path}"
+    """Return the URLs of ``--server``. The options for TLS imply https."""
+    urls = node_urls(options().server, tls=bool(options().cacert or options().cert))
+    if not urls:
+        raise CommandError("--server must name a node, such as http://127.0.0.1:8080", EXIT_USAGE)
+    return urls
 
 
 def timeout_s() -> float:
@@ -114,6 +107,8 @@ def http() -> httpx.Client:
 def _tls() -> tuple[str | bool, tuple[str, ...] | None]:
     """Return the ``verify`` and ``cert`` arguments for a client."""
     given = options()
+    if given.key and not given.cert:
+        raise CommandError("--key requires --cert", EXIT_USAGE)
     return str(given.cacert or "") or True, tuple(str(path) for path in (given.cert, given.key) if path) or None
 
 

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import REQUEST_ID, connect, write
-from artemis.api.cli.options import combine
+from artemis.api.cli.options import combine, not_blank
 from artemis.api.cli.output import CommandError, printable, show, warn
 
 if TYPE_CHECKING:
     from artemis.client import Reply
 
 change_options = combine(
-    click.option("--reason", metavar="TEXT", required=True, help="The reason, for the history."),
+    click.option("--reason", metavar="TEXT", type=not_blank, required=True, help="The reason, for the history."),
     click.option("--by", metavar="NAME", help="Your name, for the history. [default: your user name]"),
     click.option("--dry-run", is_flag=True, help="Report the effect without changing anything."),
     click.option("--strict", is_flag=True, help="Fail instead of warning if a name matches nothing."),

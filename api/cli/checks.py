@@ -12,7 +12,7 @@ import click
 
 from artemis.api.cli.api_client import connect_to, read, timeout_s
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds
+from artemis.api.cli.options import CliCommand, CliGroup, combine, seconds, single_option
 from artemis.api.cli.output import EXIT_NO, CommandError, hint, show, table, time_of
 from artemis.api.cli.services import fail_not_found
 from artemis.errors import ArtemisError
@@ -92,7 +92,7 @@ def checks(context: click.Context) -> None:
 @checks.command("list", cls=CliCommand, short_help="List checks and their verdicts.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
-@click.option("--verdict", type=click.Choice(get_args(Verdict)), help="Only checks with this verdict.")
+@single_option("--verdict", type=click.Choice(get_args(Verdict)), help="Only checks with this verdict.")
 def list_checks(service: str, instance: str, verdict: str | None) -> None:
     """List the checks of an INSTANCE of SERVICE, of a whole SERVICE, or all.
 

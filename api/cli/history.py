@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -12,8 +13,9 @@ import click
 
 from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import CliCommand, options, seconds
-from artemis.api.cli.output import counted, hint, printable, show, table, time_of
+from artemis.api.cli.options import CliCommand, options, seconds, single_option
+from artemis.api.cli.output import hint, printable, show, table, time_of
+from artemis.api.service.text import counted
 from artemis.errors import InvalidInput
 
 
@@ -21,8 +23,10 @@ def _past_time(text: str) -> int:
     """Parse a time, or a duration before now, into Unix milliseconds. Raises ``BadParameter``."""
     if len(text) in (10, 13) and text.isascii() and text.isdigit():
         return int(text.ljust(13, "0"))
+    is_time_of_day = re.match(r"\d\d:\d\d", text) is not None  # as the console prints the times of today
     with suppress(ValueError):
-        at = datetime.fromisoformat(text.removesuffix(" UTC"))
+        today = f"{datetime.fromtimestamp(time.time(), UTC):%Y-%m-%d}T" if is_time_of_day else ""
+        at = datetime.fromisoformat(today + text.removesuffix(" UTC"))
         return max(0, int(at.replace(tzinfo=at.tzinfo or UTC).timestamp() * 1000))
     with suppress(click.BadParameter):
         return max(0, int((time.time() - seconds(text)) * 1000))
@@ -59,6 +63,8 @@ def history(service: str, instance: str, since: int | None, limit: int, collapse
             raise
         found = read("history", **query)  # nodes before 0.3.0 cannot collapse
     show(found, event_table(found["events"]))
+    if service and not any("service_id" in event for event in found["events"]):
+        hint_other_spelling(service)
     if found["truncated"]:
         hint(f"These are the newest {limit} events. There are older ones.")
     elif since is not None and since < found["complete_since"]:
@@ -68,7 +74,7 @@ def history(service: str, instance: str, since: int | None, limit: int, collapse
 @click.command(cls=CliCommand, short_help="Explain why an instance is not available.")
 @click.argument("service", default="", shell_complete=service_names)
 @click.argument("instance", default="", shell_complete=instance_names)
-@click.option("--ip", metavar="IP", help="All local instances that are or were at this address.")
+@single_option("--ip", metavar="IP", help="All local instances that are or were at this address.")
 @click.option("--region", metavar="REGION", help="Region of the client that does not find the instance.")
 @click.option("--zone", metavar="ZONE", help="Zone of the client that does not find the instance.")
 def why(service: str, instance: str, **place: str | None) -> None:
@@ -82,6 +88,14 @@ def why(service: str, instance: str, **place: str | None) -> None:
     show(found, [printable(("" if instance else _prefix(each)) + each["text"]) for each in found["reasons"]])
     if found["truncated"]:
         hint("There are more. Name one INSTANCE of a SERVICE.")
+
+
+def hint_other_spelling(service: str) -> None:
+    """Say so if a list is empty only because the name of its service is misspelled."""
+    with suppress(InvalidInput):  # nodes before 0.3.0 require an instance
+        for reason in read("why", service=service)["reasons"]:
+            if reason["code"] == "other-spelling":
+                hint(printable(reason["text"]))
 
 
 def _prefix(reason: Mapping[str, Any]) -> str:

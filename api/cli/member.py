@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+import shlex
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -62,13 +63,13 @@ def add(node_id: str, address: str, read_replica: bool) -> None:
 
     Example: artemis member add n4 10.0.0.4:9080
     """
-    _add(node_id, address, "--read-replica" if read_replica else "")
+    _add(node_id, address, ["--read-replica"] if read_replica else [])
 
 
-def _add(node_id: str, address: str, extra_flags: str = "") -> None:
+def _add(node_id: str, address: str, flags: Sequence[str] = ()) -> None:
     found = write("members/change", {"id": node_id, "change": "add", "address": address}).content
     peers = ",".join(f"{each['node_id']}={each['address']}" for each in found["members"] if each.get("address"))
-    start = f"artemis-node --node-id {node_id} --raft-listen {address} --peers {peers} {extra_flags}".rstrip()
+    start = shlex.join(("artemis-node", "--node-id", node_id, "--raft-listen", address, "--peers", peers, *flags))
     hint(f"{node_id} is added. Start it with an empty data directory, its own --listen, and the shared settings:")
     warnings = _bootstrap_warnings()
     show({**found, "start": start, "warnings": warnings}, [start])

@@ -16,15 +16,44 @@ F = TypeVar("F", bound=Callable[..., object])
 _KEY = "artemis.options"
 FILE = click.Path(path_type=Path, dir_okay=False)
 _UNITS = {"ms": 0.001, "": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_NUMBER, _UNIT = r"\d{1,9}(?:\.\d+)?", "(?:ms|s|m|h|d)"
+
+
+def seconds_or_zero(text: str) -> float:
+    """Parse a duration option such as ``500ms``, ``2h`` or ``1h30m`` into seconds. Raises ``BadParameter``."""
+    if not re.fullmatch(rf"{_NUMBER}|(?:{_NUMBER}{_UNIT})+", text):
+        raise click.BadParameter(f"must be a duration such as 500ms, 30s, 5m, 2h or 7d, not {text!r}")
+    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(f"({_NUMBER})({_UNIT}?)", text))
 
 
 def seconds(text: str) -> float:
-    """Parse a duration option such as ``500ms`` or ``2h`` into seconds. Raises ``BadParameter``."""
-    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?)(ms|s|m|h|d|)", text)
-    value = float(match[1]) * _UNITS[match[2]] if match else 0.0
-    if not value:
-        raise click.BadParameter(f"must be a duration such as 500ms, 30s, 5m, 2h or 7d, not {text!r}")
+    """Parse a duration option that must not be 0. Raises ``BadParameter``."""
+    if (value := seconds_or_zero(text)) < _UNITS["ms"]:
+        raise click.BadParameter(f"must be at least 1ms, not {text!r}")
     return value
+
+
+def not_blank(text: str) -> str:
+    """Parse a text option that must have content. Raises ``BadParameter``."""
+    if not text.strip():
+        raise click.BadParameter("must not be empty")
+    return text
+
+
+def service_prefix(text: str) -> str:
+    """Parse the prefix of service ids. Lists print it with a final ``*``, so people also type it that way."""
+    return text.removesuffix("*") or text
+
+
+def single_option(*names: str, **attributes: Any) -> Callable[[F], F]:
+    """An option that people may expect to be repeatable. Click would silently keep only its last value."""
+
+    def only_value(_context: click.Context, option: click.Parameter, values: tuple[object, ...]) -> object:
+        if len(set(values)) > 1:
+            raise click.UsageError(f"{option.opts[0]} takes one value, but was given {len(values)} times")
+        return values[0] if values else None
+
+    return click.option(*names, multiple=True, callback=only_value, **attributes)
 
 
 def combine(*options: Callable[[F], F]) -> Callable[[F], F]:

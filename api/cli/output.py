@@ -35,6 +35,7 @@ _CODES = {
     EXIT_UNKNOWN: "unknown-outcome",
 }
 _FORBIDDEN = ("http-401", "http-403", "no-permission")
+_UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000))
 
 
 class CommandError(Exception):
@@ -69,7 +70,7 @@ def error_line(program: str, error: CommandError, *, as_json: bool) -> str:
     """Format an error for stderr. In JSON, ``definite`` means that nothing was or will be changed."""
     message = " ".join(error.message.split())
     if not as_json:
-        return f"{program}: error: {message}"
+        return f"{program}: error: {printable(message)}"
     return json.dumps({"code": error.code, "message": message, "definite": error.exit_code != EXIT_UNKNOWN})
 
 
@@ -80,6 +81,11 @@ def show(found: object, lines: Iterable[str]) -> None:
         return
     for line in [json.dumps(found, ensure_ascii=False)] if given.json else lines:
         click.echo(line)
+
+
+def show_secret(found: object, line: str) -> None:
+    """Print a result that cannot be shown again, even with ``--quiet``."""
+    click.echo(json.dumps(found, ensure_ascii=False) if options().json else line)
 
 
 def hint(text: str) -> None:
@@ -106,11 +112,6 @@ def _cell(value: object) -> str:
     return "-" if value is None or not text else printable(text)
 
 
-def counted(count: int, what: str) -> str:
-    """Format a count with its noun: ``1 instance``, ``2 instances``."""
-    return f"{count} {what}" if count == 1 else f"{count} {what}s"
-
-
 def printable(text: str) -> str:
     """Escape control characters. Ids are arbitrary text, and may contain terminal escape sequences."""
     return text if text.isprintable() else repr(text)[1:-1]
@@ -120,10 +121,15 @@ def duration(ms: float | None) -> str | None:
     """Format a duration in its largest unit: ``40ms``, ``12s``, ``3m``, ``5h``, ``2d``."""
     if ms is None:
         return None
-    for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
+    for unit, size in _UNITS_MS:
         if ms >= size:
             return f"{ms // size:.0f}{unit}"
     return f"{ms:.0f}ms"
+
+
+def exact_duration(ms: int) -> str:
+    """Format a duration in the largest unit that divides it: ``90s``, ``36h``, ``2d``."""
+    return next((f"{ms // size}{unit}" for unit, size in _UNITS_MS if ms % size == 0), f"{ms}ms")
 
 
 def time_of(at_ms: int | None) -> str | None:

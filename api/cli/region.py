@@ -12,8 +12,19 @@ import msgspec
 
 from artemis.api.cli.api_client import read, servers, write
 from artemis.api.cli.invitation import VERSION, Invitation, certificates_in, read_invitation
-from artemis.api.cli.options import CliGroup, options
-from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
+from artemis.api.cli.options import CliGroup, options, service_prefix
+from artemis.api.cli.output import (
+    EXIT_USAGE,
+    CommandError,
+    duration,
+    hint,
+    printable,
+    show,
+    show_secret,
+    table,
+    time_of,
+    warn,
+)
 from artemis.api.cli.status import fetch_reports
 from artemis.model import canonical
 
@@ -31,7 +42,14 @@ def region() -> None:
 
 @region.command("export")
 @click.argument("name")
-@click.option("--service", "services", multiple=True, metavar="PREFIX", help="Export the services that begin so.")
+@click.option(
+    "--service",
+    "services",
+    type=service_prefix,
+    multiple=True,
+    metavar="PREFIX",
+    help="Export services with this prefix.",
+)
 @click.option("--all", "everything", is_flag=True, help="Export all services.")
 @click.option("--url", "urls", multiple=True, metavar="URL", help="Where NAME connects. [default: all members]")
 @click.option("--update", is_flag=True, help="Only change the services. The link keeps its invitation.")
@@ -66,7 +84,7 @@ def export(name: str, services: tuple[str, ...], everything: bool, urls: tuple[s
         token=result["token"],
     )
     fields = msgspec.to_builtins(invitation)
-    show(fields, [json.dumps(fields)])
+    show_secret(fields, json.dumps(fields))
     if result["replaced"]:
         hint(f"The earlier invitation no longer works: the link is down until {result['name']} imports this one.")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
@@ -16,19 +16,20 @@ from click.core import ParameterSource
 from artemis.api.cli.api_client import REQUEST_ID, TIMEOUT_S, connect, need_leader, read, servers, timeout_s, write
 from artemis.api.cli.checks import check_fields, check_options
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.options import CliCommand, combine, options, seconds
+from artemis.api.cli.options import CliCommand, combine, options, seconds, single_option
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
     EXIT_NO,
     EXIT_UNAVAILABLE,
     CommandError,
-    counted,
-    duration,
+    exact_duration,
     show,
     time_of,
     warn,
 )
 from artemis.api.cli.services import fail_not_found
+from artemis.api.service.endpoints import address_of, parse_host
+from artemis.api.service.text import counted
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import canonical
 
@@ -38,12 +39,12 @@ POLL_S = 0.05
 _KEY = ("region_id", "service_id", "instance_id")
 
 instance_options = combine(
-    click.option("--port", type=click.IntRange(1, 65_535), help="The port on which the instance listens."),
-    click.option("--ip", metavar="IP", help="Its IP address. [default: the address of this machine]"),
-    click.option("--url", metavar="URL", help="The URL at which clients reach it. [default: http://IP:PORT/]"),
+    single_option("--port", type=click.IntRange(1, 65_535), help="The port on which the instance listens."),
+    single_option("--ip", metavar="IP", help="Its IP address. [default: the address of this machine]"),
+    single_option("--url", metavar="URL", help="The URL at which clients reach it. [default: http://IP:PORT/]"),
     click.option("--region", metavar="REGION", default="", envvar="ARTEMIS_REGION", help="Its region."),
     click.option("--zone", metavar="ZONE", default="", envvar="ARTEMIS_ZONE", help="Its zone."),
-    click.option("--group", metavar="GROUP", help="Its group, for route rules."),
+    single_option("--group", metavar="GROUP", help="Its group, for route rules."),
     click.option("--tag", metavar="TAG", multiple=True, help="A tag. May be repeated."),
     click.option("--metadata", metavar="NAME=VALUE", multiple=True, help="A metadata entry. May be repeated."),
 )
@@ -52,12 +53,10 @@ instance_options = combine(
 
 def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Build an instance in the API's format from ``instance_options``. Raises ``UsageError``."""
-    url, pairs = given["url"], given["metadata"]
-    if wrong := [pair for pair in pairs if "=" not in pair]:
-        raise click.BadParameter(f"must be NAME=VALUE, not {wrong[0]!r}", param_hint="--metadata")
-    metadata = dict(pair.split("=", 1) for pair in pairs)
-    if given["tag"]:
-        metadata["tags"] = ",".join(filter(None, (metadata.get("tags"), *given["tag"])))
+    for name, value in (("SERVICE", service), ("INSTANCE", instance or None), ("--url", given["url"])):
+        if value is not None and not value.strip():
+            raise click.UsageError(f"{name} must not be empty")
+    url, metadata = given["url"], _metadata(given["metadata"], given["tag"])
     try:
         parts = urlsplit(url or "")
         port = given["port"] or parts.port or 0
@@ -65,8 +64,11 @@ def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> di
         raise click.BadParameter(str(exc), param_hint="--url") from exc
     if not port and url is None:
         raise click.UsageError("give --port or --url, so that clients can reach the instance")
+    if url is not None and "://" not in url:
+        warn(f"The URL {url!r} has no scheme, such as http:// or tcp://, so clients may not be able to use it.")
     host = parts.hostname or ""
-    ip = given["ip"] or (_local_address() if url is None else host if re.fullmatch(r"[\d.]+|.*:.*", host) else "")
+    ip_in_url = host if re.fullmatch(r"[\d.]+|.*:.*", host) else ""
+    ip = _checked_ip(given["ip"]) or (_local_address() if url is None else ip_in_url)
     return {
         "region_id": given["region"],
         "zone_id": given["zone"],
@@ -74,11 +76,35 @@ def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> di
         "instance_id": instance or f"{socket.gethostname()}-{port}",
         "ip": ip,
         "port": port,
-        "url": url or f"http://{f'[{ip}]' if ':' in ip else ip}:{port}/",
+        "url": url or f"http://{address_of(ip, port)}/",
         "status": "up",
         "group_id": given["group"],
         "metadata": metadata or None,
     }
+
+
+def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
+    metadata: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not name or not equals:
+            raise click.BadParameter(f"must be NAME=VALUE, not {pair!r}", param_hint="--metadata")
+        if metadata.get(name, value) != value:
+            warn(f"--metadata names {name!r} more than once; the last value is used.")
+        if re.search(r",[\w.-]+=", value):
+            warn(f"The metadata entry {name!r} has the value {value!r}. For several entries, repeat --metadata.")
+        metadata[name] = value
+    if tags:
+        metadata["tags"] = ",".join(filter(None, (metadata.get("tags"), *tags)))
+    return metadata
+
+
+def _checked_ip(text: str | None) -> str | None:
+    """Return the value of ``--ip`` without brackets. With a port or a scheme, it would make an invalid URL."""
+    ip = (text or "").removeprefix("[").removesuffix("]")
+    if (":" in ip or "/" in ip) and parse_host(ip.partition("%")[0]) is None:
+        raise click.BadParameter(f"must be an address without scheme or port, not {text!r}", param_hint="--ip")
+    return ip or None
 
 
 def _local_address() -> str:
@@ -113,16 +139,29 @@ def register(service: str, instance: str, ttl: float, permanent: bool, request_i
     fields = instance_fields(service, instance, given)
     if permanent and click.get_current_context().get_parameter_source("ttl") != ParameterSource.DEFAULT:
         raise click.UsageError("--permanent cannot be combined with --ttl")
-    lease = {"permanent": True} if permanent else {"lease_ttl_ms": int(ttl * 1000)}
+    lease = {"permanent": True} if permanent else {"lease_ttl_ms": round(ttl * 1000)}
     checks = check_fields(given, fields["url"])
     body = {"instances": [{**fields, **lease, **({"checks": checks} if checks else {})}]}
+    replaced = [] if instance else _other_urls(fields)
     reply = write("registry/register", body, request_id)
     _raise_if_rejected(reply.content)
-    how_long = "permanently" if permanent else f"for {duration(ttl * 1000)}"
+    how_long = "permanently" if permanent else f"for {exact_duration(round(ttl * 1000))}"
     text = f"registered {fields['instance_id']} of {service} {how_long} (revision {reply.revision})"
     show({"instance": fields, "revision": reply.revision}, [text])
+    for url in replaced:
+        warn(f"This replaced the instance at {url}, which had the same default id. To keep both, name an INSTANCE.")
     for warning in reply.warnings:
         warn(warning)
+
+
+def _other_urls(fields: Mapping[str, Any]) -> list[str]:
+    """Return the URL of the instance that a registration is about to replace, if it differs from the new one."""
+    try:
+        rows = read("instances", service=fields["service_id"], instance=fields["instance_id"])["instances"]
+    except ArtemisError:
+        return []  # the write reports the cause
+    same = (row for row in rows if canonical(row.get("region_id")) == canonical(fields["region_id"]))
+    return [row["url"] for row in same if row.get("url") not in (None, fields["url"])]
 
 
 @click.command(cls=CliCommand, short_help="Remove an instance.")

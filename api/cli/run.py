@@ -22,7 +22,7 @@ import click
 from artemis.api.cli.api_client import connect
 from artemis.api.cli.checks import check_fields, check_options
 from artemis.api.cli.completion import service_names
-from artemis.api.cli.options import CliCommand, options, seconds
+from artemis.api.cli.options import CliCommand, options, seconds, seconds_or_zero
 from artemis.api.cli.output import CommandError, hint
 from artemis.api.cli.register import instance_fields, instance_options
 from artemis.errors import ArtemisError
@@ -47,7 +47,7 @@ _FORWARDED_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGU
 @click.option(
     "--drain",
     metavar="TIME",
-    type=seconds,
+    type=seconds_or_zero,
     default="3s",
     show_default=True,
     help="Delay between unregistering and forwarding SIGTERM, so that clients can move away.",
@@ -64,18 +64,18 @@ def run(service: str, command: tuple[str, ...], instance: str, ttl: float, drain
 
     fields = instance_fields(service, instance, given)
     checks = [Check(**check) for check in check_fields(given, fields["url"])]
-    signals = _queue_signals()
-    try:
-        child = subprocess.Popen(command)
-    except OSError as exc:
-        exit_code = EXIT_NOT_FOUND if isinstance(exc, FileNotFoundError) else EXIT_NOT_EXECUTABLE
-        raise CommandError(f"{command[0]}: {exc.strerror}", exit_code, "not-started") from exc
-    with connect() as client:
+    with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
+        signals = _queue_signals()
+        try:
+            child = subprocess.Popen(command)
+        except OSError as exc:
+            exit_code = EXIT_NOT_FOUND if isinstance(exc, FileNotFoundError) else EXIT_NOT_EXECUTABLE
+            raise CommandError(f"{command[0]}: {exc.strerror}", exit_code, "not-started") from exc
         if not options().quiet:
             log = logging.StreamHandler()
             log.setFormatter(logging.Formatter("artemis: %(message)s"))
             logging.getLogger("artemis.client").addHandler(log)
-        return _RegisteredProcess(child, signals, client, Instance(**fields), int(ttl * 1000), drain, checks).wait()
+        return _RegisteredProcess(child, signals, client, Instance(**fields), round(ttl * 1000), drain, checks).wait()
 
 
 def _queue_signals() -> SimpleQueue[int]:

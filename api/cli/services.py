@@ -10,8 +10,9 @@ import click
 from artemis.api.cli.api_client import read
 from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.history import event_table
-from artemis.api.cli.options import CliCommand, combine
+from artemis.api.cli.options import CliCommand, combine, single_option
 from artemis.api.cli.output import CommandError, duration, hint, printable, show, table, time_of
+from artemis.api.service import endpoints
 
 EVENTS_SHOWN = 10
 
@@ -23,15 +24,15 @@ _HEALTH = ("healthy", "unhealthy", "unavailable", "up", "down", "pulled-out", "s
 _filter_options = combine(
     click.option("--metadata", metavar="NAME[=VALUE]", multiple=True, help="Only instances with this metadata."),
     click.option("--tag", metavar="TAG", multiple=True, help="Only instances with this tag."),
-    click.option("--group", metavar="GROUP", help="Only instances in this group."),
-    click.option("--zone", metavar="ZONE", help="Only instances in this zone."),
-    click.option(
+    single_option("--group", metavar="GROUP", help="Only instances in this group."),
+    single_option("--zone", metavar="ZONE", help="Only instances in this zone."),
+    single_option(
         "--health",
         metavar="STATE",
         type=click.Choice(_HEALTH, case_sensitive=False),
         help=f"Only instances in this state: {', '.join(_HEALTH)}. unhealthy is unavailable, but not pulled out.",
     ),
-    click.option("--from", metavar="REGION", help="The imports from this region, instead of the local services."),
+    single_option("--from", metavar="REGION", help="The imports from this region, instead of the local services."),
 )
 """Options that are query parameters of the same name. An instance must meet all of them."""
 
@@ -56,19 +57,19 @@ def services(text: str, **filters: Any) -> None:
 
 
 @click.command(cls=CliCommand, short_help="List the instances of a service.")
-@click.argument("service", default="", shell_complete=service_names)
+@click.argument("service", required=False, shell_complete=service_names)
 @_filter_options
-def instances(service: str, **filters: Any) -> None:
-    """List the instances of SERVICE, including those that are hidden from clients. With filters, SERVICE is optional.
+def instances(service: str | None, **filters: Any) -> None:
+    """List the instances of SERVICE, or of all services, including those that are hidden from clients.
 
     LEASE is the time until the lease expires unless it is renewed.
 
     Example: artemis instances orders --metadata version=2 --health healthy
     """
-    if not service and not any(filters.values()):
+    if service == "" and not any(filters.values()):
         raise click.UsageError("give SERVICE or a filter")
     result = read("instances", service=service or None, limit=1000, **filters)
-    if not result["instances"]:
+    if not result["instances"] and (service or any(filters.values())):
         if service and not (any(filters.values()) and _is_registered(service)):
             fail_not_found(service, "-")
         raise CommandError("no instance matches the filters", code="not-found")
@@ -94,7 +95,7 @@ def find(text: str, **filters: Any) -> None:
 
 @click.command(cls=CliCommand, short_help="List the machines on which instances run.")
 @click.argument("text", default="")
-@click.option("--zone", metavar="ZONE", help="Only machines with instances in this zone.")
+@single_option("--zone", metavar="ZONE", help="Only machines with instances in this zone.")
 def machines(text: str, zone: str | None) -> None:
     """List the machines whose address or name contains TEXT, or all. OUT means that the machine is pulled out.
 
@@ -131,8 +132,8 @@ def describe(service: str, instance: str) -> None:
     else:
         zones = sorted({row["zone_id"] for row in rows if row.get("zone_id")})
         up = sum(_state(row) == "up" for row in rows)
-        lines = [f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}", ""]
-        lines += _table(rows)
+        title = f"{rows[0]['service_id']}: {up} of {len(rows)} instances are up; zones: {', '.join(zones) or '-'}"
+        lines = [printable(title), "", *_table(rows)]
     show(result, [*lines, "", *event_table(history["events"])])
     if history["truncated"]:
         hint("There are older events; artemis history shows them.")
@@ -193,7 +194,8 @@ def _check_text(check: Row) -> str:
 
 def address_of(row: Row) -> str | None:
     """Return an instance's URL, or else its IP address and port."""
-    return row.get("url") or (f"{row['ip']}:{row['port']}" if row.get("ip") else None)
+    ip, port = row.get("ip"), row.get("port")
+    return row.get("url") or (endpoints.address_of(ip, port) if ip and port else ip)
 
 
 def _state(row: Row) -> str:

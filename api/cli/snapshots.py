@@ -17,12 +17,12 @@ from artemis.api.cli.output import (
     EXIT_UNAVAILABLE,
     EXIT_USAGE,
     CommandError,
-    counted,
     printable,
     show,
     time_of,
     warn,
 )
+from artemis.api.service.text import counted
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
     from artemis.api.config.settings import Config

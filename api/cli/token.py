@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from artemis.api.cli.api_client import read, write
-from artemis.api.cli.options import CliGroup
-from artemis.api.cli.output import show, table, time_of
+from artemis.api.cli.options import CliGroup, service_prefix
+from artemis.api.cli.output import show, show_secret, table, time_of, warn
 from artemis.auth.tokens import PERMISSIONS
 
 
@@ -25,7 +25,9 @@ def token() -> None:
 @click.option(
     "--right", type=click.Choice(PERMISSIONS), required=True, help="The permission. Each includes the previous ones."
 )
-@click.option("--service", "services", multiple=True, metavar="PREFIX", help="Services that it may register.")
+@click.option(
+    "--service", "services", type=service_prefix, multiple=True, metavar="PREFIX", help="Services that it may register."
+)
 @click.option("--days", type=int, help="Days until it expires. [default: no expiry]")
 @click.option("--certificate", is_flag=True, help="Identify clients by a certificate for NAME, not by a secret.")
 def create(name: str, right: str, services: tuple[str, ...], days: int | None, certificate: bool) -> None:
@@ -35,7 +37,15 @@ def create(name: str, right: str, services: tuple[str, ...], days: int | None, c
     """
     body: dict[str, object] = {"id": name, "right": right, "services": services, "certificate": certificate}
     created = write("tokens/create", body if days is None else {**body, "days": days}).content
-    show(created, [] if certificate else [created["token"]])
+    if certificate:
+        show(created, [])
+    else:
+        show_secret(created, created["token"])
+    for prefix in services:
+        if "," in prefix:
+            warn(f"{prefix!r} is one prefix. For several, repeat --service.")
+    if created.get("existed"):
+        warn(f"This replaced the earlier token {name}, which no longer works.")
 
 
 @token.command("list")
@@ -67,7 +77,9 @@ def delete(name: str) -> None:
     Example: artemis token delete orders
     """
     reply = write("tokens/delete", {"id": name})
-    show({"id": name, "revision": reply.revision}, [f"deleted token {name}"])
+    existed = reply.content.get("existed", True)  # nodes before 0.3.0 do not say
+    text = f"deleted token {name}" if existed else f"there is no token {name}; see artemis token list"
+    show({"id": name, "existed": existed, "revision": reply.revision}, [text])
 
 
 def _day(at_ms: int | None) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import click
@@ -11,23 +12,27 @@ import click
 from artemis.api.cli.api_client import allow_long_requests, need_leader, read
 from artemis.api.cli.changes import change_options, change_traffic
 from artemis.api.cli.completion import instance_names, service_names
-from artemis.api.cli.history import subject_of
-from artemis.api.cli.options import CliCommand, combine, seconds
+from artemis.api.cli.history import hint_other_spelling, subject_of
+from artemis.api.cli.options import CliCommand, combine, seconds, single_option
 from artemis.api.cli.output import hint, show, table, time_of
+from artemis.api.service.text import percent
+from artemis.errors import InvalidInput
 from artemis.machines import canonical_address, machine_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import Instance, canonical
 from artemis.region_ids import suffix_of
+
+GROUPS_SHOWN = 10
 
 Row = Mapping[str, Any]
 
 _target_options = combine(
     click.argument("service", required=False, shell_complete=service_names),
     click.argument("instance", default="", shell_complete=instance_names),
-    click.option("--ip", metavar="IP", help="All instances at this address: their ip, or else the host of their URL."),
-    click.option("--zone", metavar="ZONE", help="The instances in this zone: those of SERVICE, or of all services."),
-    click.option("--group", metavar="GROUP", help="The instances of SERVICE in this group, in one zone."),
-    click.option("--region", metavar="REGION", help="Their region. [default: where they are registered]"),
+    single_option("--ip", metavar="IP", help="All instances at this address: their ip, or else the host of their URL."),
+    single_option("--zone", metavar="ZONE", help="The instances in this zone: those of SERVICE, or of all services."),
+    single_option("--group", metavar="GROUP", help="The instances of SERVICE in this group, in one zone."),
+    single_option("--region", metavar="REGION", help="Their region. [default: where they are registered]"),
     change_options,
 )
 """The parameters that ``pull-out`` and ``bring-back`` share."""
@@ -44,10 +49,18 @@ def pull_out(for_s: float | None, **params: Any) -> None:
     Example: artemis pull-out --ip 10.0.0.7 --reason "its disk fails"
     """
     kind, target = _target(params)
-    until = {} if for_s is None else {"until": int((time.time() + for_s) * 1000)}
     need_leader()
-    what = {kind: _located(target, params, _registered(target)), **until}
-    change_traffic("pull-out", what, params, done="pulled out", name=_name(params))
+    what = {kind: _located(target, params, _registered(target, params))}
+    change = partial(change_traffic, "pull-out", params=params, done="pulled out", name=_name(params))
+    if for_s is None:
+        change(what)
+        return
+    try:
+        change({**what, "duration_ms": round(for_s * 1000)})
+    except InvalidInput as exc:
+        if "unknown field `duration_ms`" not in exc.message:  # nodes before 0.3.0 take only a time
+            raise
+        change({**what, "until": int((time.time() + for_s) * 1000)})
 
 
 @click.command("bring-back", cls=CliCommand, short_help="Return instances to traffic.")
@@ -63,7 +76,7 @@ def bring_back(**params: Any) -> None:
     need_leader()
     out = read("traffic", service=params["service"])["out"]
     standing = [row for row in out if row["target"] == kind and _matches(row, target)]
-    what = {kind: _located(target, params, standing or _registered(target))}
+    what = {kind: _located(target, params, standing or _registered(target, params))}
     change_traffic("bring-back", what, params, done="brought back", name=_name(params))
 
 
@@ -92,8 +105,10 @@ def _target(params: Row) -> tuple[str, dict[str, Any]]:
             )
 
 
-def _registered(target: Row) -> list[Row]:
+def _registered(target: Row, params: Row) -> list[Row]:
     """Return the instances that a target covers in any region, or else the others of its service."""
+    if params["region"] is not None and "group_id" not in target:
+        return []  # nothing is left to find out, and a zone may have very many
     if "ip" in target:  # an IPv6 address has many spellings
         query = {"machine" if ":" in target["ip"] else "text": target["ip"]}
     elif "all_services" in target:
@@ -106,6 +121,11 @@ def _registered(target: Row) -> list[Row]:
     covered = [row for row in rows if _matches(row, target)]
     if covered or "ip" in target:
         return covered
+    if "group_id" in target and "zone_id" not in target and len(_values(rows, "zone_id")) > 1:
+        groups = ", ".join(repr(name or DEFAULT_GROUP) for name in _values(rows, "group_id")[:GROUPS_SHOWN])
+        raise click.UsageError(
+            f"no instance is in group {target['group_id']!r}; the groups are {groups}. To name it anyway, add --zone"
+        )
     return list(rows) if len(_values(rows, "region_id")) == 1 else []
 
 
@@ -159,7 +179,7 @@ def traffic(service: str) -> None:
     """
     found = read("traffic", service=service or None)
     out = [
-        (each.get("service_id"), subject_of(each), time_of(entry["at"]), entry.get("by"), entry.get("reason"))
+        (each.get("service_id"), subject_of(each), time_of(entry["at"]), entry.get("by"), _reason(entry))
         for each in found["out"]
         for entry in each["orders"]
     ]
@@ -168,7 +188,7 @@ def traffic(service: str) -> None:
             rule["service_id"],
             rule["name"],
             group["group_id"],
-            f"{round(100 * group.get('effective_share', group['share']), 1):g}%",
+            percent(group.get("effective_share", group["share"])),
             *map(group.get, ("weight", "new_weight", "zone_id", "available")),
         )
         for rule in found["rules"]
@@ -181,6 +201,14 @@ def traffic(service: str) -> None:
             *table(("SERVICE", "RULE", "GROUP", "SHARE", "WEIGHT", "NEW", "ZONE", "UP"), *rules),
         ]
     show(found, lines)
+    if service and not rules and not any("service_id" in each for each in found["out"]):
+        hint_other_spelling(service)
     for name, what in (("out", "targets out of traffic, the newest"), ("rules", "rules")):
         if len(found[name]) < found[f"{name}_total"]:
             hint(f"These are {len(found[name])} of {found[f'{name}_total']} {what}. Name a SERVICE to see the others.")
+
+
+def _reason(entry: Row) -> str:
+    """Return the reason for a pull-out, and when it expires."""
+    until = f"(until {time_of(entry['until'])})" if entry.get("until") else None
+    return " ".join(filter(None, (entry.get("reason"), until)))

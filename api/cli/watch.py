@@ -11,7 +11,7 @@ import click
 
 from artemis.api.cli.api_client import connect
 from artemis.api.cli.completion import service_names
-from artemis.api.cli.options import CliCommand, options
+from artemis.api.cli.options import CliCommand, options, single_option
 from artemis.api.cli.output import hint, printable, time_of
 from artemis.api.cli.services import address_of
 
@@ -25,7 +25,7 @@ _CHANGE_LABELS = {"new": "registered", "change": "changed", "delete": "removed"}
 @click.command(cls=CliCommand, short_help="Print changes as they happen.")
 @click.argument("services", nargs=-1, shell_complete=service_names)
 @click.option("--since", metavar="REVISION", type=click.IntRange(0), help="Start after this revision.")
-@click.option(
+@single_option(
     "--exec", "command", metavar="COMMAND", help="Shell command to run for each batch, with the changes on stdin."
 )
 def watch(services: tuple[str, ...], since: int | None, command: str | None) -> None:

@@ -22,6 +22,11 @@ class TokenService:
         self._node = node
         self._clock = clock
 
+    async def exists(self, call: CallContext, token_id: str) -> bool:
+        """Whether a token exists, after every acknowledged write."""
+        await self._node.barrier(timeout_ms=call.deadline.remaining_ms())
+        return self._node.registry.tokens.get(token_id) is not None
+
     async def create(
         self,
         call: CallContext,

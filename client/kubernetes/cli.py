@@ -77,7 +77,7 @@ def _address(text: str) -> tuple[str, int]:
     required=True,
     envvar="ARTEMIS_SERVERS",
     show_envvar=True,
-    help="A node of Artemis. Repeat it, or use commas, for more.",
+    help="A node of Artemis, as URL or HOST:PORT. Repeat it or use commas for several.",
 )
 @click.option("--token-file", type=FILE, envvar="ARTEMIS_TOKEN_FILE", help="File with a token. Or set ARTEMIS_TOKEN.")
 @click.option("--cacert", type=FILE, envvar="ARTEMIS_CACERT", help="CA of the nodes' certificates.")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +14,8 @@ import msgspec
 from lightkube import AsyncClient, ConfigError, KubeConfig
 from yaml import YAMLError  # type: ignore[import-untyped]
 
+from artemis.api.config.text_files import decode_text, parse_token
+from artemis.api.service.endpoints import node_urls
 from artemis.client import AsyncArtemisClient, InvalidInput, RetryPolicy
 from artemis.client.kubernetes.labels import MANAGER
 
@@ -31,10 +32,7 @@ class TokenFile(httpx.Auth):
         self._token = self._read()
 
     def _read(self) -> str:
-        token = self._path.read_text("utf-8-sig").strip()
-        if not re.fullmatch("[!-~]+", token):
-            raise ValueError("must contain one token and nothing else")
-        return token
+        return parse_token(decode_text(self._path.read_bytes()))
 
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
         with suppress(OSError, ValueError):  # keep the last token while the file is being replaced
@@ -61,7 +59,7 @@ def artemis_client(
         raise click.UsageError(f"--token-file {token_file}: {exc}") from exc
     try:
         return AsyncArtemisClient(
-            [url.strip() for given in servers for url in given.split(",") if url.strip()],
+            node_urls(servers, tls=bool(cacert or cert)),
             region_id=region,
             policy=POLICY,
             auth=auth,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
@@ -70,7 +71,7 @@ def assign_names(
                 why = f"Service {settings.export_namespace}/{name} exists, and this sync did not create it"
             else:
                 why = f"{next(each for each in claimants if each != service_id)!r} also maps to the name {name}"
-            advice = f"choose another name with --export {service_id}=NAME"
+            advice = f"choose another name with --export {shlex.quote(f'{service_id}=NAME')}"
             problems.append(Problem("name-conflict", f"service {service_id!r} is not exported: {why}; {advice}"))
     return names, problems
 

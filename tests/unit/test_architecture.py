@@ -54,6 +54,7 @@ COMMANDS = f"{API}/cli/"
 SYNC = f"{CLIENT}/kubernetes/"
 SYNC_MAY_IMPORT = {
     "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
+    "artemis.api.config.text_files": "the sync reads a token file as the command ``artemis`` does",
     "artemis.api.server.logs": "the sync logs in the formats of a node",
 }
 """What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""

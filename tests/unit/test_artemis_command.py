@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -18,6 +19,8 @@ from artemis.api.cli.options import options
 from artemis.api.cli.output import duration, table
 from artemis.client import Instance
 from artemis.client.testing import registry
+from tests.support.http import ADMIN, Api
+from tests.support.loopback import LoopbackCluster
 
 
 @pytest.fixture(autouse=True)
@@ -92,6 +95,8 @@ def test_common_options_stand_before_or_after_the_command(
         ("register orders --port 1 --metadata x", "must be NAME=VALUE, not 'x'"),
         ("status --token-file /nowhere", "--token-file = /nowhere: cannot be read"),
         ("status --cacert /nowhere --server https://a:1", "verify: /nowhere: No such file"),
+        ("status --key key.pem", "--key requires --cert"),
+        ("status --timeout 0", "must be at least 1ms"),
         ("nonsense", "No such command 'nonsense'"),
     ],
 )
@@ -106,6 +111,31 @@ def test_a_wrong_command_line_is_exit_code_2_and_one_line(
     answer = json.loads(capsys.readouterr().err)
     assert (answer["code"], answer["definite"]) == ("usage", True)
     assert told in answer["message"]
+
+
+@pytest.mark.parametrize("flag", ["--token-file=/nowhere", "--server=ftp://n1", "--instance= "])
+def test_run_starts_no_program_that_it_cannot_supervise(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subprocess, "Popen", lambda *_: pytest.fail("the program was started"))
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    assert tools.main(["run", "web", "--url=http://web/", "--drain=0", flag, "--", "true"]) == 2
+
+
+def test_token_commands_say_what_they_did(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    def artemis(line: str) -> tuple[str, str]:
+        assert tools.main(line.split()) == 0
+        return capsys.readouterr()
+
+    api = Api(LoopbackCluster("n1")["n1"])
+
+    def write(path: str, body: dict) -> SimpleNamespace:
+        return SimpleNamespace(content=api.post(f"/api/{path}", body, **ADMIN).json(), revision=0)
+
+    monkeypatch.setattr("artemis.api.cli.token.write", write)
+    assert artemis("token create ci --right read --quiet")[0].startswith("artemis_"), "it cannot be shown again"
+    assert "replaced the earlier token ci" in artemis("token create ci --right register --service shop-*")[1]
+    assert api.get("/api/tokens", **ADMIN).json()["tokens"][0]["services"] == ["shop-"]
+    assert artemis("token delete CI")[0].startswith("there is no token CI")
+    assert artemis("token delete ci")[0] == "deleted token ci\n"
 
 
 def test_a_table_has_columns_for_awk_and_no_surprises_for_a_terminal() -> None:

@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from prometheus_client import generate_latest
 
-from artemis.client.kubernetes import cli, launcher
+from artemis.client.kubernetes import cli, connections, launcher
 from artemis.client.kubernetes.connections import TokenFile
 from artemis.client.kubernetes.status import Reason, Status
 from tools.releases import ROOT, uv
@@ -42,7 +42,8 @@ EXPORT = "--kubeconfig=good --export-namespace=shop"
         (f"{IMPORT} --probe-listen=8081", "must be HOST:PORT"),
         (f"{IMPORT} --server=ftp://127.0.0.1", "cannot create a client of Artemis"),
         (f"{IMPORT} --server=https://127.0.0.1:9 --cacert=empty", "cannot create a client of Artemis"),
-        (f"{IMPORT} --token-file=empty", "must contain one token"),
+        (f"{IMPORT} --token-file=empty", "--token-file empty: is empty"),
+        (f"{IMPORT} --token-file=wide", "--token-file wide: is UTF-16"),
         (f"{IMPORT} --key=empty", "--key requires --cert"),
         (f"{IMPORT} --context=other", "Context 'other' not found"),
         (f"{IMPORT} --kubeconfig=missing", "does not exist"),
@@ -63,6 +64,7 @@ def test_a_bad_setting_is_named(flags, message, tmp_path, monkeypatch):
     monkeypatch.setattr(cli, "Sync", None)  # nothing may get as far as a connection
     for name, text in {"good": json.dumps(KUBECONFIG), "empty": "", "broken": "token: [secret"}.items():
         Path(name).write_text(text)
+    Path("wide").write_text("secret", "utf-16")
     unset = dict.fromkeys(name for name in os.environ if name.startswith(("ARTEMIS_", "KUBE")))
     result = CliRunner().invoke(cli.command, f"{BASE} {flags}".split(), env=unset)
     assert (result.exit_code, message in result.output) == (2, True), result.output
@@ -82,6 +84,12 @@ def test_a_token_file_may_be_saved_by_any_editor_and_replaced_while_the_sync_run
     assert header() == "Bearer first"
     path.write_text("second")
     assert header() == "Bearer second"
+
+
+def test_a_server_needs_no_scheme(monkeypatch):
+    monkeypatch.setattr(connections, "AsyncArtemisClient", lambda urls, **_: urls)
+    urls = connections.artemis_client(["127.0.0.1:8081, n2"], None, token_file=None, cacert=None, cert=None, key=None)
+    assert urls == ["http://127.0.0.1:8081", "http://n2:8080"]
 
 
 def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch):

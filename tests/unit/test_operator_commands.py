@@ -5,7 +5,9 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import shlex
+import time
 from typing import NamedTuple
 
 import click
@@ -15,6 +17,7 @@ from artemis.api.cli import api_client, changes, tools
 from artemis.api.cli.history import _past_time
 from artemis.client import Instance, Machine, Zone
 from artemis.client.testing import registry
+from artemis.errors import InvalidInput
 
 
 class Done(NamedTuple):
@@ -174,7 +177,16 @@ def test_a_filter_without_a_match_is_not_a_missing_service(artemis) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["2026-03-02T09:14:05Z", "2026-03-02 09:14:05 UTC", "2026-03-02T10:14:05+01:00", "1772442845", "2h"]
+    "text",
+    [
+        "2026-03-02T09:14:05Z",
+        "2026-03-02 09:14:05 UTC",
+        "2026-03-02T10:14:05+01:00",
+        "1772442845",
+        "09:14:05",
+        "2h",
+        "1h60m",
+    ],
 )
 def test_since_takes_times_as_they_are_printed(text, monkeypatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1_772_442_845 + 7_200)
@@ -221,3 +233,93 @@ def test_the_client_logs_each_warning_of_a_registration_once(client, caplog) -> 
 def test_the_register_command_prints_the_warnings(artemis) -> None:
     done = artemis("register web w2 --url http://w2.test/ --metadata weight=heavy")
     assert (done.code, done.err.count("warning: "), "'heavy'" in done.err) == (0, 1, True)
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("pull-out --ip 10.30.0.7 --ip web-1.test --reason x", "--ip takes one value, but was given 2 times"),
+        ("bring-back --zone east --zone west --reason x", "--zone takes one value"),
+        ("instances --health down --health failing", "--health takes one value"),
+        ("register web w2 --port 80 --port 443", "--port takes one value"),
+        ("pull-out vault v1 --reason ' '", "'--reason': must not be empty"),
+        ("pull-out vault --group bleu --reason x", "no instance is in group 'bleu'; the groups are 'default', 'blue'"),
+        ("register web w2 --ip 10.0.0.7:80 --port 80", "must be an address without scheme or port"),
+        ("register web w2 --url http://w2/ --metadata =x", "must be NAME=VALUE"),
+        ("register '' w2 --url http://w2/", "SERVICE must not be empty"),
+        ("register web w2 --port 80 --server ''", "--server must name a node"),
+        ("instances ''", "give SERVICE or a filter"),
+    ],
+)
+def test_input_that_would_be_dropped_or_misread_is_refused(artemis, line, error) -> None:
+    before = artemis("history --json")
+    done = artemis(line)
+    assert (done.code, done.out, error in done.err) == (2, "", True), done.err
+    assert artemis("history --json") == before
+
+
+@pytest.mark.parametrize(
+    ("flags", "warning"),
+    [
+        ("--url 10.0.0.7:5432", "has no scheme"),
+        ("--url http://w2/ --metadata a=1,b=2", "For several entries, repeat --metadata"),
+        ("--url http://w2/ --metadata a=1 --metadata a=2", "the last value is used"),
+    ],
+)
+def test_a_doubtful_registration_gets_a_warning(artemis, flags, warning) -> None:
+    done = artemis(f"register web w2 {flags}")
+    assert (done.code, warning in done.err) == (0, True)
+
+
+def test_a_default_id_does_not_silently_replace_another_instance(artemis) -> None:
+    for _ in range(2):
+        assert artemis("register db --url postgres://10.0.0.9:5432/").err == ""
+    assert "replaced the instance at postgres://10.0.0.9:" in artemis("register db --url postgres://10.0.0.8:5432/").err
+
+
+@pytest.mark.parametrize(("typed", "shown"), [("90s", "90s"), ("36h", "36h"), ("1h30m", "90m"), ("1.001", "1001ms")])
+def test_a_registration_reports_its_exact_ttl(artemis, typed, shown) -> None:
+    assert f" for {shown} (revision" in artemis(f"register web w2 --url http://w2/ --ttl {typed}").out
+
+
+def test_addresses_and_ids_are_printed_so_that_they_can_be_used(artemis, client) -> None:
+    rows = [{"instance_id": "a", "ip": "2001:db8::2", "port": 80}, {"instance_id": "b", "ip": "10.0.0.5"}]
+    body = {"instances": [{**row, "service_id": "db", "zone_id": "z\x1b[2J"} for row in rows]}
+    client.request("/api/registry/register", body=body)
+    artemis("register db c --ip [2001:db8::3] --port 80")
+    assert artemis("instances db").column("ADDRESS") == ["[2001:db8::2]:80", "10.0.0.5", "http://[2001:db8::3]:80/"]
+    assert "\x1b" not in artemis("describe db").out
+    assert artemis("instances").column("SERVICE") == ["db"] * 3 + ["vault"] * 2 + ["web"]
+
+
+def test_a_pull_out_with_a_time_limit_can_be_retried_later(artemis, monkeypatch) -> None:
+    line = "pull-out vault v2 --reason disk --for 2h --request-id first"
+    first = artemis(line)
+    later = time.time() + 60
+    monkeypatch.setattr("time.time", lambda: later)
+    assert (first.code, artemis(line)) == (0, first)
+    assert re.search(r"disk \(until 20\S+Z\)", artemis("traffic vault").out)
+
+
+def test_a_node_that_takes_no_duration_gets_the_time(artemis, monkeypatch) -> None:
+    def submit(path, what, params, send=changes.submit):
+        if "duration_ms" in what:
+            raise InvalidInput("request", "body: object contains unknown field `duration_ms`; the fields are …")
+        return send(path, what, params)
+
+    monkeypatch.setattr(changes, "submit", submit)
+    assert artemis("pull-out vault v2 --reason disk --for 2h").code == 0
+    assert "disk (until " in artemis("traffic vault").out
+
+
+@pytest.mark.parametrize("command", ["traffic", "history"])
+def test_an_empty_list_points_out_a_misspelled_service(artemis, command) -> None:
+    assert artemis(f"{command} valut").err == "No service named 'valut'. Did you mean 'vault'?\n"
+    assert artemis(f"{command} vault").err == ""
+
+
+def test_a_small_share_is_not_rounded_away(artemis, client) -> None:
+    client.register(Instance(service_id="vault", instance_id="v3", url="http://v3/", zone_id="east", group_id="next"))
+    artemis("unregister vault v2")
+    assert "blue 99.96%, next 0.04%" in artemis("canary set vault next 0.04 --reason x").out
+    assert artemis("traffic vault").column("SHARE") == ["0.04%", "99.96%"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -88,4 +89,4 @@ def _summary(draft: Draft, target: Path, text: str) -> str:
         *(["not converted:", *left, ""] if left else []),
         *(["remarks:", *remarks, ""] if remarks else []),
     ]
-    return "\n".join([*parts, f"Start the node with: artemis-node --config {target}"])
+    return "\n".join([*parts, f"Start the node with: artemis-node --config {shlex.quote(str(target))}"])

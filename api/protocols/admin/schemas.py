@@ -181,3 +181,8 @@ class Tokens(Struct):
 class CreatedToken(Struct):
     id: str
     token: Annotated[str | None, Meta(description="The secret. No other response contains it.")] = None
+    existed: Annotated[bool, Meta(description="Whether it replaced a token with this id.")] = False
+
+
+class DeletedToken(Struct):
+    existed: Annotated[bool, Meta(description="Whether there was such a token before the request.")]

@@ -12,7 +12,7 @@ from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.options import call_context
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.admin.bodies import parse_body, to_fields
-from artemis.api.protocols.admin.schemas import AccessToken, CreatedToken, Tokens
+from artemis.api.protocols.admin.schemas import AccessToken, CreatedToken, DeletedToken, Tokens
 from artemis.api.protocols.artemis.parsing import DialectRequest
 from artemis.api.protocols.common.responses import http_error, respond
 from artemis.api.service.context import CallContext
@@ -66,9 +66,11 @@ class TokenRoutes:
         """Create a token, or replace the one with the same id."""
         body = await parse_body(request, self._deps.settings, NewToken)
         days = None if body.days is UNSET else body.days
+        call = self._call(request)
         try:
+            existed = await self._deps.layer.tokens.exists(call, body.id)
             secret = await self._deps.layer.tokens.create(
-                self._call(request),
+                call,
                 body.id,
                 body.right,
                 services=body.services,
@@ -77,16 +79,18 @@ class TokenRoutes:
             )
         except ArtemisError as exc:
             raise http_error(exc) from exc
-        return respond(self._deps.node, request, to_fields(CreatedToken(body.id, secret)))
+        return respond(self._deps.node, request, to_fields(CreatedToken(body.id, secret, existed)))
 
     async def delete(self, request: DialectRequest) -> ApiResponse:
         """Delete a token. It is not an error if the token does not exist."""
         body = await parse_body(request, self._deps.settings, TokenName)
+        call = self._call(request)
         try:
-            await self._deps.layer.tokens.delete(self._call(request), body.id)
+            existed = await self._deps.layer.tokens.exists(call, body.id)
+            await self._deps.layer.tokens.delete(call, body.id)
         except ArtemisError as exc:
             raise http_error(exc) from exc
-        return respond(self._deps.node, request, {})
+        return respond(self._deps.node, request, to_fields(DeletedToken(existed)))
 
     def _call(self, request: DialectRequest) -> CallContext:
         call = call_context(request, self._deps.options.write(request))
