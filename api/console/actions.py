@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from http import HTTPStatus
 
 from artemis.api.console.api_client import ApiClient, ConsoleError, Row
-from artemis.api.console.pages import TARGETS, PageContent, build_url, target_of
+from artemis.api.console.pages import TARGETS, PageContent, build_url, command_line, target_of
 from artemis.management.model import DEFAULT_GROUP
 from artemis.model import canonical
 
 Form = Mapping[str, str]
 
+REASON = "--reason=TEXT"
 ACTIONS: Mapping[str, str] = {
     "pull-out": "Pulled out.",
     "bring-back": "Brought back.",
@@ -22,6 +23,7 @@ ACTIONS: Mapping[str, str] = {
 """The message shown after each action, by the action's name."""
 CAVEATS: Mapping[str, str] = {
     "none-available": "Pulled out. A service now has no available instance.",
+    "replaced": "Pulled out. The earlier time limit no longer applies.",
     "no-match": "Done, but no registered instance matches.",
     "not-out": "Nothing changed: the target had no pull-out of its own.",
     "still-out": "The pull-out has ended, but some of its instances are still unavailable for another reason.",
@@ -43,20 +45,21 @@ async def preview_action(api: ApiClient, action: str, query: Form) -> PageConten
         # Clients lose the same as in a pull-out.
         is_last = instance is not None and (await api.dry_run("pull-out", _target(query)))["needs_confirmation"]
         fields |= {"instance": instance, "type_to_confirm": name if is_last else None}
-        return PageContent(fields, (action, query.get("service", ""), query.get("instance", "")))
+        return PageContent(fields, command_line(action, query.get("service", ""), query.get("instance", "")))
     if action == "release":
         effect = await api.dry_run(action, _rule(query))
-        command = (action, query.get("service", ""), query.get("rule", ""), "--reason=TEXT")
+        command = command_line(action, query.get("service", ""), query.get("rule", ""), options=[REASON])
         return PageContent({**fields, "effect": effect}, command)
     if action == "lead":
-        return PageContent(fields, ("leader", "move", query.get("member", "")))
+        return PageContent(fields, command_line("leader move", query.get("member", "")))
     effect = await api.dry_run(action, _target(query))
     fields |= {"effect": effect, "type_to_confirm": name if effect["needs_confirmation"] else None}
     if action == "bring-back" and query.get("instance") and (hidden := await _find_instance(api, query)):
         out = map(target_of, (await api.read("traffic", service=hidden["service_id"]))["out"])
         fields["others"] = [each for each in out if "instance" not in each and _covers(each, hidden)]
     options = [f"--{name}={query[name]}" for name in ("ip", "zone", "group", "region") if query.get(name)]
-    return PageContent(fields, (action, query.get("service", ""), query.get("instance", ""), *options, "--reason=TEXT"))
+    arguments = query.get("service", ""), query.get("instance", "")
+    return PageContent(fields, command_line(action, *arguments, options=[*options, REASON]))
 
 
 async def perform_action(api: ApiClient, action: str, form: Form) -> str:
@@ -74,6 +77,8 @@ async def perform_action(api: ApiClient, action: str, form: Form) -> str:
         names = ("region_id", "zone_id", "service_id", "instance_id")
         key = {name: preview["instance"].get(name, "") for name in names}
         result = await api.write("registry/unregister", {"instance_keys": [key]})
+        for failed in result.content.get("failed_instance_keys") or ():
+            raise ConsoleError(HTTPStatus.BAD_REQUEST, f"Nothing was changed: {failed['error_message']}")
     else:
         subject = _rule(form) if action == "release" else _target(form)
         author = {name: form.get(name, "").strip() for name in ("by", "reason")}

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
 
+from artemis.api.service.text import percent
+
 EVENT_LABELS = {
     "pull-out": "pulled out",
     "bring-back": "brought back",
@@ -81,14 +83,6 @@ def duration(ms: int) -> str:
         if ms >= 2 * length:
             return f"{ms // length} {unit}"
     return f"{ms // 1_000} s" if ms >= 1_000 else f"{ms} ms"
-
-
-def percent(share: float) -> str:
-    """Format a share between 0 and 1. One that is not exactly 0 or 1 is never rounded to that."""
-    share = round(share, 9)  # sums of shares have rounding errors
-    if 0 < share < 0.001 or 0.999 < share < 1:
-        return "<0.1%" if share < 0.5 else ">99.9%"
-    return f"{round(100 * share, 1):g}%"
 
 
 def size(count: int) -> str:

@@ -88,5 +88,5 @@ class Listing:
     def options(self) -> Iterator[str]:
         """Yield the filters as options of ``artemis``."""
         for name, value in self.params:
-            if name in COMMAND_FILTERS:
+            if name in (*COMMAND_FILTERS, "from"):
                 yield f"--{name}={value}"

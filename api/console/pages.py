@@ -40,21 +40,35 @@ class PageContent(NamedTuple):
     """The variables of a page's template, and how to get the same data without the console."""
 
     fields: Mapping[str, Any]
-    command: tuple[str, ...] = ()
-    """The equivalent arguments of ``artemis``."""
+    command: str = ""
+    """The equivalent command, from ``command_line``."""
     path: str = ""
     """The equivalent API path, after ``/api/``."""
 
-    @property
-    def command_line(self) -> str:
-        """The equivalent command, quoted for a shell."""
-        return shlex.join(("artemis", *filter(None, self.command)))
+
+def command_line(name: str, *arguments: str, options: Iterable[str] = ()) -> str:
+    """Return an ``artemis`` command that is safe to paste into a shell, whatever the ids in it are.
+
+    Empty arguments are omitted. The result is empty if an id has control characters, which a terminal would interpret.
+    """
+    given = [each for each in arguments if each]
+    # After "--", an id such as "--server=…" cannot pass for an option.
+    words = [*options, "--", *given] if any(each.startswith("-") for each in given) else [*given, *options]
+    line = shlex.join(("artemis", *name.split(), *words))
+    return line if line.isprintable() else ""
+
+
+def _list_command(listing: Listing, name: str, argument: str) -> str:
+    """Return the command for a list, or nothing if ``artemis`` lacks one of its filters."""
+    if listing.value("trouble") or listing.value("region"):
+        return ""
+    return command_line(name, argument, options=listing.options())
 
 
 Page = Callable[[ApiClient, QueryParams], Awaitable[PageContent]]
 
 
-def build_url(path: str, **query: object) -> str:
+def build_url(path: str, /, **query: object) -> str:
     """Append a query string to ``path``, omitting values that are None or undefined in a template."""
     params = {name: value for name, value in query.items() if isinstance(value, str | int)}
     return f"{path}?{urlencode(params)}" if params else path
@@ -66,14 +80,17 @@ def target_of(row: Row) -> Row:
 
 
 def collapse_events(events: Iterable[Row]) -> list[Row]:
-    """Merge consecutive events of the same kind, service and minute into one row with a ``count``."""
+    """Merge consecutive events of the same kind, service and minute into one row, with a ``count`` of instances."""
     rows: list[Row] = []
     for _, same in groupby(events, lambda row: (row["event"], row.get("service_id"), row["at"] // MINUTE_MS)):
         first, *others = same
-        if "by" in first or not others:  # an operator's action always gets its own row
+        count = len({row.get("instance_id") for row in (first, *others)})
+        if "by" in first:  # an operator's action always gets its own row
             rows += [first, *others]
+        elif count == 1:
+            rows.append(first)
         else:
-            rows.append({**{name: first[name] for name in ("at", "event", "service_id")}, "count": len(others) + 1})
+            rows.append({**{name: first[name] for name in ("at", "event", "service_id")}, "count": count})
     return rows
 
 
@@ -120,14 +137,14 @@ async def overview(api: ApiClient, _: QueryParams) -> PageContent:
         "in_failover": failover["in_failover"],
         "failed_over": [row for row in failover["services"] if row["in_use"]],
     }
-    return PageContent({**fields, "poll": bool(fields["stale"])}, ("status",), "status/report")
+    return PageContent({**fields, "poll": bool(fields["stale"])}, command_line("status"), "status/report")
 
 
 async def services(api: ApiClient, query: QueryParams) -> PageContent:
     """All services, or those with an instance that matches the filters."""
     listing = Listing.parse("services", query, ("from", *INSTANCE_FILTERS))
     fields = {"found": await listing.read(api, "services"), "listing": listing, "imports": await _imports(api)}
-    command = () if listing.value("from") else ("services", listing.value("text"), *listing.options())
+    command = _list_command(listing, "services", listing.value("text"))
     return PageContent(fields, command, listing.api_path("services"))
 
 
@@ -161,8 +178,8 @@ async def service(api: ApiClient, query: QueryParams) -> PageContent:
         # Suggest other spellings only for a service that has no history.
         "reasons": () if row or history["events"] else (await api.read("why", service=name, instance="-"))["reasons"],
     }
-    command = ("instances", name, *listing.options()) if listing.is_filtered else ("describe", name)
-    return PageContent(fields, command, listing.api_path("instances"))
+    command = _list_command(listing, "instances", name) if listing.is_filtered else command_line("describe", name)
+    return PageContent(fields, "" if listing.value("text") else command, listing.api_path("instances"))
 
 
 async def _imports(api: ApiClient) -> list[Row]:
@@ -185,42 +202,43 @@ async def find(api: ApiClient, query: QueryParams) -> PageContent:
     listing = Listing.parse("find", query, INSTANCE_FILTERS)
     fields = {"found": await listing.read(api, "instances"), "listing": listing}
     text = f"{machine}:" if (machine := listing.value("machine")) else listing.value("text")
-    return PageContent(
-        fields, ("find" if text else "instances", text, *listing.options()), listing.api_path("instances")
-    )
+    command = _list_command(listing, "find" if text else "instances", text)
+    return PageContent(fields, command, listing.api_path("instances"))
 
 
 async def machines(api: ApiClient, query: QueryParams) -> PageContent:
     """The machines on which instances run."""
     listing = Listing.parse("machines", query, ("zone",), default_sort="address")
     fields = {"found": await listing.read(api, "machines"), "listing": listing}
-    return PageContent(fields, ("machines", listing.value("text"), *listing.options()), listing.api_path("machines"))
+    return PageContent(fields, _list_command(listing, "machines", listing.value("text")), listing.api_path("machines"))
 
 
 async def why(api: ApiClient, query: QueryParams) -> PageContent:
     """The reasons why clients do not see an instance."""
     names = ("service", "instance", "ip", "region", "zone")
     params = {name: text for name in names if (text := query.get(name, "").strip())}
-    is_complete = "ip" in params or "service" in params
-    found = await api.read("why", **params) if is_complete else None
+    if "ip" not in params and "service" not in params:
+        return PageContent({"found": None})
+    found = await api.read("why", **params)
     options = (f"--{name}={params[name]}" for name in names[2:] if name in params)
-    command = ("why", params.get("service", ""), params.get("instance", ""), *options)
-    return PageContent({"found": found}, command, build_url("why", **params) if is_complete else "")
+    command = command_line("why", params.get("service", ""), params.get("instance", ""), options=options)
+    return PageContent({"found": found}, command, build_url("why", **params))
 
 
 async def history(api: ApiClient, query: QueryParams) -> PageContent:
     """Recent events and who caused them."""
     params = {name: text for name in ("service", "instance") if (text := query.get(name, "").strip())}
     found = await api.read("history", **params, limit=200, collapse="true")
-    return PageContent({"found": found}, ("history", *params.values()), build_url("history", **params, collapse="true"))
+    command = command_line("history", *params.values())
+    return PageContent({"found": found}, command, build_url("history", **params, collapse="true"))
 
 
 async def checks(api: ApiClient, query: QueryParams) -> PageContent:
     """Health checks and their verdicts."""
     params = {name: text for name in ("service", "verdict") if (text := query.get(name, "").strip())}
     found = await api.read("checks", **params, limit=200)
-    verdict = f"--verdict={params['verdict']}" if "verdict" in params else ""
-    command = ("checks", "list", params.get("service", ""), verdict)
+    options = [f"--verdict={params['verdict']}"] if "verdict" in params else []
+    command = command_line("checks list", params.get("service", ""), options=options)
     return PageContent({"found": found}, command, build_url("checks", **params))
 
 
@@ -230,7 +248,7 @@ async def traffic(api: ApiClient, query: QueryParams) -> PageContent:
     found = await api.read("traffic", service=service)
     out = [(target_of(row), row["orders"]) for row in found["out"]]
     path = build_url("traffic", service=service or None)
-    return PageContent({"out": out, "found": found}, ("traffic", service), path)
+    return PageContent({"out": out, "found": found}, command_line("traffic", service), path)
 
 
 async def regions(api: ApiClient, query: QueryParams) -> PageContent:
@@ -238,24 +256,25 @@ async def regions(api: ApiClient, query: QueryParams) -> PageContent:
     links = await api.read("regions")
     failover = await api.read("failover", after=query.get("after"), limit=100)
     fields = {"links": links, "failover": failover, "poll": bool(links["imports"])}
-    return PageContent(fields, ("region", "list"), "regions")
+    return PageContent(fields, command_line("region list"), "regions")
 
 
 async def members(_api: ApiClient, _: QueryParams) -> PageContent:
     """The members and the leader. The data is in the status report, which every template receives."""
-    return PageContent({}, ("member", "list"), "status/report")
+    return PageContent({}, command_line("member list"), "status/report")
 
 
 async def tokens(api: ApiClient, _: QueryParams) -> PageContent:
     """The access tokens and their permissions."""
-    return PageContent({"tokens": (await api.read("tokens"))["tokens"]}, ("token", "list"), "tokens")
+    return PageContent({"tokens": (await api.read("tokens"))["tokens"]}, command_line("token list"), "tokens")
 
 
 async def listeners(api: ApiClient, query: QueryParams) -> PageContent:
     """The clients that watch for changes."""
     service = query.get("service", "").strip() or None
     found = await api.read("status/listeners", service=service)
-    return PageContent({"found": found}, ("listeners", service or ""), build_url("status/listeners", service=service))
+    command = command_line("listeners", service or "")
+    return PageContent({"found": found}, command, build_url("status/listeners", service=service))
 
 
 PAGES: Mapping[str, Page] = {

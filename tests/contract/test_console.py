@@ -136,13 +136,24 @@ def test_the_commands_of_filtered_lists_and_actions_exist(page: str) -> None:
     assert_command_exists(Console().get(page))
 
 
-def assert_command_exists(page: Elements) -> None:
-    """``artemis`` accepts the command in the footer of a page."""
+@pytest.mark.parametrize("name", ["--server=http://127.0.0.1:9", "-q", "a'b $(c)"])
+@pytest.mark.parametrize("page", ["history", "why", "checks", "traffic", "listeners", "unregister", "pull-out"])
+def test_an_id_stays_an_argument_of_the_command(page: str, name: str) -> None:
+    assert assert_command_exists(Console().get(page, service=name, instance="a"))["service"] == name
+
+
+@pytest.mark.parametrize("page", ["traffic?service=a%1B%5B201~b", "services?trouble=true", "why"])
+def test_a_page_names_no_command_that_is_unsafe_or_does_something_else(page: str) -> None:
+    assert "Command:" not in Console().get(page).text
+
+
+def assert_command_exists(page: Elements) -> dict[str, Any]:
+    """``artemis`` accepts the command in the footer of a page. Returns its parameters."""
     arguments = shlex.split(page.text.partition("Command: artemis ")[2].partition(" JSON: ")[0])
     command: Any = tools.command
     while isinstance(command, click.Group):
         command = command.get_command(click.Context(command), arguments.pop(0))
-    command.make_context("artemis", arguments)
+    return command.make_context("artemis", arguments).params
 
 
 def test_lists_come_in_pages_and_are_searched() -> None:

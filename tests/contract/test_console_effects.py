@@ -3,7 +3,8 @@
 import pytest
 
 from tests.support.console import Console
-from tests.support.http import snake_instance
+from tests.support.http import Api, snake_instance
+from tests.support.operating import member
 
 pytestmark = pytest.mark.usefixtures("templates_compiled_once")
 
@@ -93,3 +94,26 @@ def test_a_zone_of_all_services_is_brought_back_from_the_traffic_page(console):
     assert traffic.column("Target") == ["zone a of all services"]
     assert traffic.link("bring-back") == "bring-back?region=lab&zone=a"
     assert "Nothing is pulled out." in submit(console, "bring-back", region="lab", zone="a").text
+
+
+def test_the_machines_of_a_zone_lead_to_its_pull_out(console):
+    assert console.get("machines", zone="a").link("pull-out") == "pull-out?zone=a&region=lab"
+
+
+def test_an_unknown_parameter_does_not_break_a_preview(console):
+    assert "pull it out" in console.get("unregister", **V1, path="x").text
+
+
+def test_an_instance_that_the_node_refuses_to_unregister_is_not_reported_as_gone():
+    console = Console(zone_id="a", any_zone=False)
+    Api(console.cluster["n2"]).post("/api/registry/register", {"instances": [member("v1", "vault", zone_id="b")]})
+    response = console.post("unregister", {**V1, "sure": "vault"})
+    assert (response.status_code, "Nothing was changed: " in response.text) == (400, True)
+
+
+def test_the_overview_counts_instances_rather_than_events():
+    console = Console()
+    for port in (1, 2, 3):
+        for name in "ab":
+            console.register(name=name, port=port)
+    assert console.get().rows("Event", "Subject") == [("replaced", "2 instances"), ("registered", "2 instances")]
