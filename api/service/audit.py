@@ -62,6 +62,8 @@ class AuditLog:
         self._overflowed_lines = self._failed_lines = 0
         self._failing = False
         self._refusing = False
+        self.on_change: Callable[[], None] = lambda: None
+        """Called by the writing thread when the file begins or ceases to fail."""
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
         self._thread.start()
@@ -143,14 +145,18 @@ class AuditLog:
             self._file.append(line)
         except OSError as exc:
             if not self._failing:
+                self._set_failing(True)
                 effect = "changes are refused" if self._refuse_when_full else "its lines are lost"
                 logger.error("the audit log cannot be written, so %s: %s", effect, exc)
-            self._failing = True
         else:
             if self._failing:
+                self._set_failing(False)
                 logger.info("the audit log can be written again")
-            self._failing = False
         return not self._failing
+
+    def _set_failing(self, failing: bool) -> None:
+        self._failing = failing
+        self.on_change()
 
 
 class _AuditFile:

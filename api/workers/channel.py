@@ -25,6 +25,8 @@ UNSENT_BYTES_MAX = 64 * 1024 * 1024
 """With more for a peer that does not read, the channel is closed. From half of it on, calls are refused."""
 READ_BUFFER_BYTES = 1024 * 1024
 
+_ErrorKind = Literal["definite", "indefinite", "input", "config"]
+
 
 class _Call(Struct, array_like=True, tag=0, gc=False):
     number: int | None
@@ -37,7 +39,7 @@ class _Reply(Struct, array_like=True, tag=1, gc=False):
     number: int
     result: Raw
     """With an ``error``, the arguments of the exception."""
-    error: Literal["definite", "indefinite", "input", "config"] | None = None
+    error: _ErrorKind | None = None
 
 
 _encode = msgpack.Encoder(enc_hook=str).encode
@@ -71,14 +73,17 @@ class Channel:
         self._peer = peer
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
-        self._pending: dict[int, tuple[asyncio.Future[Any], msgpack.Decoder[Any], asyncio.TimerHandle, bool]] = {}
+        self._pending: dict[int, asyncio.Future[_Reply | None]] = {}
+        """The open calls. They get None if the channel closes."""
         self._outbox: list[_Call | _Reply] = []
         self._outbox_bytes = 0
-        self.due = asyncio.Event()
-        """Set when there is something to send."""
+        self.is_held = False
+        """While set, messages stay queued until the owner calls ``flush``."""
+        self.before_flush: Callable[[], None] = lambda: None
+        """May queue the last message of a frame."""
         self.closed = asyncio.Event()
 
-    def call(
+    async def call(
         self,
         name: str,
         args: tuple[object, ...],
@@ -86,16 +91,25 @@ class Channel:
         timeout_s: float,
         *,
         writes: bool = False,
-    ) -> asyncio.Future[Any]:
+    ) -> Any:
         """Call a procedure. Without a reply in time it fails with ``Unavailable``, indefinite if it ``writes``."""
-        number, future = next(self._numbers), self._loop.create_future()
-        if self.closed.is_set() or self._outbox_bytes > UNSENT_BYTES_MAX // 2:
-            future.set_exception(Unavailable(f"{self._peer} does not respond", definite=True))
-            return future
-        timer = self._loop.call_later(timeout_s, self._give_up, number, "does not respond")
-        self._pending[number] = future, result, timer, writes
-        self._queue(_Call(number, name, raw := Raw(_encode(args))), len(raw))
-        return future
+        if self.closed.is_set() or self._unsent_bytes > UNSENT_BYTES_MAX // 2:
+            raise Unavailable(f"{self._peer} does not respond", definite=True)
+        number = next(self._numbers)
+        self._pending[number] = future = self._loop.create_future()
+        try:
+            self._queue(_Call(number, name, raw := Raw(_encode(args))), len(raw))
+            async with asyncio.timeout(timeout_s):
+                reply = await future
+        except TimeoutError:
+            raise Unavailable(f"{self._peer} does not respond", definite=not writes) from None
+        finally:
+            del self._pending[number]
+        if reply is None:
+            raise Unavailable(f"{self._peer} has ended", definite=not writes)
+        if reply.error is not None:
+            raise _ERRORS[reply.error](*msgpack.decode(reply.result))
+        return result.decode(reply.result)
 
     def notify(self, name: str, *args: object) -> None:
         """Call a procedure without a reply. The peer completes it before it processes the next message."""
@@ -103,27 +117,27 @@ class Channel:
 
     async def notify_first(self, name: str, *args: object) -> None:
         """Send a notification ahead of all queued messages, and wait until the peer has room for more."""
-        await self._write([_Call(None, name, Raw(_encode(args)))])
+        self._write([_Call(None, name, Raw(_encode(args)))])
+        await self._writer.drain()
 
-    async def flush(self) -> None:
-        messages, self._outbox, self._outbox_bytes = self._outbox, [], 0
-        self.due.clear()
-        await self._write(messages)
+    def flush(self) -> None:
+        if self._outbox and not self.is_held:
+            self.before_flush()
+            messages, self._outbox, self._outbox_bytes = self._outbox, [], 0
+            self._write(messages)
 
-    async def run(self, flush: Callable[[], Any]) -> None:
-        """Exchange messages until the channel is closed. ``flush`` is awaited whenever something is due."""
+    async def run(self) -> None:
+        """Process the peer's messages until the channel is closed."""
         try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._keep_sending(flush))
-                while True:
-                    for message in await read_frame(self._reader, _FRAME):
-                        if isinstance(message, _Reply):
-                            self._on_reply(message)
-                        elif message.number is not None:
-                            self._on_call(message.number, message)
-                        elif isawaitable(rest := self._invoke(message)):
-                            await rest
-        except* (asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                for message in await read_frame(self._reader, _FRAME):
+                    if isinstance(message, _Reply):
+                        self._resolve(message.number, message)
+                    elif message.number is not None:
+                        self._on_call(message.number, message)
+                    elif (rest := self._invoke(message)) is not None:
+                        await rest
+        except (asyncio.IncompleteReadError, ConnectionError):
             logger.debug("the channel to %s is closed", self._peer)
         finally:
             self.close()
@@ -131,81 +145,68 @@ class Channel:
     def close(self) -> None:
         self.closed.set()
         self._writer.transport.abort()
-        for number in list(self._pending):
-            self._give_up(number, "has ended")
+        for number in self._pending:
+            self._resolve(number, None)
 
-    async def _keep_sending(self, flush: Callable[[], Any]) -> None:
-        while True:
-            await self.due.wait()
-            await asyncio.sleep(0)  # the replies for an applied entry follow it by one iteration
-            await flush()
+    @property
+    def _unsent_bytes(self) -> int:
+        return self._outbox_bytes + self._writer.transport.get_write_buffer_size()
 
-    async def _write(self, messages: list[_Call | _Reply]) -> None:
-        if self._writer.is_closing():
-            raise ConnectionResetError
-        self._writer.write(frame(messages))
-        await self._writer.drain()
+    def _write(self, messages: list[_Call | _Reply]) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(frame(messages))
 
     def _queue(self, message: _Call | _Reply, size: int) -> None:
-        if self._outbox_bytes > UNSENT_BYTES_MAX:
+        if self._unsent_bytes > UNSENT_BYTES_MAX:
             self.close()
             return
+        if not self._outbox:
+            # Two steps, because the replies for an applied entry follow it by one iteration.
+            self._loop.call_soon(self._loop.call_soon, self.flush)
         self._outbox.append(message)
         self._outbox_bytes += size
-        self.due.set()
+
+    def _resolve(self, number: int, reply: _Reply | None) -> None:
+        if (future := self._pending.get(number)) is not None and not future.done():
+            future.set_result(reply)
 
     def _invoke(self, call: _Call) -> Any:
         procedure = self._procedures[call.name]
         return procedure.function(*procedure.args.decode(call.args))
 
     def _on_call(self, number: int, call: _Call) -> None:
+        """A call that fails concerns one request, so it must not close the channel."""
         try:
-            result = self._invoke(call)
-        except (Unavailable, InvalidInput) as exc:
-            self._reply(number, None, exc)
-            return
-        if isawaitable(result):
-            asyncio.ensure_future(result).add_done_callback(partial(self._on_done, number))
-        else:
-            self._reply(number, result, None)
+            if isawaitable(result := self._invoke(call)):
+                asyncio.ensure_future(result).add_done_callback(partial(self._on_done, number))
+            else:
+                self._reply(number, result)
+        except Exception as exc:  # noqa: BLE001 - the caller gets it, and an unexpected one is logged
+            self._reply(number, *self._describe(exc))
 
     def _on_done(self, number: int, done: asyncio.Future[Any]) -> None:
-        if not done.cancelled():
-            self._reply(number, None if done.exception() else done.result(), done.exception())
-
-    def _reply(self, number: int, result: object, error: BaseException | None) -> None:
-        kind: Literal["definite", "indefinite", "input", "config"] | None = None
-        if isinstance(error, Unavailable):
-            kind, result = "definite" if error.definite else "indefinite", error.args
-        elif isinstance(error, InvalidInput):
-            kind, result = "input", (error.field, error.rule)
-        elif isinstance(error, ConfigError):
-            kind, result = "config", (str(error),)
-        elif error is not None:
-            logger.error("a call from %s failed", self._peer, exc_info=error)
-            kind, result = "indefinite", ("internal error; see the log of the node",)
-        self._queue(_Reply(number, raw := Raw(_encode(result)), kind), len(raw))
-
-    def _on_reply(self, reply: _Reply) -> None:
-        if reply.number not in self._pending:
-            return  # too late
-        future, result, timer, _ = self._pending.pop(reply.number)
-        timer.cancel()
-        if future.cancelled():
+        if done.cancelled():
             return
-        if reply.error is None:
-            future.set_result(result.decode(reply.result))
+        if (error := done.exception()) is None:
+            self._reply(number, done.result())
         else:
-            future.set_exception(_ERRORS[reply.error](*msgpack.decode(reply.result)))
+            self._reply(number, *self._describe(error))
 
-    def _give_up(self, number: int, reason: str) -> None:
-        future, _, timer, writes = self._pending.pop(number)
-        timer.cancel()
-        if not future.cancelled():
-            future.set_exception(Unavailable(f"{self._peer} {reason}", definite=not writes))
+    def _reply(self, number: int, result: object, error: _ErrorKind | None = None) -> None:
+        self._queue(_Reply(number, raw := Raw(_encode(result)), error), len(raw))
+
+    def _describe(self, error: BaseException) -> tuple[tuple[object, ...], _ErrorKind]:
+        if isinstance(error, Unavailable):
+            return error.args, "definite" if error.definite else "indefinite"
+        if isinstance(error, InvalidInput):
+            return (error.field, error.rule), "input"
+        if isinstance(error, ConfigError):
+            return (str(error),), "config"
+        logger.error("a call from %s failed", self._peer, exc_info=error)
+        return ("internal error; see the log of the node",), "indefinite"
 
 
-_ERRORS: dict[str, Callable[..., Exception]] = {
+_ERRORS: dict[_ErrorKind, Callable[..., Exception]] = {
     "definite": partial(Unavailable, definite=True),
     "indefinite": partial(Unavailable, definite=False),
     "input": InvalidInput,

@@ -43,7 +43,6 @@ class Tick(Struct, frozen=True, array_like=True):
     number: int
     members: MemberList
     children: list[ChildState]
-    audit_is_full: bool
 
 
 class Position(Struct, frozen=True, array_like=True):
@@ -56,4 +55,3 @@ class Position(Struct, frozen=True, array_like=True):
     at: float
     """On ``request_age.CLOCK``, which all processes share."""
     status: NodeStatus
-    tick: Tick | None

@@ -9,12 +9,11 @@ import select
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from artemis import snapshot
 from artemis.api.config.settings import Config
-from artemis.api.jobs.supervisor import ChildProcess, ChildState
+from artemis.api.jobs.supervisor import ChildProcess
 from artemis.api.protocols.artemis.status.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
 from artemis.api.server.lifecycle import ListeningSocket, StartError
@@ -23,12 +22,18 @@ from artemis.api.service.audit import AuditLog
 from artemis.api.service.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
 from artemis.api.workers.messages import Position, Settings, Setup, Tick
-from artemis.api.workers.shared_memory import ALIVE_MS, BACKLOG_EMPTY_MS, REACHED_TICK, SEQUENCE, SharedMemory
+from artemis.api.workers.shared_memory import (
+    ALIVE_MS,
+    AUDIT_IS_FULL,
+    BACKLOG_EMPTY_MS,
+    REACHED_TICK,
+    SEQUENCE,
+    SharedMemory,
+)
 from artemis.auth.tokens import Token
 from artemis.commands import AnyCommand
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.node import RegistryNode
-from artemis.consensus.status import MemberList
 from artemis.errors import Unavailable
 from artemis.model import Instance
 from artemis.outcomes import Outcome
@@ -48,8 +53,9 @@ EXIT_SECONDS = 2.0
 class NodeCalls:
     """The procedures behind a ``Replica``. Deadlines are on ``CLOCK``."""
 
-    def __init__(self, node: RegistryNode) -> None:
+    def __init__(self, node: RegistryNode, on_members_changed: Callable[[], None]) -> None:
         self._node = node
+        self._on_members_changed = on_members_changed
 
     def propose(
         self, command: AnyCommand, request: RequestId | None, address: str | None, linger_ms: int, deadline: float
@@ -64,9 +70,9 @@ class NodeCalls:
     def applied(self, revision: int, deadline: float) -> Awaitable[None]:
         return self._node.applied(revision, timeout_ms=_remaining_ms(deadline))
 
-    async def change_members(self, change: ConfigChange, deadline: float) -> MemberList:
+    async def change_members(self, change: ConfigChange, deadline: float) -> None:
         await self._node.change_members(change, timeout_ms=_remaining_ms(deadline))
-        return self._node.members()
+        self._on_members_changed()
 
 
 def _remaining_ms(deadline: float) -> int:
@@ -127,7 +133,7 @@ class WorkerPool(Processes):
 
     def start(self, node: RegistryNode, own_token: Token, skipped: SkippedInstances) -> None:
         """Start the workers. Call it once the application of this process is built."""
-        config, audit, calls = self._config, self._audit, NodeCalls(node)
+        config, audit, calls = self._config, self._audit, NodeCalls(node, self._on_members_changed)
         self.node = node
         self.setup = Setup(
             http=config.http,
@@ -147,6 +153,7 @@ class WorkerPool(Processes):
         functions.append(self.fail_start)
         if audit is not None:
             functions += [audit.write, audit.note_refusal]
+            audit.on_change = self._share_audit_state
         self.procedures |= {function.__name__: Procedure(function) for function in functions}
         node.on_entry(self._on_entry)
         self._ticking = asyncio.create_task(self._keep_ticking())
@@ -157,8 +164,7 @@ class WorkerPool(Processes):
         """Pass on reloaded settings and certificates, and wait until the workers have them."""
         self.settings = self._settings_of(config)
         self.memory.own[SEQUENCE] += 1
-        for worker in self.workers:
-            worker.notify("configure", self.settings)
+        self._notify_all("configure", self.settings)
         await self._call_all("ping", (), decoder(None))
 
     def fail_start(self, reason: str) -> None:
@@ -178,16 +184,13 @@ class WorkerPool(Processes):
         if self._start_error is not None:
             raise StartError(self._start_error)
 
-    def position(self, *, with_tick: bool) -> Position:
-        node, tick = self.node, None
-        if with_tick:
-            children = [ChildState(each.name, each.required, each.problem) for each in self._deployment.children]
-            tick = Tick(self.ticks, node.members(), children, self._audit is not None and self._audit.is_full)
+    def position(self) -> Position:
         # The time is read before the status: a pause between them must make the state older, not younger.
-        at = CLOCK()
-        return Position(
-            self.memory.own[SEQUENCE], node.registry.revision, node.registry.digest, at, node.status(), tick
-        )
+        registry, at = self.node.registry, CLOCK()
+        return Position(self.memory.own[SEQUENCE], registry.revision, registry.digest, at, self.node.status())
+
+    def tick(self) -> Tick:
+        return Tick(self.ticks, self.node.members(), self._deployment.children)
 
     def _settings_of(self, config: Config) -> Settings:
         deployment, certificates = self._deployment, self._listeners[0].certificates
@@ -203,11 +206,23 @@ class WorkerPool(Processes):
 
     def _on_entry(self, index: int, payload: bytes | None) -> None:
         self.memory.own[SEQUENCE] += 1
+        if payload is not None:
+            self._notify_all("on_entry", index, payload)
+            return
         for worker in self.workers:
-            if payload is None:
-                worker.needs_state = True
-            else:
-                worker.notify("on_entry", index, payload)
+            worker.replace_state()
+
+    def _on_members_changed(self) -> None:
+        self.memory.own[SEQUENCE] += 1
+        self._notify_all("on_tick", self.tick())
+
+    def _notify_all(self, name: str, *args: object) -> None:
+        for worker in self.workers:
+            if worker.channel is not None:
+                worker.channel.notify(name, *args)
+
+    def _share_audit_state(self) -> None:
+        self.memory.own[AUDIT_IS_FULL] = self._audit is not None and self._audit.is_full
 
     async def _keep_ticking(self) -> None:
         backlogs = select.poll()
@@ -221,7 +236,9 @@ class WorkerPool(Processes):
             none_serves = all(child.problem for child in self.children)
             for worker in self.workers:
                 worker.child.required = none_serves
-                worker.on_tick()
+                worker.check_progress()
+            self._share_audit_state()
+            self._notify_all("on_tick", self.tick())
             await asyncio.sleep(TICK_SECONDS)
 
 
@@ -236,19 +253,21 @@ class WorkerProcess:
         self._cells = pool.memory.row(row)
         self.child = ChildProcess(f"reader-{row}", "artemis.api.workers.worker", required=True)
         self.channel: Channel | None = None
-        self.needs_state = True
-        self._sent_tick = self._snapshot_tick = 0
+        self._needs_state = asyncio.Event()
+        self._snapshot_tick = 0
         self._ticks_max = LOADING_TICKS_MAX
         self._failure: str | None = None
 
-    def notify(self, name: str, *args: object) -> None:
+    def replace_state(self) -> None:
+        """Send a snapshot ahead of all messages that are not sent yet."""
         if self.channel is not None:
-            self.channel.notify(name, *args)
+            self.channel.is_held = True
+            self._needs_state.set()
+            self._snapshot_tick, self._ticks_max = self._pool.ticks, LOADING_TICKS_MAX
 
-    def on_tick(self) -> None:
+    def check_progress(self) -> None:
         if self.channel is None:
             return
-        self.channel.due.set()
         reached = self._cells[REACHED_TICK]
         behind = self._pool.ticks - max(reached, self._snapshot_tick)
         if reached > self._snapshot_tick and behind < BEHIND_TICKS_MAX // 2 and not self.child.problem:
@@ -275,11 +294,14 @@ class WorkerProcess:
             socket.send_fds(near, [b"."], [each.fileno() for each in pool.sockets])
             streams = await asyncio.open_unix_connection(sock=near.dup(), limit=READ_BUFFER_BYTES)
         channel = self.channel = Channel(*streams, pool.procedures | {"up": Procedure(self.child.mark_up)}, "a worker")
-        self.needs_state = True
-        self._sent_tick, self._snapshot_tick, self._ticks_max = -1, pool.ticks, LOADING_TICKS_MAX
+        channel.before_flush = lambda: channel.notify("on_position", pool.position())
         channel.notify("set_up", pool.setup, pool.settings)
+        self.replace_state()
         try:
-            await channel.run(partial(self._flush, channel))
+            async with asyncio.TaskGroup() as tasks:
+                sending = tasks.create_task(self._keep_sending_state(channel))
+                await channel.run()
+                sending.cancel()
         finally:
             self.channel = None
             process.kill()
@@ -296,16 +318,17 @@ class WorkerProcess:
         self.task.cancel()
         await asyncio.wait([self.task])
 
-    async def _flush(self, channel: Channel) -> None:
+    async def _keep_sending_state(self, channel: Channel) -> None:
         pool = self._pool
-        while self.needs_state:
-            async with pool.copying:  # each copy of the state gets an event-loop iteration of its own
-                await asyncio.sleep(0)
-            self.needs_state, self._snapshot_tick, self._ticks_max = False, pool.ticks, LOADING_TICKS_MAX
-            for chunk in snapshot.encode(pool.node.registry.freeze()):
-                await channel.notify_first("on_chunk", chunk)
-                await asyncio.sleep(0)
-            await channel.notify_first("on_chunk", b"")
-        channel.notify("on_position", pool.position(with_tick=self._sent_tick != pool.ticks))
-        self._sent_tick = pool.ticks
-        await channel.flush()
+        with suppress(ConnectionError):
+            while await self._needs_state.wait():
+                async with pool.copying:  # each copy of the state gets an event-loop iteration of its own
+                    await asyncio.sleep(0)
+                self._needs_state.clear()
+                for chunk in snapshot.encode(pool.node.registry.freeze()):
+                    await channel.notify_first("on_chunk", chunk)
+                    await asyncio.sleep(0)
+                await channel.notify_first("on_chunk", b"")
+                channel.notify("on_tick", pool.tick())
+                channel.is_held = self._needs_state.is_set()
+                channel.flush()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
+from contextlib import suppress
 from typing import Any
 
 from msgspec.msgpack import Decoder
@@ -36,7 +36,7 @@ SILENT_SECONDS = 1.0
 """After this long without a sign of the consensus process, its leader is no longer known to be alive."""
 SILENT = "the consensus process of this node does not respond"
 
-_OUTCOME, _MEMBERS, _NOTHING = decoder(Outcome), decoder(MemberList), decoder(None)
+_OUTCOME, _NOTHING = decoder(Outcome), decoder(None)
 
 
 class Replica:
@@ -48,8 +48,8 @@ class Replica:
         self._state = AppliedState(Registry(), 0.0)
         self._chunks: list[bytes] = []
         self._status_until = 0.0
-        self._barriers: dict[int, list[asyncio.Future[None]]] = {}
-        """The callers of this event-loop iteration, by their timeout."""
+        self._barriers: dict[int, asyncio.Task[str | None]] = {}
+        """The barriers that are not sent yet, by their timeout. All callers of an event-loop iteration share one."""
         self._listeners: list[Callable[[int], None]] = []
         self.updated = asyncio.Event()
 
@@ -73,10 +73,11 @@ class Replica:
         if (position.revision, position.digest) != (self.registry.revision, self.registry.digest):
             raise RuntimeError("the state of this worker differs from that of the consensus process")
         self._position, self._status_until = position, 0.0
-        if position.tick is not None:
-            self.tick: Tick = position.tick
-            self._memory.own[REACHED_TICK] = position.tick.number
         self.updated.set()
+
+    def on_tick(self, tick: Tick) -> None:
+        self.tick = tick
+        self._memory.own[REACHED_TICK] = tick.number
 
     def _notify(self, index: int) -> None:
         for listener in self._listeners:
@@ -90,10 +91,13 @@ class Replica:
         return None if self._position.sequence >= sequence else self._reach(sequence)
 
     async def _reach(self, sequence: int) -> None:
-        # A worker that has lost the consensus process is not ready, and serves no state.
-        while self._position.sequence < sequence and self._silent_s() <= BEHIND_SECONDS:
+        # If the consensus process stalls before it has sent the rest, ``status`` keeps the request from the state.
+        while self._position.sequence < sequence and (patience_s := SILENT_SECONDS - self._silent_s()) >= 0:
             self.updated.clear()
-            await self.updated.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(patience_s):
+                    await self.updated.wait()
+        self._status_until = 0.0
 
     def _silent_s(self) -> float:
         return float("inf") if self._channel.closed.is_set() else CLOCK() - self._memory.cells[ALIVE_MS] / 1000
@@ -111,7 +115,8 @@ class Replica:
             lag_ms = status.apply_lag_ms + int((self._status_until - self._position.at) * 1000) + 1
             self._status = replace(status, apply_lag_ms=min(lag_ms, UNKNOWN_MS))
             if silent_s > SILENT_SECONDS:
-                ready = status.ready and silent_s <= BEHIND_SECONDS
+                is_complete = self._position.sequence == self._memory.cells[SEQUENCE]
+                ready = status.ready and is_complete and silent_s <= BEHIND_SECONDS
                 self._status = replace(self._status, known_leader=False, ready=ready, reasons=(SILENT,))
         return self._status
 
@@ -128,17 +133,19 @@ class Replica:
             raise Unavailable(SILENT, definite=True)
         return self._call("propose", (command, request, address, linger_ms), _OUTCOME, timeout_ms, writes=True)
 
-    def barrier(self, *, timeout_ms: int) -> Awaitable[None]:
-        loop = asyncio.get_running_loop()
-        if not self._barriers:
-            loop.call_soon(self._send_barriers)
-        self._barriers.setdefault(timeout_ms, []).append(waiter := loop.create_future())
-        return waiter
+    async def barrier(self, *, timeout_ms: int) -> None:
+        if timeout_ms not in self._barriers:
+            self._barriers[timeout_ms] = asyncio.create_task(self._send_barrier(timeout_ms))
+        if (failure := await asyncio.shield(self._barriers[timeout_ms])) is not None:
+            raise Unavailable(failure, definite=True)
 
-    def _send_barriers(self) -> None:
-        barriers, self._barriers = self._barriers, {}
-        for timeout_ms, waiters in barriers.items():
-            self._call("barrier", (), _NOTHING, timeout_ms).add_done_callback(partial(_release, waiters))
+    async def _send_barrier(self, timeout_ms: int) -> str | None:
+        del self._barriers[timeout_ms]
+        try:
+            await self._call("barrier", (), _NOTHING, timeout_ms)
+        except Unavailable as exc:
+            return exc.message
+        return None
 
     async def applied(self, revision: int, *, timeout_ms: int) -> None:
         if self.registry.revision < revision:
@@ -148,26 +155,14 @@ class Replica:
         return self.tick.members
 
     async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
-        members = await self._call("change_members", (change,), _MEMBERS, timeout_ms, writes=True)
-        self.tick = replace(self.tick, members=members)
+        await self._call("change_members", (change,), _NOTHING, timeout_ms, writes=True)
 
     def on_applied(self, listener: Callable[[int], None]) -> None:
         self._listeners.append(listener)
 
     def _call(
         self, name: str, args: tuple[object, ...], result: Decoder[Any], timeout_ms: int, *, writes: bool = False
-    ) -> asyncio.Future[Any]:
+    ) -> Awaitable[Any]:
         """The call carries a deadline, because it may wait in the channel while either process is stopped."""
         timeout_s = timeout_ms / 1000
         return self._channel.call(name, (*args, CLOCK() + timeout_s), result, timeout_s + REPLY_SECONDS, writes=writes)
-
-
-def _release(waiters: list[asyncio.Future[None]], barrier: asyncio.Future[None]) -> None:
-    error = barrier.exception()
-    for waiter in waiters:
-        if waiter.cancelled():
-            continue
-        if error is None:
-            waiter.set_result(None)
-        else:
-            waiter.set_exception(Unavailable(str(error), definite=True))

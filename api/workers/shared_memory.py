@@ -24,7 +24,9 @@ ALIVE_MS = 1
 """In row 0: when the consensus process last ran, on ``request_age.CLOCK``."""
 BACKLOG_EMPTY_MS = 2
 """In row 0: when no connection was last waiting to be accepted, on the same clock."""
-REACHED_TICK = 3
+AUDIT_IS_FULL = 3
+"""In row 0: 1 while changes must be refused because they could not be audited."""
+REACHED_TICK = 4
 """In the row of a worker: the last tick of the consensus process that it has processed."""
 
 

@@ -31,9 +31,9 @@ from artemis.api.service.auth import Authorizer
 from artemis.api.service.filters import installed
 from artemis.api.service.processes import CALL_SECONDS, Args, Processes, T, Usage
 from artemis.api.workers.channel import READ_BUFFER_BYTES, Channel, Procedure, decoder
-from artemis.api.workers.messages import Position, Settings, Setup
+from artemis.api.workers.messages import Settings, Setup, Tick
 from artemis.api.workers.replica import Replica
-from artemis.api.workers.shared_memory import BACKLOG_EMPTY_MS, SharedMemory
+from artemis.api.workers.shared_memory import AUDIT_IS_FULL, BACKLOG_EMPTY_MS, SharedMemory
 from artemis.consensus.tls.certificates import Certificates, TlsFiles, TlsPolicy
 from artemis.errors import Unavailable
 from artemis.model import Instance
@@ -60,8 +60,8 @@ class Worker(Processes):
         self._app: Application | None = None
         self._loop_metrics = EventLoopMetrics()
         self._stopping = asyncio.Event()
-        own = (self.set_up, self.configure, self.on_position, self.ping, self.stop)
-        for function in (replica.on_chunk, replica.on_entry, *own):
+        own = (self.set_up, self.configure, self.on_tick, self.ping, self.stop)
+        for function in (replica.on_chunk, replica.on_entry, replica.on_position, *own):
             self._procedures[function.__name__] = Procedure(function)
 
     def usage(self, name: str) -> Usage:
@@ -96,9 +96,9 @@ class Worker(Processes):
         if self._app is not None:
             self._app.use(settings.http)
 
-    def on_position(self, position: Position) -> None:
-        self._replica.on_position(position)
-        self._deployment.children = self._replica.tick.children
+    def on_tick(self, tick: Tick) -> None:
+        self._replica.on_tick(tick)
+        self._deployment.children = tick.children
 
     def ping(self) -> None:
         """The reply shows that all earlier messages are processed."""
@@ -110,7 +110,7 @@ class Worker(Processes):
 
     async def run(self, sockets: list[socket.socket]) -> int:
         """Serve ``sockets`` until the worker is stopped. Returns the exit code."""
-        following = asyncio.create_task(self._channel.run(self._channel.flush))
+        following = asyncio.create_task(self._channel.run())
         following.add_done_callback(self._on_channel_closed)
         await self._replica.updated.wait()
         if following.done():
@@ -139,11 +139,11 @@ class Worker(Processes):
         except StartError as exc:
             # A replacement would fail too. The node stops, and this process with it.
             self._channel.notify("fail_start", str(exc))
-            await self._channel.flush()
+            await self.close()
             return EXIT_START
 
     async def close(self) -> None:
-        """Send the last lines of the audit log."""
+        """Wait until the consensus process has all messages, such as the last lines of the audit log."""
         with suppress(Unavailable):
             await self._channel.call("liveness", (), decoder(None), CALL_SECONDS)
 
@@ -159,7 +159,7 @@ class Worker(Processes):
         setup, replica, metrics = self._setup, self._replica, CollectorRegistry()
         metrics.register(self._loop_metrics)
         metrics.register(CallbackCollector(handshake_metrics, self._certificates))
-        audit = _ForwardedAudit(self._channel, replica) if setup.is_audited else None
+        audit = _ForwardedAudit(self._channel, self._memory) if setup.is_audited else None
         app = self._app = create_app(
             replica,
             setup.http,
@@ -182,7 +182,6 @@ class Worker(Processes):
             await asyncio.sleep(1)
             # Other workers count the requests of this one, also if it gets no more.
             self._app.state.deps.limits.expire(asyncio.get_running_loop().time())
-            self._replica.updated.set()  # lets waiting requests notice a silent consensus process
 
     def _on_stall(self, seconds: float) -> None:
         self._loop_metrics.observe_stall(seconds)
@@ -192,14 +191,14 @@ class Worker(Processes):
 class _ForwardedAudit:
     """Sends lines to the audit log of the consensus process."""
 
-    def __init__(self, channel: Channel, replica: Replica) -> None:
-        self._channel, self._replica = channel, replica
+    def __init__(self, channel: Channel, memory: SharedMemory) -> None:
+        self._channel, self._memory = channel, memory
 
     def write(self, operation: str, outcome: str, fields: Mapping[str, object]) -> None:
         self._channel.notify("write", operation, outcome, fields)
 
     def check(self) -> None:
-        if self._replica.tick.audit_is_full:
+        if self._memory.cells[AUDIT_IS_FULL]:
             self._channel.notify("note_refusal")
             raise refusal()
 

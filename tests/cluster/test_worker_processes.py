@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import signal
 import socket
 import ssl
@@ -316,9 +317,28 @@ def test_a_write_ages_in_the_backlog_while_no_worker_runs(
     assert NOT_APPLIED in once(cluster, register(service, "late", "x-artemis-timeout-ms: 250"))
 
 
-def test_a_frozen_consensus_process(cluster: Cluster, both: list[Connection], service: str) -> None:
-    with frozen(cluster.nodes["n1"].pid):
+def freeze_between_entries(cluster: Cluster, connections: list[Connection]) -> float:
+    """Freeze the consensus process while its workers have all entries, and return the time. If it stops with an entry
+    that it has not sent, their requests wait for that entry."""
+    pid = cluster.nodes["n1"].pid
+    for _ in range(100):
+        freeze(pid)
         frozen_at = time.monotonic()
+        for each in connections:
+            each.socket.sendall(lookup("any", STALE))
+        is_prompt = all(select.select([each.socket], [], [], 0.5)[0] for each in connections)
+        responses = [each.ask() for each in connections]
+        if is_prompt and all(SUCCESS in each for each in responses):
+            return frozen_at
+        os.kill(pid, signal.SIGCONT)
+        for each in connections:
+            until(lambda each=each: SUCCESS in each.ask(lookup("any")), seconds=SETTLE_S)
+    raise AssertionError("the workers never had all entries")
+
+
+def test_a_frozen_consensus_process(cluster: Cluster, both: list[Connection], service: str) -> None:
+    frozen_at = freeze_between_entries(cluster, both)
+    with frozen(cluster.nodes["n1"].pid):
         assert UNKNOWN in both[0].ask(register(service, "late", "x-artemis-timeout-ms: 300"))
         assert b"service-unavailable" in both[1].ask(lookup(service, "x-artemis-timeout-ms: 100"))
         assert b"service-unavailable" in both[1].ask(lookup(service, STALE, "x-artemis-max-stale-ms: 500"))
@@ -394,7 +414,7 @@ def test_a_node_that_stops_completes_open_requests(cluster: Cluster, both: list[
 def test_workers_end_with_a_killed_node(cluster: Cluster, both: list[Connection], service: str) -> None:
     pids = worker_pids(cluster)
     freeze(pids[1])
-    freeze(cluster.nodes["n1"].pid)
+    freeze_between_entries(cluster, both[:1])
     both[0].socket.sendall(register(service, "open", "x-artemis-timeout-ms: 15000"))
     with closing(Connection(cluster)) as later:
         later.ask(lookup("any", STALE))  # the worker has read the write
@@ -462,6 +482,34 @@ def test_a_check_is_probed_for_a_worker(cluster: Cluster, both: list[Connection]
     assert SUCCESS in both[0].ask(post(REGISTER, instances_body([item]), admin(cluster)))
     run = post("/api/checks/run", orjson.dumps({"service_id": service, "instance_id": "checked"}), admin(cluster))
     assert [each["result"] for each in json_of(both[1].ask(run))["results"]] == ["pass"]
+
+
+def test_workers_refuse_changes_while_the_audit_log_fails(tmp_path: Path) -> None:
+    (directory := tmp_path / "audit").mkdir()
+    arguments = ["--readers=2", f"--audit-file={directory / 'log'}", "--audit-full=refuse"]
+    with Cluster(tmp_path, size=1, arguments=arguments) as cluster:
+        node = cluster.nodes["n1"]
+        wait_for_workers(cluster)
+        with closing(connect_to(cluster, 0)) as first, closing(connect_to(cluster, 1)) as second:
+            (directory / "log").unlink()
+            directory.rmdir()
+            first.ask(register("orders", "kept"))  # its line fails, whatever its outcome
+            until(lambda: "the audit log cannot be written" in node.log_path.read_text(), seconds=SETTLE_S)
+            with frozen(node.pid):  # no worker depends on a later message to learn of it
+                refusals = [each.ask(register("orders", "refused")) for each in (first, second)]
+            for response in refusals:
+                assert (status_of(response), NOT_APPLIED in response) == (503, True)
+                assert b"audit_full = refuse" in response
+            until(lambda: SUCCESS in second.ask(lookup("orders")), seconds=SETTLE_S)
+            assert b"refused" not in second.ask(lookup("orders"))
+            directory.mkdir()
+            for each in (first, second):
+                until(lambda each=each: SUCCESS in each.ask(register("orders", "later")), seconds=SETTLE_S)
+        until(lambda: (directory / "log").read_text().count("later") >= 2, seconds=SETTLE_S)
+        assert metric(cluster, "artemis_audit_lost_total") == 0
+    lines = (directory / "log").read_text()
+    assert "kept" in lines
+    assert "changes-refused" in lines
 
 
 def test_workers_apply_installed_filters(tmp_path: Path) -> None:

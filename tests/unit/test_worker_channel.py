@@ -5,11 +5,12 @@ import socket
 
 import pytest
 
+from artemis.api.server.request_age import CLOCK
 from artemis.api.workers import channel as channel_module
 from artemis.api.workers.channel import Channel, Procedure, decoder
 from artemis.api.workers.messages import Position
-from artemis.api.workers.replica import Replica
-from artemis.api.workers.shared_memory import SharedMemory
+from artemis.api.workers.replica import SILENT_SECONDS, Replica
+from artemis.api.workers.shared_memory import ALIVE_MS, SEQUENCE, SharedMemory
 from artemis.errors import InvalidInput, Unavailable
 from tests.support.loopback import LoopbackCluster
 
@@ -35,7 +36,7 @@ def test_an_error_keeps_its_type_and_outcome(error, expected):
 
     async def run():
         ends = await connected(fail=fail)
-        running = [asyncio.create_task(end.run(end.flush)) for end in ends]
+        running = [asyncio.create_task(end.run()) for end in ends]
         (raised,) = await asyncio.gather(ends[0].call("fail", (), decoder(None), 60), return_exceptions=True)
         ends[0].close()
         await asyncio.gather(*running)
@@ -50,13 +51,16 @@ def test_a_peer_that_does_not_read_costs_bounded_memory(monkeypatch):
 
     async def run():
         channel, peer = await connected()
-        queued = channel.call("write", (bytes(600),), decoder(None), 60, writes=True)
-        refused = channel.call("write", (), decoder(None), 60, writes=True)
+        channel.is_held = True
+        queued = asyncio.create_task(channel.call("write", (bytes(600),), decoder(None), 60, writes=True))
+        refused = asyncio.create_task(channel.call("write", (), decoder(None), 60, writes=True))
+        await asyncio.wait([refused])
         assert refused.exception().definite
         for _ in range(2):
             assert not channel.closed.is_set()
             channel.notify("line", bytes(600))
         assert channel.closed.is_set()
+        await asyncio.wait([queued])
         assert not queued.exception().definite
         peer.close()
 
@@ -67,7 +71,58 @@ def test_a_copy_that_differs_is_noticed():
     node = LoopbackCluster()["n1"]
     replica, registry = Replica(None, SharedMemory.create(1)), node.registry
     with pytest.raises(RuntimeError, match="differs"):
-        replica.on_position(Position(0, replica.registry.revision, registry.digest + 1, 0.0, node.status(), None))
+        replica.on_position(Position(0, replica.registry.revision, registry.digest + 1, 0.0, node.status()))
+
+
+def test_a_call_that_cannot_be_decoded_or_answered_fails_alone():
+    def echo(number: int) -> object:
+        return number or "\udc80"
+
+    async def run():
+        ends = await connected(echo=echo)
+        running = [asyncio.create_task(end.run()) for end in ends]
+        calls = [ends[0].call("echo", (argument,), decoder(int), 60) for argument in ("text", 0, 7)]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        ends[0].close()
+        await asyncio.gather(*running)
+        return results
+
+    first, second, third = asyncio.run(run())
+    assert (type(first), type(second), third) == (Unavailable, Unavailable, 7)
+
+
+def test_what_the_socket_does_not_take_counts_towards_the_bound(monkeypatch):
+    monkeypatch.setattr(channel_module, "UNSENT_BYTES_MAX", 1_000_000)
+
+    async def run():
+        channel, peer = await connected()
+        for _ in range(200):
+            channel.notify("line", bytes(100_000))
+            channel.flush()
+        assert channel.closed.is_set()
+        peer.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("unsent", [0, 1])
+def test_a_worker_serves_no_state_if_the_consensus_process_stalls_with_an_unsent_entry(unsent):
+    """Another worker may have shown that entry. The request must not wait for it beyond its deadline either."""
+
+    async def run():
+        channel, peer = await connected()
+        memory = SharedMemory.create(1)
+        replica = Replica(channel, memory)
+        registry, status = replica.registry, LoopbackCluster()["n1"].status()
+        replica.on_position(Position(0, registry.revision, registry.digest, CLOCK(), status))
+        memory.own[SEQUENCE], memory.own[ALIVE_MS] = unsent, int((CLOCK() - SILENT_SECONDS + 0.05) * 1000)
+        if unsent:
+            await asyncio.wait_for(replica.catch_up(), 60)
+        assert replica.status().ready is not bool(unsent)
+        channel.close()
+        peer.close()
+
+    asyncio.run(run())
 
 
 def test_usage_is_summed_over_processes_and_released_with_one():
