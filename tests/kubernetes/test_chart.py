@@ -1,6 +1,7 @@
 """What the chart renders, and what the API server makes of it."""
 
 import json
+import re
 import shutil
 import subprocess
 
@@ -22,6 +23,7 @@ SYNC = {"enabled": True, "cluster": "prod", "import": {"namespaces": ["shop"]}}
 EVERYTHING = {
     "image": {"repository": "registry.example:5000/artemis", "tag": "1.10", "pullSecrets": ["pull"]},
     "replicas": 5,
+    "admissionPolicy": {"enabled": True},
     "storage": {"size": "10Gi", "className": "fast"},
     "antiAffinity": "preferred",
     "nodeSelector": {"disk": "ssd"},
@@ -112,6 +114,7 @@ def test_the_service_monitor_selects_each_pod_once(anywhere):
         ({"replicas": 2}, "/replicas"),
         ({"settings": {"peers": "a=b:1"}}, "settings.peers: the chart manages this setting; see the value replicas"),
         ({"dns": {"enabled": True}}, "dns.enabled requires dns.allowed"),
+        ({"tls": {"existingSecret": "tls"}, "advertise": "http://$(POD_IP):8080"}, "advertise must begin with https"),
         ({"sync": {"enabled": True}}, "sync.enabled requires sync.cluster"),
         ({"sync": {"enabled": True, "cluster": "prod"}}, "requires sync.import.namespaces, sync.export.services"),
         ({"sync": {**SYNC, "cluster": "Prod 1"}}, "/sync/cluster"),
@@ -163,6 +166,7 @@ def test_an_upgrade_that_would_cost_the_quorum_is_refused(namespace):
     healthy = {0, 1, 2}
     assert "one step in each upgrade" in refusal(attempt(healthy, {"tls": {"existingSecret": "tls"}}))
     succeeds(attempt(healthy, {"tls": {"existingSecret": "tls", "members": "accept"}}))
+    assert "name cannot change from artemis to other" in refusal(attempt(healthy, {"name": "other"}))
     elsewhere = {"sync": {**SYNC, "externalServers": ["http://192.0.2.1:8080"]}}
     assert "would delete the members" in refusal(attempt(healthy, elsewhere))
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -170,6 +174,46 @@ def test_an_upgrade_that_would_cost_the_quorum_is_refused(namespace):
         namespace.name, "persistentvolumeclaims", {"metadata": {"name": "data-artemis-3"}, "spec": claim}
     )
     assert "delete pvc data-artemis-3" in refusal(attempt(healthy, {"replicas": 5, "confirmReplicas": 5}))
+
+
+def test_the_admission_policy_refuses_what_bypasses_the_checks_of_an_upgrade(plane, new_namespace):
+    namespace, unguarded, guard = new_namespace(), new_namespace(), {"admissionPolicy": {"enabled": True}}
+    succeeds(helm(unguarded, "install"))
+    succeeds(helm(namespace, "install", guard))
+
+    def run(line, where=namespace):
+        return plane.run(*line.split(), f"--namespace={where}")
+
+    def set_ready(count):
+        for ordinal in range(3):
+            namespace.set_status(f"artemis-{ordinal}", ordinal < count)
+        until_equal(lambda: namespace.items("statefulsets")["artemis"]["status"].get("readyReplicas", 0), count)
+
+    scale = "kubectl scale statefulset artemis --dry-run=server --replicas"
+    until_equal(lambda: "scaling does not change the members" in run(f"{scale}=1").stderr, True)  # once it is loaded
+    refusal(run(f"{scale}=0"))
+    succeeds(run(f"{scale}=1", unguarded))
+
+    until_equal(lambda: len(namespace.items("pods")), 3)
+    restart = "kubectl set image statefulset/artemis artemis=artemis:next --dry-run=server"
+    set_ready(2)
+    assert "restarting another would cost the quorum" in refusal(run(restart))
+    for count in (3, 1, 0):  # without a quorum there is nothing to lose
+        set_ready(count)
+        succeeds(run(restart))
+
+    # An upgrade that changes nothing does not approve the next change.
+    succeeds(helm(namespace, "upgrade", guard))
+    assert "member remove" in refusal(run('kubectl patch statefulset artemis --patch={"spec":{"replicas":1}}'))
+
+    succeeds(helm(namespace, "upgrade", {**guard, "replicas": 5, "confirmReplicas": 5}))
+    text = refusal(run("helm rollback artemis 2"))
+    assert "to go from 5 to 3 replicas, first run `artemis member remove`" in text
+    succeeds(plane.run(*re.search(r"kubectl .*?approve=\d+", text)[0].split()))
+    succeeds(run("helm rollback artemis 2"))
+    assert namespace.items("statefulsets")["artemis"]["spec"]["replicas"] == 3
+    assert "to go from 3 to 5 replicas" in refusal(run("helm rollback artemis 3")), "an approval counts once"
+    succeeds(run("helm uninstall artemis"))
 
 
 def test_the_sync_works_with_the_roles_of_the_chart_and_has_no_others(plane, new_namespace, server, client, start_sync):

@@ -17,6 +17,11 @@ confirmReplicas: 0
 # The revision of the one upgrade that skips the checks for the quorum. A refused upgrade prints it.
 forceRevision: 0
 
+# Also guards the quorum against `helm rollback`, `kubectl` and Argo CD. Requires Kubernetes 1.30, and the permission to
+# create a ValidatingAdmissionPolicy, which is cluster-scoped.
+admissionPolicy:
+  enabled: false
+
 # The Secret whose key `secret` authenticates the members to each other. The chart never creates or changes it.
 existingSecret: artemis
 

@@ -17,6 +17,9 @@
 {{- if and (ne .Values.tls.clientCertificates "ignored") (not .Values.tls.existingSecret) -}}
   {{- fail "tls.clientCertificates requires tls.existingSecret" -}}
 {{- end -}}
+{{- if and .Values.tls.existingSecret (regexMatch "^http://.*:8080/?$" .Values.advertise) -}}
+  {{- fail "advertise must begin with https://, because tls.existingSecret turns TLS on for port 8080" -}}
+{{- end -}}
 {{- with .Values.sync -}}
   {{- if and (not .enabled) .externalServers -}}
     {{- fail "sync.externalServers requires sync.enabled" -}}
@@ -65,10 +68,23 @@ compares the values with the StatefulSet and its pods. `helm template` and `helm
   {{- include "artemis.checkShrinking" $facts -}}
   {{- include "artemis.checkRestarts" $facts -}}
   {{- include "artemis.checkMemberTls" $facts -}}
-{{- else if ne (int .Values.confirmReplicas) $wanted -}}
+{{- else -}}
+  {{- include "artemis.checkName" . -}}
   {{- $claim := printf "data-%s-%d" .Values.name $wanted -}}
-  {{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim -}}
+  {{- if and (ne (int .Values.confirmReplicas) $wanted) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim) -}}
     {{- fail (printf "the claim %s is left from a cluster with more than %d members. Install with its number of replicas. If that member was removed with `artemis member remove`, add --set confirmReplicas=%d" $claim $wanted $wanted) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Under another name, Helm would delete the members and start an empty cluster. */}}
+{{- define "artemis.checkName" -}}
+{{- if .Release.IsUpgrade -}}
+  {{- range dig "items" list (lookup "apps/v1" "StatefulSet" .Release.Namespace "") -}}
+    {{- $isOurs := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) $.Release.Name -}}
+    {{- if and $isOurs (eq (first .spec.template.spec.containers).name "artemis") -}}
+      {{- fail (printf "name cannot change from %s to %s: that would replace the members with an empty cluster. If that is intended, add --set forceRevision=%d" .metadata.name $.Values.name $.Release.Revision) -}}
+    {{- end -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -8,6 +8,10 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {app.kubernetes.io/name: {{ $name }}}
+  {{- with and .Values.admissionPolicy.enabled (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+  {{- /* Tells the admission policy that the checks above have seen this generation. */}}
+  annotations: {artemis/checked: "{{ int .metadata.generation }}/{{ $.Release.Revision }}"}
+  {{- end }}
 spec:
   {{- /* serviceName, podManagementPolicy, selector and volumeClaimTemplates are immutable: a change here would make
   every existing installation impossible to upgrade. */}}
