@@ -16,7 +16,7 @@ from artemis.api.cli.completion import instance_names, service_names
 from artemis.api.cli.options import CliCommand, options, seconds, single_option
 from artemis.api.cli.output import hint, printable, show, table, time_of
 from artemis.api.service.text import counted
-from artemis.errors import InvalidInput
+from artemis.errors import ArtemisError, InvalidInput
 
 
 def _past_time(text: str) -> int:
@@ -92,7 +92,7 @@ def why(service: str, instance: str, **place: str | None) -> None:
 
 def hint_other_spelling(service: str) -> None:
     """Say so if a list is empty only because the name of its service is misspelled."""
-    with suppress(InvalidInput):  # nodes before 0.3.0 require an instance
+    with suppress(ArtemisError):  # the list is shown already, and nodes before 0.3.0 require an instance
         for reason in read("why", service=service)["reasons"]:
             if reason["code"] == "other-spelling":
                 hint(printable(reason["text"]))

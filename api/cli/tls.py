@@ -13,11 +13,10 @@ import click
 
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
+from artemis.api.service.endpoints import parse_host
 
 if TYPE_CHECKING:
     from artemis.api.cli.authority import CertificateAuthority
-
-RAFT_PORT_OFFSET = 1000
 
 MEMBER = """\
 # Start this member in this directory: artemis-node --config member.toml
@@ -61,7 +60,7 @@ def init(directory: Path, members: tuple[str, ...]) -> None:
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443
     """
     from artemis.api.cli.authority import CertificateAuthority
-    from artemis.api.config.addresses import NAME, NAME_RULE, Address
+    from artemis.api.config.addresses import NAME, NAME_RULE, RAFT_PORT_OFFSET, Address
 
     clients: dict[str, Address] = {}
     links: dict[str, Address] = {}
@@ -100,6 +99,8 @@ def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None
 
     Example: artemis tls issue cluster n1 10.0.0.1
     """
+    if wrong := [host for host in hosts if parse_host(host.removeprefix("*.")) is None]:
+        raise click.UsageError(f"HOST must be one name or IP address, without a port, not {wrong[0]!r}")
     _issue(directory, name, hosts, days)
     show({"directories": [str(directory / name)]}, [f"{directory / name}: cert.pem and key.pem are new"])
 

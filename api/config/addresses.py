@@ -6,6 +6,8 @@ import re
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
+RAFT_PORT_OFFSET = 1_000
+"""In generated configurations, the Raft port is the HTTP port plus this."""
 NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 """Pattern for the names of members, clusters and tokens. No slash or leading dot, since it may name a directory."""
 NAME_RULE = "1 to 64 letters, digits, '.', '_' or '-', beginning with a letter or digit"

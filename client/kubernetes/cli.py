@@ -13,9 +13,10 @@ from typing import Any
 import click
 
 from artemis.api.server.logs import configure as configure_logging
+from artemis.api.service.endpoints import PORT_MAX
 from artemis.client.kubernetes.connections import artemis_client, kubernetes_clients
 from artemis.client.kubernetes.probes import serve_probes
-from artemis.client.kubernetes.settings import DNS_LABEL, DNS_LABEL_RULE, PORT_MAX, ExportRule, Settings
+from artemis.client.kubernetes.settings import DNS_LABEL, DNS_LABEL_RULE, ExportRule, Settings
 from artemis.client.kubernetes.status import Status
 from artemis.client.kubernetes.sync import Sync
 

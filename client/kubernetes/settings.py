@@ -6,9 +6,9 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
+from artemis.api.service.endpoints import PORT_MAX
 from artemis.model import canonical
 
-PORT_MAX = 65_535
 DNS_LABEL = re.compile(r"[a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?")
 DNS_LABEL_RULE = "1 to 63 lower-case letters, digits and '-', with a letter or digit at each end"
 _CONSUL_NODES = "_consul-nodes"

@@ -97,6 +97,8 @@ def test_common_options_stand_before_or_after_the_command(
         ("status --cacert /nowhere --server https://a:1", "verify: /nowhere: No such file"),
         ("status --key key.pem", "--key requires --cert"),
         ("status --timeout 0", "must be at least 1ms"),
+        ("tls issue /nowhere n1 10.0.0.1:8443", "HOST must be one name or IP address, without a port"),
+        ("tls issue /nowhere n1 *.example.com a,b", "not 'a,b'"),
         ("nonsense", "No such command 'nonsense'"),
     ],
 )

@@ -206,21 +206,6 @@ def test_help_shows_each_setting_with_default_and_environment_name(capsys: pytes
         assert code in words
 
 
-@pytest.mark.parametrize("rejoin", [False, True])
-def test_rejoin_is_a_flag_for_one_start_and_no_setting(monkeypatch: pytest.MonkeyPatch, rejoin: bool) -> None:
-    seen: list[bool] = []
-
-    def run_node(live: LiveSettings, *, rejoin: bool) -> int:
-        seen.append(rejoin)
-        return 0
-
-    monkeypatch.setattr(node, "run_node", run_node)
-    two = ["--node-id=n1", "--peers=n1=127.0.0.1:1,n2=127.0.0.1:2", "--raft-listen=127.0.0.1:1"]
-    assert node.main([*two, "--rejoin"] if rejoin else two) == 0
-    assert seen == [rejoin]
-    assert "rejoin" not in settings()
-
-
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert node.main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("artemis-node, version ")

@@ -14,7 +14,6 @@ from artemis.api.config.addresses import Address, Url
 from artemis.api.config.sources import complete
 from artemis.api.config.table import ConfigError, ExplicitValue, format_value, quote, settings
 
-RAFT_PORT_OFFSET = 1_000
 SECRET_LINE = '# secret_file = "/etc/artemis/secret"  # the members need a common secret: see docs/configuration.md'
 SECRET_REMARK = (
     "set secret_file before the first start: the members need a common secret, which the Java and Rust servers lack:"

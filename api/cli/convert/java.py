@@ -7,8 +7,8 @@ from urllib.parse import urlsplit
 
 import javaproperties
 
-from artemis.api.cli.convert.draft import RAFT_PORT_OFFSET, ConvertError, Draft
-from artemis.api.config.addresses import Url
+from artemis.api.cli.convert.draft import ConvertError, Draft
+from artemis.api.config.addresses import RAFT_PORT_OFFSET, Url
 from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.table import quote
 from artemis.api.config.text_files import decode_text

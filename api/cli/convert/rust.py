@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import tomllib
 
-from artemis.api.cli.convert.draft import RAFT_PORT_OFFSET, ConvertError, Draft
-from artemis.api.config.addresses import Address, Url
+from artemis.api.cli.convert.draft import ConvertError, Draft
+from artemis.api.config.addresses import RAFT_PORT_OFFSET, Address, Url
 from artemis.api.config.table import quote
 from artemis.api.config.text_files import decode_text
 
