@@ -102,6 +102,8 @@ def test_each_verb_has_the_documented_exit_code(
             line = verb.format(service=service, file=tmp_path / "file", state=state)
             # A member without a leader waits for one as long as it may.
             patience = "" if "--timeout" in line else "--timeout 2s" if "--reason" in line else "--timeout 1200ms"
+            if state == 0:  # the last --timeout counts. Only one of these commands waits until it ends
+                patience = "--timeout 3s" if "--count" in line else "--timeout 30s"
             done = artemis(f"{line} {patience}")
             assert done.code == codes[state], (state, line, done)
             if state == 1 and verb in ("status", "listeners {service}", "member list"):  # each member knows it
@@ -275,9 +277,10 @@ def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
 
 
 SERVER = """
-import http.server, signal, sys
+import http.server, signal, subprocess, sys, time
 def stop(number, frame):
-    print("told to stop", flush=True)
+    print("told to stop at", time.monotonic(), flush=True)
+    subprocess.run([sys.argv[3], "instances", sys.argv[2], "--timeout=30s"])
     sys.exit(7)
 signal.signal(signal.SIGTERM, stop)
 http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), http.server.BaseHTTPRequestHandler).serve_forever()
@@ -289,15 +292,16 @@ def test_a_program_is_listed_while_it_runs_and_unlisted_before_it_is_told_to_sto
 ) -> None:
     (port,) = free_ports(1)
     named = ("--instance=a", f"--port={port}", "--drain=500ms")
-    program = start("run", service, *named, "--", sys.executable, "-c", SERVER, str(port))
+    program = start("run", service, *named, "--", sys.executable, "-c", SERVER, str(port), service, str(ARTEMIS))
     assert artemis(f"wait {service} --timeout 30s").out == f"1 instance of {service} up\n"
     watch = start("watch", service, "--json")
     watch.heard('"instance_id": "a"')
+    sent_at = time.monotonic()
     program.child.send_signal(signal.SIGTERM)
     watch.heard('"change_type": "delete"')
-    assert "told to stop" not in program.text
     assert program.end() == 7
-    assert "told to stop" in program.text
+    assert float(re.search(r"told to stop at (\S+)", program.text)[1]) >= sent_at + 0.5
+    assert re.search("there is no service|No service named", program.text), "it was still listed at the signal"
     assert watch.end(signal.SIGINT) == 130
 
 

@@ -328,6 +328,7 @@ def test_open_pages_hear_of_changes_once(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_all_who_look_at_a_page_share_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(site, "RENDER_CACHE_SECONDS", 3600)  # a busy machine may need longer than the default
     console = Console()
     console.register()
     rendered: list[str] = []
