@@ -41,6 +41,9 @@ class Tick(Struct, frozen=True, array_like=True):
     """What may be a moment old in a worker, and is therefore sent only periodically."""
 
     number: int
+    at: float
+    """On ``request_age.CLOCK``, which all processes share."""
+    status: NodeStatus
     members: MemberList
     children: list[ChildState]
 
@@ -52,6 +55,3 @@ class Position(Struct, frozen=True, array_like=True):
     """See ``shared_memory.SEQUENCE``."""
     revision: int
     digest: int
-    at: float
-    """On ``request_age.CLOCK``, which all processes share."""
-    status: NodeStatus

@@ -40,7 +40,7 @@ from artemis.outcomes import Outcome
 from artemis.sessions import RequestId
 
 TICK_SECONDS = 0.1
-"""How often workers get the status at least. Their delay is counted in ticks, so a stalled node does not blame them."""
+"""How often workers get the status. Their delay is counted in ticks, so a stalled node does not blame them."""
 BEHIND_TICKS_MAX = 50
 LOADING_TICKS_MAX = 1200
 """Replaces ``BEHIND_TICKS_MAX`` while a worker starts or loads a snapshot."""
@@ -102,6 +102,7 @@ class WorkerPool(Processes):
         """See ``Parts.stopping``."""
         self._start_error: str | None = None
         self.ticks = 0
+        self._was_healthy = False
         self.workers = [WorkerProcess(self, row) for row in range(1, config.readers + 1)]
         self.children = [worker.child for worker in self.workers]
         deployment.children.extend(self.children)
@@ -184,13 +185,15 @@ class WorkerPool(Processes):
         if self._start_error is not None:
             raise StartError(self._start_error)
 
-    def position(self) -> Position:
-        # The time is read before the status: a pause between them must make the state older, not younger.
-        registry, at = self.node.registry, CLOCK()
-        return Position(self.memory.own[SEQUENCE], registry.revision, registry.digest, at, self.node.status())
-
     def tick(self) -> Tick:
-        return Tick(self.ticks, self.node.members(), self._deployment.children)
+        # The time is read before the status: a pause between them must make the state older, not younger.
+        return Tick(self.ticks, CLOCK(), self.node.status(), self.node.members(), self._deployment.children)
+
+    def end_frame(self, channel: Channel) -> None:
+        if not self._was_healthy:  # a request that follows a successful one must not be refused for an old status
+            channel.notify("on_tick", self.tick())
+        registry = self.node.registry
+        channel.notify("on_position", Position(self.memory.own[SEQUENCE], registry.revision, registry.digest))
 
     def _settings_of(self, config: Config) -> Settings:
         deployment, certificates = self._deployment, self._listeners[0].certificates
@@ -238,7 +241,8 @@ class WorkerPool(Processes):
                 worker.child.required = none_serves
                 worker.check_progress()
             self._share_audit_state()
-            self._notify_all("on_tick", self.tick())
+            self._notify_all("on_tick", tick := self.tick())
+            self._was_healthy = not tick.status.reasons
             await asyncio.sleep(TICK_SECONDS)
 
 
@@ -294,7 +298,7 @@ class WorkerProcess:
             socket.send_fds(near, [b"."], [each.fileno() for each in pool.sockets])
             streams = await asyncio.open_unix_connection(sock=near.dup(), limit=READ_BUFFER_BYTES)
         channel = self.channel = Channel(*streams, pool.procedures | {"up": Procedure(self.child.mark_up)}, "a worker")
-        channel.before_flush = lambda: channel.notify("on_position", pool.position())
+        channel.before_flush = lambda: pool.end_frame(channel)
         channel.notify("set_up", pool.setup, pool.settings)
         self.replace_state()
         try:

@@ -72,11 +72,11 @@ class Replica:
     def on_position(self, position: Position) -> None:
         if (position.revision, position.digest) != (self.registry.revision, self.registry.digest):
             raise RuntimeError("the state of this worker differs from that of the consensus process")
-        self._position, self._status_until = position, 0.0
+        self._sequence = position.sequence
         self.updated.set()
 
     def on_tick(self, tick: Tick) -> None:
-        self.tick = tick
+        self._tick, self._status_until = tick, 0.0
         self._memory.own[REACHED_TICK] = tick.number
 
     def _notify(self, index: int) -> None:
@@ -88,11 +88,11 @@ class Replica:
     def catch_up(self) -> Awaitable[None] | None:
         """Before a request: wait for all that any process of this node may have shown. None if there is no need."""
         sequence = self._memory.cells[SEQUENCE]
-        return None if self._position.sequence >= sequence else self._reach(sequence)
+        return None if self._sequence >= sequence else self._reach(sequence)
 
     async def _reach(self, sequence: int) -> None:
         # If the consensus process stalls before it has sent the rest, ``status`` keeps the request from the state.
-        while self._position.sequence < sequence and (patience_s := SILENT_SECONDS - self._silent_s()) >= 0:
+        while self._sequence < sequence and (patience_s := SILENT_SECONDS - self._silent_s()) >= 0:
             self.updated.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(patience_s):
@@ -111,11 +111,11 @@ class Replica:
         now = CLOCK()
         if now >= self._status_until:
             self._status_until = now + STATUS_SECONDS
-            status, silent_s = self._position.status, self._silent_s()
-            lag_ms = status.apply_lag_ms + int((self._status_until - self._position.at) * 1000) + 1
+            status, silent_s = self._tick.status, self._silent_s()
+            lag_ms = status.apply_lag_ms + int((self._status_until - self._tick.at) * 1000) + 1
             self._status = replace(status, apply_lag_ms=min(lag_ms, UNKNOWN_MS))
             if silent_s > SILENT_SECONDS:
-                is_complete = self._position.sequence == self._memory.cells[SEQUENCE]
+                is_complete = self._sequence == self._memory.cells[SEQUENCE]
                 ready = status.ready and is_complete and silent_s <= BEHIND_SECONDS
                 self._status = replace(self._status, known_leader=False, ready=ready, reasons=(SILENT,))
         return self._status
@@ -152,7 +152,7 @@ class Replica:
             await self._call("applied", (revision,), _NOTHING, timeout_ms)
 
     def members(self) -> MemberList:
-        return self.tick.members
+        return self._tick.members
 
     async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
         await self._call("change_members", (change,), _NOTHING, timeout_ms, writes=True)

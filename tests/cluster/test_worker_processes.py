@@ -512,6 +512,19 @@ def test_workers_refuse_changes_while_the_audit_log_fails(tmp_path: Path) -> Non
     assert "changes-refused" in lines
 
 
+def test_every_worker_shows_a_changed_member_list(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1, arguments=["--readers=2"]) as cluster, socket.socket() as silent:
+        silent.bind((HOST, 0))
+        wait_for_workers(cluster)
+        address = f"{HOST}:{silent.getsockname()[1]}"
+        with closing(connect_to(cluster, 0)) as first, closing(connect_to(cluster, 1)) as second:
+            for change, listed in (({"change": "add", "address": address}, True), ({"change": "remove"}, False)):
+                request = post("/api/members/change", orjson.dumps({"id": "n8", **change}), admin(cluster))
+                until(lambda request=request: status_of(first.ask(request)) == 200, seconds=SETTLE_S)
+                members = json_of(second.ask(get("/api/status/report")))["members"]
+                assert ("n8" in str(members)) == listed
+
+
 def test_workers_apply_installed_filters(tmp_path: Path) -> None:
     (tmp_path / "hiding.py").write_text(
         "def hide(_, all): return [each for each in all if each.instance_id != 'hidden']"
@@ -554,6 +567,7 @@ def test_whole_exports_and_backups_share_one_limit(tmp_path: Path) -> None:
         for request in (get("/api/export", f"authorization: Bearer {token}"), get("/api/snapshot", admin(cluster))):
             with closing(connect_to(cluster, 0)) as first, closing(connect_to(cluster, 1)) as second:
                 until(lambda first=first, request=request: status_of(first.ask(request)) == 200)
-                assert re.search(rb"another (whole export|client)", second.ask(request))
+                refusal = second.ask(request)
+                assert re.search(rb"another whole export|retry-after: 1.*another client", refusal, re.DOTALL)
                 first.close()
                 until(lambda second=second, request=request: status_of(second.ask(request)) == 200)

@@ -127,6 +127,11 @@ def test_every_route_with_a_rate_limit_sends_retry_after() -> None:
             assert response.headers.get("retry-after") == "1", (method, path, response.text)
 
 
+def test_the_event_stream_of_the_console_sends_retry_after_at_its_limit() -> None:
+    response = Api(LoopbackCluster()["n1"], HttpSettings(sockets_max=0)).get("/ui/live")
+    assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+
+
 def test_room_comes_back_as_requests_leave_the_window() -> None:
     with OneLoop(heartbeat=1) as api:
         body = body_of(camel_instance())

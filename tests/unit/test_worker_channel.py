@@ -8,9 +8,10 @@ import pytest
 from artemis.api.server.request_age import CLOCK
 from artemis.api.workers import channel as channel_module
 from artemis.api.workers.channel import Channel, Procedure, decoder
-from artemis.api.workers.messages import Position
+from artemis.api.workers.messages import Position, Tick
 from artemis.api.workers.replica import SILENT_SECONDS, Replica
 from artemis.api.workers.shared_memory import ALIVE_MS, SEQUENCE, SharedMemory
+from artemis.consensus.status import MemberList
 from artemis.errors import InvalidInput, Unavailable
 from tests.support.loopback import LoopbackCluster
 
@@ -71,7 +72,7 @@ def test_a_copy_that_differs_is_noticed():
     node = LoopbackCluster()["n1"]
     replica, registry = Replica(None, SharedMemory.create(1)), node.registry
     with pytest.raises(RuntimeError, match="differs"):
-        replica.on_position(Position(0, replica.registry.revision, registry.digest + 1, 0.0, node.status()))
+        replica.on_position(Position(0, replica.registry.revision, registry.digest + 1))
 
 
 def test_a_call_that_cannot_be_decoded_or_answered_fails_alone():
@@ -114,7 +115,8 @@ def test_a_worker_serves_no_state_if_the_consensus_process_stalls_with_an_unsent
         memory = SharedMemory.create(1)
         replica = Replica(channel, memory)
         registry, status = replica.registry, LoopbackCluster()["n1"].status()
-        replica.on_position(Position(0, registry.revision, registry.digest, CLOCK(), status))
+        replica.on_tick(Tick(1, CLOCK(), status, MemberList((), ()), []))
+        replica.on_position(Position(0, registry.revision, registry.digest))
         memory.own[SEQUENCE], memory.own[ALIVE_MS] = unsent, int((CLOCK() - SILENT_SECONDS + 0.05) * 1000)
         if unsent:
             await asyncio.wait_for(replica.catch_up(), 60)
