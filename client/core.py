@@ -379,9 +379,9 @@ class ClientCore:
             merged["x-artemis-request-id"] = self._new_request_id()
         policy = policy or self.policy.within(budget_s)
         if background:  # its first attempt may take the whole budget
-            policy = replace(
-                policy, connect_timeout_s=self.policy.connect_timeout_s, read_timeout_s=self.policy.read_timeout_s
-            )
+            connect_s = min(self.policy.connect_timeout_s, 0.3 * policy.budget_s)
+            read_s = min(self.policy.read_timeout_s, 0.75 * policy.budget_s)
+            policy = replace(policy, connect_timeout_s=connect_s, read_timeout_s=read_s)
         return Call(
             Operation(
                 what, path, body, merged, parse, changes, node_budget_ms, interruptible, backoff_s_max, background

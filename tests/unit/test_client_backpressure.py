@@ -143,6 +143,15 @@ def test_heartbeats_make_no_attempts_that_are_too_short_for_a_busy_node(ttl_s):
     assert min(request.timeouts.total_s for _, request in client.sent) >= 0.75 * min(3.5, lease.ttl_s / 6)
 
 
+@pytest.mark.parametrize("field", ["connect_timeout_s", "read_timeout_s"])
+def test_one_long_timeout_of_the_policy_leaves_a_heartbeat_the_other(field):
+    client = Client(slow(0.5, 1.0), policy=RetryPolicy(budget_s=300.0, **{field: 120.0}))
+    client.own()
+    client.keep_leases(until=1)
+    assert len(client.sent) == 1
+    assert client.core.scheduler.leases[0].failures == 0
+
+
 def test_one_hung_node_is_no_outage(caplog):
     client = Client(lambda request: hang(request) if len(client.sent) == 1 else (0.001, answer()))
     client.own()
