@@ -123,6 +123,7 @@ BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/service/filters.py:installed": "a filter given by the user may raise anything, and the node must start",
     "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
+    "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
     "client/keepalive.py:_run_heartbeats": "no lease may end because something failed once, such as a new thread",
     "client/keepalive.py:_send_batch": "a transport given by the user may raise anything, and no lease may end for it",
     "client/keepalive.py:_notify": "a callback given by the user may raise anything, and no lease may end for it",
