@@ -79,6 +79,7 @@ PAGES = {
     "unknown type": ("malformed", lambda: [page(PUT | {"type": "patch"})]),
     "empty id": ("malformed", lambda: [page(put(instance_id=""))]),
     "huge port": ("malformed", lambda: [page(put(port=7)).replace(b":7", b":" + b"9" * 30)]),
+    "port that Java clients cannot decode": ("malformed", lambda: [page(put(port=2**31))]),
     "nested metadata": ("malformed", lambda: [page(put(metadata={"a": {}}))]),
     "bad eureka": ("malformed", lambda: [page(put(eureka={"port": "x"}))]),
     "too many changes": ("malformed", lambda: [page(*[PUT] * 1_000)]),

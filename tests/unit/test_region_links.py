@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from artemis.api.jobs.imports import follower
-from artemis.api.service.eureka_fields import AMAZON_CLASS
+from artemis.api.service.eureka_fields import AMAZON_CLASS, DEFAULT_CLASS
 from artemis.catalog.commands import Quota, SetQuota
 from artemis.changes import IMPORTED
 from artemis.part import StateLimits
@@ -288,6 +288,22 @@ def test_eureka_registrations_are_exported_and_those_of_consul_are_not(world):
     assert copy.native == original.native
     assert sorted(us.node.registry.imports.service_ids("eu")) == ["pay@eu", "web@eu"]
     assert us.node.registry.service("web@eu").records[0].native is None
+
+
+@pytest.mark.parametrize("sent_id", [{}, {"instanceId": ""}])
+def test_eureka_instances_without_an_id_stay_distinct_from_local_ones_with_their_host_name(world, sent_id):
+    eu, us = world.region("eu"), world.region("us")
+    info = {"app": "PAY", "hostName": "pay-1", "ipAddr": "10.0.0.1"} | sent_id
+    info["dataCenterInfo"] = {"@class": DEFAULT_CLASS, "name": "MyOwn"}
+    for region in (eu, us):
+        assert region.send("POST", "/eureka/apps/PAY", {"instance": info}).status_code == 204
+    world.link(eu, us)
+    us.failover("pay", "eu", always=True)
+    for path in ("apps", "apps?regions=eu", "apps/delta?regions=eu"):
+        listed = us.get(f"/eureka/{path}", headers={"accept": "application/json"}).json()
+        (application,) = listed["applications"]["application"]
+        ids = [each.get("instanceId") or each["hostName"] for each in application["instance"]]  # as in clients
+        assert sorted(ids) == ["pay-1", "pay-1@eu"]
 
 
 def test_the_importer_learns_the_exporters_members_unless_its_urls_are_pinned(world):

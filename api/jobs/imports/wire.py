@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, astuple, replace
 
-from artemis.api.service.eureka_fields import EurekaFields, data_center
+from artemis.api.service.eureka_fields import EurekaFields, Int32, data_center
 from artemis.api.service.export import PAGE_CHANGES_MAX, Exported
 from artemis.model import Instance, InstanceKey, decode_instance
 from artemis.regions.commands import RemotePut
@@ -39,7 +39,7 @@ class ExportedInstance(Struct, omit_defaults=True, gc=False):
     group_id: str | None = None
     machine_name: str | None = None
     ip: str | None = None
-    port: _Signed = 0
+    port: Int32 = 0
     protocol: str | None = None
     url: str | None = None
     health_check_url: str | None = None
@@ -111,5 +111,6 @@ def to_put(received: ExportedInstance) -> RemotePut:
         return RemotePut(Instance(**fields))
     known = msgspec.convert(eureka, EurekaFields)
     center = data_center(known.data_center_info.name, known.data_center_info.metadata)
-    native = replace(known, data_center_info=center).to_native()
+    # Without ``instanceId``, clients identify an instance by its host name, which both regions may use.
+    native = replace(known, data_center_info=center, sent_id="given").to_native()
     return RemotePut(Instance(**fields), replace(native, drained=False))
