@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from artemis.api.service.export import URLS_MAX, member_urls
 from artemis.api.service.links import URL_CHARACTERS_MAX, Endpoint
 from artemis.api.service.proposals import propose
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.slicing import LIGHT_BATCH_SIZE, Slicer
 from artemis.api.service.text import shown
 from artemis.auth.tokens import DeleteToken, PutToken, Token
 from artemis.errors import InvalidInput
@@ -101,6 +103,8 @@ class RegionService:
         endpoint = Endpoint(name, urls, None if offered.ca is None else _checked_ca(offered.ca), offered.secret)
         await self._catch_up(call)
         await verify(endpoint, int(call.deadline.remaining_ms() * VERIFY_SHARE))
+        if name not in self._node.registry.imports.by_name and (holder := await self._holder_of_suffix(name)):
+            raise StateConflict(f"the id of {holder} ends in @{name}, which the import would reserve; rename it first")
         former = self._node.registry.imports.by_name.get(name)
         if instances_max is None:
             instances_max = IMPORT_INSTANCES_DEFAULT if former is None else former.link.instances_max
@@ -136,6 +140,20 @@ class RegionService:
         if name == self.own_name:
             raise InvalidInput(field, f"must be another region, but this cluster is {name} itself")
         return name
+
+    async def _holder_of_suffix(self, region: str) -> str | None:
+        """Describe a local service or instance whose id ends in ``@region``. The log refuses the import if one does."""
+        registry, slicer, suffix = self._node.registry, Slicer(LIGHT_BATCH_SIZE), f"@{region}"
+        logical = [(key.service_id, key.name) for key in registry.management.routing.logical]
+        records = chain.from_iterable(service.all_records for service in registry.frozen_services())
+        keys = (record.key for record in records)
+        for service_id, instance_id in chain(logical, ((key.service_id, key.instance_id) for key in keys)):
+            if service_id.endswith(suffix):
+                return f"the service {shown(service_id)}"
+            if instance_id.endswith(suffix):
+                return f"the instance {shown(instance_id)} of {shown(service_id)}"
+            await slicer.spend()
+        return None
 
     def _export_token(self, name: str) -> Token | None:
         token = self._node.registry.tokens.get(EXPORT_PREFIX + name)

@@ -143,6 +143,28 @@ def test_an_import_is_refused(world, changed, status, text):
     assert not us.node.registry.imports.by_name
 
 
+@pytest.mark.parametrize(
+    ("service_id", "instance_id", "is_logical", "named"),
+    [
+        ("orders", "Admin@EU", False, "the instance 'admin@eu' of 'orders'"),
+        ("mail@eu", "m-1", False, "the service 'mail@eu'"),
+        ("orders", "admin@eu", True, "the instance 'admin@eu' of 'orders'"),
+    ],
+)
+def test_a_refused_import_names_the_local_id_that_it_would_reserve(world, service_id, instance_id, is_logical, named):
+    eu, us = world.region("eu"), world.region("us")
+    us.register(DB1, snake_instance("eu", "eu"), snake_instance("orders", "a@eu@ap"))
+    if is_logical:
+        logical = {"serviceId": service_id, "instanceId": instance_id, "regionId": "us", "zoneId": "z", "groupId": "g"}
+        logical |= {"ip": "10.0.0.1", "port": 80, "url": "http://10.0.0.1/", "protocol": "http", "machineName": "m"}
+        logical |= {"healthCheckUrl": logical["url"], "metadata": {}}
+        body = {"serviceInstances": [logical], "operatorId": "ann", "token": "t", "operation": "add"}
+        assert '"fail"' not in us.send("POST", "/api/management/group/insert-service-instances.json", body).text
+    else:
+        us.register(snake_instance(service_id, instance_id))
+    assert named in error_of(us.send("POST", "/api/regions/import", world.invitation(eu, us)))
+
+
 def test_one_working_url_is_enough_for_an_import(world):
     eu, us = world.region("eu", "n1", "n2"), world.region("us")
 
