@@ -148,6 +148,13 @@ def test_the_output_of_a_report_is_cut_to_its_limit(a):
     assert a.get("agent/checks")["service:web-1"]["Output"] == "disk ... (captured 4 of 9 bytes)"
 
 
+def test_an_agent_names_its_datacenter_as_later_versions_of_consul_do(a):
+    a.register()
+    services = a.get("agent/services")["web-1"], a.get("agent/service/web-1")
+    assert [each["Datacenter"] for each in services] == ["local", "local"]
+    assert a.get("agent/self")["Config"]["PrimaryDatacenter"] == "local"
+
+
 # Ids belong to hosts
 
 

@@ -60,6 +60,7 @@ class AgentRoutes:
         name = result.read.status.node_id
         config = {
             "Datacenter": encoder.datacenter,
+            "PrimaryDatacenter": encoder.datacenter,
             "NodeName": name,
             "NodeID": node_id(Node(name, "", is_agent=True)),
             "Revision": "",

@@ -93,7 +93,8 @@ class Entry(NamedTuple):
     def local_service(self) -> Json:
         """An element of ``agent/services``."""
         left_out = ("Proxy", "Connect", "CreateIndex", "ModifyIndex")
-        return {name: value for name, value in self.service.items() if name not in left_out}
+        shown = {name: value for name, value in self.service.items() if name not in left_out}
+        return {**shown, "Datacenter": self.node["Datacenter"]}
 
 
 class Encoder:

@@ -68,7 +68,10 @@ def _normal_body(path: str, body: object) -> object:
 def _normal_cluster(path: str, body: object) -> object:
     if path == "agent/self" and "Config" in body:
         config = {name: body["Config"][name] for name in ("Datacenter", "NodeName", "Server")}
-        return sorted(body["Config"]), config, body["Meta"], _normal_cluster("agent/members", [body["Member"]])
+        allowed("newer-fields")
+        allowed("omitted-fields")
+        names = sorted(body["Config"].keys() - {"PrimaryDatacenter", "BuildDate"})
+        return names, config, body["Meta"], _normal_cluster("agent/members", [body["Member"]])
     if path == "agent/members" and isinstance(body, list | None):
         tags = [[each["Tags"][name] for name in ("role", "dc", "vsn")] for each in body or ()]
         return tags, [{**each, "Port": 0, "Tags": 0} for each in body or ()]
@@ -101,6 +104,18 @@ def _incomparable(fields: dict, *, local: bool) -> set[str]:
         dropped.add("Meta")
     if "CheckID" in fields and fields["Node"] == NODE and allowed("output"):
         dropped.add("Output")
+    if "Weights" in fields and allowed("newer-fields"):
+        dropped.add("Datacenter")
+    dropped |= _omitted(fields)
     if "CheckID" in fields and local and allowed("json"):
         dropped |= {"Type", "ServiceTags", "Definition"}
     return dropped
+
+
+def _omitted(fields: dict) -> set[str]:
+    """The fields of one JSON object on which Consul 1.14 differs from both 1.7.3 and Artemis."""
+    allowed("omitted-fields")
+    omitted = {name for name in ("PeerName", "ServiceSocketPath", "Mode") if fields.get(name) == ""}
+    if "Weights" in fields and fields.get("Port") == 0:
+        omitted.add("Port")
+    return omitted | ({"Interval", "Timeout", "ExposedPort"} if "CheckID" in fields else set())

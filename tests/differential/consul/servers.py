@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import re
 import shutil
+import subprocess
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -67,6 +69,11 @@ def require_consul() -> None:
         pytest.skip("needs consul")
 
 
+def _version() -> tuple[int, ...]:
+    printed = subprocess.run(["consul", "version"], capture_output=True, text=True, check=True).stdout
+    return tuple(map(int, re.search(r"v(\d+)\.(\d+)", printed).groups()))
+
+
 @contextlib.contextmanager
 def consul(directory: Path) -> Iterator[Server]:
     """A single agent in server mode that keeps its state in memory and talks to nothing but its check targets."""
@@ -93,6 +100,9 @@ def consul(directory: Path) -> Iterator[Server]:
             "grpc": -1,
         },
     }
+    if _version() >= (1, 14):  # earlier versions refuse these settings
+        settings["ports"]["grpc_tls"] = -1
+        settings["peering"] = {"enabled": False}
     file = directory / "consul.json"
     file.write_text(json.dumps(settings))
     with running(directory, "consul", "agent", "-dev", f"-config-file={file}"):
