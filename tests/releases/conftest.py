@@ -1,5 +1,6 @@
 """Each test runs once per release. Starting nodes is slow, so observations are shared between tests."""
 
+import socket
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -9,8 +10,11 @@ import pytest
 from tests.releases import reads, surface
 from tests.releases.installation import Installation
 from tests.releases.writes import Writer
-from tools.local_cluster import free_ports
+from tools.local_cluster import HOST, free_ports
 from tools.releases import Release, ReleaseUnavailable, releases
+
+WORKING_TREE = Release("", "unreleased")
+"""Stands in for the next release, so that the writes and reads of its new features work before it is published."""
 
 
 @dataclass
@@ -23,6 +27,7 @@ class Comparison:
     directory: Path
     ports: list
     """The same for all nodes, because the data contains the member's addresses."""
+    exporter_port: int
     backed_up: dict | None = None
     """The registry at the time of the backup, once ``data`` is written."""
 
@@ -33,7 +38,7 @@ class Comparison:
     @cached_property
     def data(self):
         with self.old.node(self.directory / "written", self.ports) as node:
-            writer = Writer(node)
+            writer = Writer(node, self.exporter_port)
             writer.both_rounds()
             if self.old.has_command("snapshot save"):
                 saved = self.old.run("artemis", "snapshot", "save", self.backup, **node.cli_environment)
@@ -62,17 +67,34 @@ def current():
 
 
 @pytest.fixture(scope="session")
-def comparisons(current, tmp_path_factory):
+def exporter_port():
+    """A port that no other test takes, because the links in the data keep calling it. A node can still listen on it."""
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind((HOST, 0))
+        yield reserved.getsockname()[1]
+
+
+@pytest.fixture(scope="session")
+def comparisons(current, exporter_port, tmp_path_factory):
     try:
         installed = {release: Installation(release.install()) for release in releases()}
     except ReleaseUnavailable as exc:
         pytest.skip(str(exc))
     return {
-        release: Comparison(release, old, current, tmp_path_factory.mktemp(release.version), free_ports(2))
-        for release, old in installed.items()
+        release: Comparison(
+            release, old, current, tmp_path_factory.mktemp(release.version), free_ports(2), exporter_port
+        )
+        for release, old in (installed | {WORKING_TREE: current}).items()
     }
 
 
 @pytest.fixture(params=releases(), ids=lambda release: release.version)
 def comparison(request, comparisons):
+    return comparisons[request.param]
+
+
+@pytest.fixture(params=[*releases(), WORKING_TREE], ids=lambda release: release.version)
+def any_comparison(request, comparisons):
+    """Like ``comparison``, and also with the working tree as the release."""
     return comparisons[request.param]

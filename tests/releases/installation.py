@@ -24,6 +24,7 @@ FLAGS = (
     "--protection-hold-ms=86400000",
     "--consul",
     "--access=warn",
+    "--check-networks=127.0.0.1",
 )
 """Flags of the nodes under test. A version is given those that it has."""
 

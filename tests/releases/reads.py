@@ -41,6 +41,10 @@ def registry_reads(service):
     yield "traffic", None
     yield f"traffic?service={service}", None
     yield "tokens", None
+    yield "failover", None
+    yield f"checks?service={service}-checked", None
+    for name in ("checked", "ruled", "remote", f"remote@from-{service}", "native-eureka", "native-consul"):
+        yield f"discovery/service?service_id={service}-{name}", None
 
     instance_key = {"instanceKey": camel(key(service, "out"))}
     server_key = {"serverKey": {"regionId": "local", "serverId": "127.0.1.1"}}
@@ -72,6 +76,13 @@ def registry_reads(service):
         yield f"management/log/{log}-logs", {}
 
 
+def native_reads(service):
+    """Yield (path, None) for reads of what only Eureka or Consul clients know."""
+    yield f"/eureka/apps/{service}-native-eureka", None
+    yield f"/v1/health/service/{service}-native-consul", None
+    yield f"/v1/health/service/{service}-remote@from-{service}", None
+
+
 def status_reads(service):
     """Yield (path below ``/api/``, body or None for GET) for reads whose values depend on the node or the time."""
     for path in ("node", "cluster", "leases", "legacy-leases", "config", "deployment"):
@@ -89,6 +100,8 @@ def status_reads(service):
     yield f"watch?since=1&services={service}&wait=0", None
     yield "watch?since=now&wait=0", None
     for path in ("services", "services?trouble=true", "instances", f"instances?service={service}", "history"):
+        yield path, None
+    for path in ("machines", "regions"):
         yield path, None
     yield f"history?service={service}", None
     yield "why?ip=127.0.1.1", None
@@ -147,7 +160,8 @@ def api_requests(reads):
 
 
 def read_registry(node):
-    return fetch(node, api_requests(registry_reads))
+    natives = (request for service in SERVICES for request in native_reads(service))
+    return fetch(node, [*api_requests(registry_reads), *natives])
 
 
 def read_status(node):
@@ -215,6 +229,10 @@ COMMANDS = (
     "wait orders --count 1",
     "member list",
     "token list",
+    "machines",
+    "checks",
+    "region list",
+    "failover list",
 )
 
 

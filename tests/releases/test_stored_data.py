@@ -10,7 +10,13 @@ from tests.releases.writes import Writer, instance
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 VOLATILE = {"version", "current_timestamp", "creationTime", "renewalTime", "until", "usedAt", "used_at"}
+VOLATILE |= {"probers", "since", "registrationTimestamp", "lastRenewalTimestamp", "lastUpdatedTimestamp"}
 """Fields that depend on the time of the request or of the node's start."""
+
+
+@pytest.fixture
+def comparison(any_comparison):
+    return any_comparison
 
 
 def lost_values(old, new, path=""):

@@ -40,8 +40,8 @@ def test_nothing_public_was_removed(comparison, current_writes):
     assert not broken, f"{len(broken)} facts of {comparison.release.version} no longer hold:\n" + "\n".join(broken)
 
 
-def test_every_operation_in_the_openapi_document_of_the_release_is_compared(comparison):
-    facts = comparison.old_surface
+def test_every_operation_in_the_openapi_document_of_the_release_is_compared(any_comparison):
+    facts = any_comparison.old_surface
     documented = {fact.removeprefix("operation ") for fact in facts if fact.startswith("operation ")}
     compared = {re.match(r"route (\w+ [^?#: ]*)", fact)[1] for fact in facts if fact.startswith("route ")}
     assert len(documented) > 20

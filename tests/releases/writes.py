@@ -1,10 +1,13 @@
 """Makes a node store every kind of change that it knows, once in a snapshot and once in the log after it.
 
-A release that lacks a route responds with 404, and that change is left out. Add new kinds of change here.
+A release that lacks a route responds with 404, and that change is left out. Add new kinds of change here. Where an
+earlier release would ignore a field instead, ask ``Installation`` whether it has the feature.
 """
 
 import re
+import tempfile
 import time
+from pathlib import Path
 
 from tests.releases.installation import CONTEXT
 from tools.local_cluster import free_ports
@@ -30,8 +33,8 @@ def instance(service, name, **fields):
     }
 
 
-def key(service, name):
-    return {"region_id": "local", "service_id": service, "instance_id": name}
+def key(service, name, region="local"):
+    return {"region_id": region, "service_id": service, "instance_id": name}
 
 
 def camel(fields):
@@ -53,8 +56,10 @@ def succeeded(response):
 class Writer:
     """Sends writes to a node and records the responses by request."""
 
-    def __init__(self, node):
+    def __init__(self, node, exporter_port=None):
+        """``exporter_port``: for the regions that the node imports. Its links keep calling that port."""
         self.node = node
+        self.exporter_port = exporter_port
         self.responses = {}
 
     def send(self, method, path, body=None, *, variant="", expect_success=True, **options):
@@ -69,7 +74,7 @@ class Writer:
         return self.send("POST", "/api/registry/register.json", {"instances": instances}, **options)
 
     def by_key(self, operation, instances):
-        keys = [key(each["service_id"], each["instance_id"]) for each in instances]
+        keys = [key(each["service_id"], each["instance_id"], each["region_id"]) for each in instances]
         return self.send("POST", f"/api/registry/{operation}.json", {"instance_keys": keys})
 
     def manage(self, path, **fields):
@@ -79,6 +84,9 @@ class Writer:
         found = self.node.http.get("/api/discovery/service.json", params={"service_id": service}).json()
         return {each["instance_id"] for each in (found.get("service") or {}).get("instances") or ()}
 
+    def wait_for_listed(self, service, instance_ids):
+        wait_for(lambda: self.listed(service) == instance_ids, f"{service} lists {instance_ids}")
+
     def both_rounds(self):
         self.sweep("fleet-1")
         self.changes("billing", 1)
@@ -86,6 +94,7 @@ class Writer:
         snapshots = self.snapshots()
         self.sweep("fleet-2")
         self.changes("orders", 2)
+        self.wait_for_stale_links()
         assert self.snapshots() == snapshots, "the second round must stay in the log"
 
     def changes(self, service, number):
@@ -95,8 +104,16 @@ class Writer:
         self.consul(service)
         self.overrides(service, number)
         self.routing(service)
+        self.rules(service)
         self.tokens(service)
         self.members(number)
+        if self.node.installation.has_command("checks"):
+            self.checks(service)
+            self.native_eureka(service)
+            self.native_consul(service)
+        if self.node.installation.has_command("region import"):
+            self.exports(service)
+            self.imports(service)
 
     def snapshots(self):
         return sorted(self.node.data_dir.glob("snapshot-*.bin"))
@@ -172,6 +189,138 @@ class Writer:
         self.send("PUT", f"/v1/agent/service/maintenance/{service}-gone?enable=true&reason=test")
         self.send("PUT", f"/v1/agent/service/deregister/{service}-gone")
 
+    def checks(self, service):
+        """The probes go to the node itself, and no number of them that a test can reach changes a verdict."""
+        name, patient = f"{service}-checked", {"interval_ms": 3_600_000, "failures": 100, "initial": "passing"}
+        probed = [
+            {"type": "http", "name": "web", "url": f"{self.node.url}/livez", "headers": {"x-a": "b"}} | patient,
+            {"type": "tcp", "address": self.node.url.removeprefix("http://")} | patient,
+        ]
+        reported = [{"type": "ttl", "name": "job", "ttl_ms": DAY_MS, "remove_after_ms": DAY_MS}]
+        verdicts = ("passing", "warning", "failing")
+        self.register(
+            instance(name, "probed", checks=probed),
+            instance(name, "permanent", lease_ttl_ms=None, permanent=True),
+            *(instance(name, each, checks=reported) for each in (*verdicts, "starting")),
+            variant="checks",
+        )
+        for verdict in verdicts:
+            self.send("POST", "/api/checks/report", key(name, verdict) | {"verdict": verdict, "note": "zwölf"})
+        self.send("POST", "/api/checks/run", {"service_id": name, "instance_id": "probed"})
+        assert self.listed(name) == {"probed", "permanent", "passing", "warning"}
+
+    def native_eureka(self, service):
+        """Register what only Eureka clients know: it is stored apart from the instance."""
+        app = f"/eureka/apps/{service}-native-eureka"
+        for name in ("up", "overridden"):
+            info = {
+                "instanceId": name,
+                "app": f"{service}-native-eureka",
+                "hostName": "localhost",
+                "ipAddr": "127.0.0.1",
+                "vipAddress": "shop,till",
+                "asgName": "group-1",
+                "homePageUrl": "http://localhost:8443/",
+                "port": {"$": 80, "@enabled": "false"},
+                "securePort": {"$": 8443, "@enabled": "true"},
+                "dataCenterInfo": {"@class": "com.netflix.appinfo.AmazonInfo", "metadata": {"ami-id": "ami-1"}},
+                "leaseInfo": {"renewalIntervalInSecs": 7, "durationInSecs": 86_400},
+                "lastDirtyTimestamp": "1700000000000",
+            }
+            assert self.send("POST", app, {"instance": info})
+        assert self.send("PUT", f"{app}/overridden/status?value=OUT_OF_SERVICE")
+
+    def native_consul(self, service):
+        """Register what only Consul clients know, through the agent and through the catalog."""
+        name = f"{service}-native-consul"
+        fields = {
+            "Port": 9000,
+            "Tags": ["env=a", "env=b"],
+            "Meta": {"a": "b"},
+            "TaggedAddresses": {"wan": {"Address": "127.0.0.3", "Port": 443}},
+            "Weights": {"Passing": 3, "Warning": 2},
+        }
+        writes = [
+            ("agent/service/register", {"ID": f"{name}-1", "Name": name, "Check": {"TTL": "24h"}} | fields),
+            ("agent/service/register", {"ID": f"{name}-2", "Name": name} | fields),
+            ("agent/check/register", {"Name": f"{name}-disk", "ServiceID": f"{name}-2", "TTL": "24h", "Notes": "n"}),
+            (f"agent/check/warn/service:{name}-1?note=slow", None),
+            (f"agent/service/maintenance/{name}-2?enable=true&reason=test", None),
+        ]
+        for node in (f"{service}-kept", f"{service}-gone"):
+            checks = [{"CheckID": "own", "ServiceID": name, "Status": "passing"}, {"CheckID": "of-node"}]
+            body = {"Node": node, "Address": "127.0.0.5", "NodeMeta": {"rack": "7"}, "Checks": checks}
+            writes.append(("catalog/register", body | {"Service": {"Service": name} | fields}))
+        writes.append(("catalog/deregister", {"Node": f"{service}-gone"}))
+        for path, body in writes:
+            assert self.send("PUT", f"/v1/{path}", body, variant="native")
+
+    def exports(self, service):
+        self.send("POST", "/api/regions/export", {"name": "gone", "all": True})
+        self.send("POST", "/api/regions/unexport", {"name": "gone"})
+        created = self.send("POST", "/api/regions/export", {"name": f"to-{service}", "services": ["nothing"]})
+        update = {"name": f"to-{service}", "services": [service], "update": True}
+        self.send("POST", "/api/regions/export", update, variant="update")
+        headers = {"authorization": f"Bearer {created.json()['token']}"}
+        cursor = self.send("GET", "/api/export", params={"cursor": "now", "wait": 0}, headers=headers).json()["cursor"]
+        self.register(instance(service, "exported"), variant="exported")
+        self.send("GET", "/api/export", params={"cursor": cursor}, headers=headers)
+
+    def imports(self, service):
+        """Import a region that runs the same version, and fail over to it. The region is gone afterwards."""
+        region, remote = f"from-{service}", f"{service}-native-eureka"
+        ports = [self.exporter_port or free_ports(1)[0], *free_ports(1)]
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            self.node.installation.node(Path(directory), ports, f"--region={region}") as node,
+        ):
+            exporter = Writer(node)
+            copied = [instance(f"{service}-remote", name, region_id=region) for name in ("kept", "out", "gone")]
+            exporter.register(*copied[1:])
+            exporter.native_eureka(service)
+            invitation = exporter.invite("local")
+            self.accept(invitation)
+            self.wait_for_listed(f"{remote}@{region}", {f"up@{region}"})
+            self.send("POST", "/api/regions/remove", {"name": region})
+            wait_for(lambda: region not in self.link_states(), "the import is removed")
+            self.accept(invitation | {"pinned": True, "instances_max": 50})
+            self.wait_for_listed(f"{service}-remote@{region}", {f"out@{region}", f"gone@{region}"})
+            exporter.register(copied[0])
+            exporter.by_key("unregister", copied[2:])
+            self.wait_for_listed(f"{service}-remote@{region}", {f"kept@{region}", f"out@{region}"})
+        out = key(f"{service}-remote@{region}", f"out@{region}", region)
+        self.send("POST", "/api/pull-out", {"instance": out} | BY, variant="import")
+        for policy in (
+            {"service_id": "*"},
+            {"service_id": "*", "regions": []},
+            {"service_id": service},
+            {"service_id": remote, "min_up": 5},
+            {"service_id": f"{service}-remote", "always": True},
+        ):
+            self.send("POST", "/api/failover", {"regions": [region]} | policy | BY)
+        self.wait_for_listed(f"{service}-remote", {f"kept@{region}"})
+
+    def invite(self, importer):
+        created = self.send("POST", "/api/regions/export", {"name": importer, "all": True}).json()
+        return {name: created[name] for name in ("region", "urls", "token")}
+
+    def accept(self, invitation):
+        def is_imported():
+            response = self.node.http.post("/api/regions/import", json=invitation)
+            self.responses["POST /api/regions/import"] = response
+            assert response.status_code in (200, 503), response.text  # on a busy machine, the exporter can be too slow
+            return response.is_success
+
+        wait_for(is_imported, "the invitation is accepted")
+
+    def link_states(self):
+        found = self.node.http.get("/api/regions")
+        return {} if found.status_code == 404 else {each["name"]: each["state"] for each in found.json()["imports"]}
+
+    def wait_for_stale_links(self):
+        """Until then, lookups would depend on how long the node has run."""
+        wait_for(lambda: set(self.link_states().values()) <= {"stale"}, "the links are stale")
+
     def overrides(self, service, number):
         ip = f"127.0.1.{number}"
         self.register(
@@ -241,6 +390,19 @@ class Writer:
         logical_id = row_id("get-service-instances", "serviceInstances", "id", serviceId=service, instanceId="old")
         self.manage("group/delete-service-instances", serviceInstanceIds=[logical_id])
         self.manage("canary/update-canary-ips", serviceId=service, appId="100", canaryIps=["plain"])
+
+    def rules(self, service):
+        name = f"{service}-ruled"
+        if not self.node.installation.has_command("rule set"):
+            return
+        self.register(*(instance(name, group, group_id=group) for group in ("blue", "red")), variant="rules")
+        for rule in ("gone", "split"):
+            named = {"service_id": name, "rule": rule} | BY
+            for weight in (9, 3):
+                groups = [{"group_id": "blue", "weight": weight}, {"group_id": "red", "weight": 1}]
+                self.send("POST", "/api/rules/set", named | {"groups": groups})
+            self.send("POST", "/api/rules/rollback", named)
+        self.send("POST", "/api/rules/delete", {"service_id": name, "rule": "gone"} | BY)
 
     def tokens(self, service):
         self.send("POST", "/api/tokens/create", {"id": f"{service}-gone", "right": "read"})
