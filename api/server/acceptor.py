@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -42,6 +43,9 @@ TRIAGE_SECONDS: Final = 0.1
 """After this wait, a connection's first line is inspected to see whether it is urgent."""
 SHED_SECONDS: Final = 1.5
 """Most of the default request timeout. A shorter wait would only make the client retry sooner."""
+SILENT_SECONDS: Final = 1
+"""How long Linux holds back a connection that has sent nothing. Silent connections cost little, so hundreds would be
+admitted in a moment. Their requests could then fill one iteration for longer than an election timeout."""
 ERROR_PAUSE_SECONDS: Final = 0.1
 
 _OVERLOADED: Final = b"this node is overloaded with new connections; retry later"
@@ -97,6 +101,8 @@ class Acceptor:
         self._next_iteration: asyncio.Handle | None = None
         self._pause: asyncio.TimerHandle | None = None
         listener.setblocking(False)
+        if sys.platform == "linux":
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_SECONDS)
         self._listen()
 
     def close(self) -> None:

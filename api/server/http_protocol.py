@@ -177,7 +177,8 @@ class HttpProtocol(HttpToolsProtocol):
         cycle = self.cycle
         assert cycle is not None
         # A refused connection parses WebSocket handshakes as plain requests, which is wrong for other connections.
-        if cycle.keep_alive and not cycle.waiting_for_100_continue and self._refusal is None:
+        is_ordinary = cycle.keep_alive and not cycle.waiting_for_100_continue and self._refusal is None
+        if is_ordinary and self._header_cache.find(data) is None:
             is_heartbeat = self.config.is_heartbeat(cycle.scope["method"], cycle.scope["path"])
             self._header_cache.put(data, cycle.scope, len(cycle.body), is_heartbeat=is_heartbeat)
 

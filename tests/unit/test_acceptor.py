@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+import sys
 from contextlib import ExitStack
 
 import pytest
@@ -88,6 +89,26 @@ def test_a_burst_that_the_node_can_take_is_served_whole():
     server = Server(SHED_SECONDS / 200)
     assert server.responses([REGISTER] * 100) == [b"admitted"] * 100
     assert not server.backlogged, "one iteration has accepted them all, so none counts as old"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems report silent connections at once")
+def test_a_connection_is_admitted_with_its_request_and_not_before(monkeypatch):
+    monkeypatch.setattr(acceptor, "SILENT_SECONDS", 600)
+    server = Server(1.0)
+
+    async def story():
+        loop = asyncio.get_running_loop()
+        with ExitStack() as stack:
+            listener = socket.create_server(("127.0.0.1", 0))
+            stack.callback(Acceptor(listener, server.config, server.connect, tls=False).close)
+            clients = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(3)]
+            for number, client in enumerate(clients):
+                client.sendall(b"%d" % number)
+                client.setblocking(False)
+                assert await asyncio.wait_for(loop.sock_recv(client, 100), 30) == b"admitted"
+                assert server.now == number + 1
+
+    uvloop.run(story())
 
 
 def test_under_overload_the_newest_are_served_and_the_rest_are_told_to_retry():

@@ -279,7 +279,8 @@ def test_connections_that_arrive_with_the_signal_do_not_hold_up_the_end() -> Non
             await _get(client, scene.url + "/quick")
         with ExitStack() as clients:
             for _ in range(90):
-                clients.enter_context(socket.create_connection(("127.0.0.1", httpx.URL(scene.url).port)))
+                connection = socket.create_connection(("127.0.0.1", httpx.URL(scene.url).port))
+                clients.enter_context(connection).sendall(b"G")  # the kernel holds a silent connection back
             send(signal.SIGTERM)
             assert await serving == EXIT_CLEAN
 
