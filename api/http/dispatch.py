@@ -48,6 +48,7 @@ class Dispatcher:
     ) -> None:
         """``observe`` gets the operation, the outcome and the seconds of each request."""
         self.authorize = partial(authorize, authorizer)
+        self._authorizer = authorizer
         self._audit = authorizer.audit
         self._resources = resources
         self._now_ms = now_ms
@@ -61,7 +62,7 @@ class Dispatcher:
         audit: Audit | None = None
         outcome, revision, headers = INTERNAL_ERROR, None, UNKNOWN
         try:
-            self.authorize(scope, route.permission)
+            authorize(self._authorizer, scope, route.permission)
             if scope["method"] not in route.methods:
                 raise _method_not_allowed(route, scope["method"])
             if scope["method"] == "HEAD":

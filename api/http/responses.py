@@ -154,13 +154,17 @@ class ResponseHeaders:
         self._node = node
         self._cached_for: tuple[int, str | None, bool, str | None] | None = None
         self._cached = b""
+        self._applied_index = -1
+        self._protected: str | None = None
 
     def add_to(self, response: ApiResponse) -> None:
         """Set ``response.node_headers``. Call this once the body is final."""
-        status, protected = response.node_status, self._node.registry.protected_scope
-        key = (status.term, status.leader_id, status.known_leader, protected)
+        status, registry = response.node_status, self._node.registry
+        if registry.applied_index != self._applied_index:
+            self._applied_index, self._protected = registry.applied_index, registry.protected_scope
+        key = (status.term, status.leader_id, status.known_leader, self._protected)
         if key != self._cached_for:
-            self._cached_for, self._cached = key, header_lines(_slowly_changing(status, protected))
+            self._cached_for, self._cached = key, header_lines(_slowly_changing(status, self._protected))
         has_no_length = response.status_code == _NO_CONTENT or response.stream is not None
         size = response.size if response.rest else len(response.body)
         response.node_headers = (

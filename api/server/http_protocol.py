@@ -122,7 +122,7 @@ class HttpProtocol(HttpToolsProtocol):
             self._idle_deadline = None
         if self._buffer or (len(data) > SMALL_BYTES and self._account.is_throttled):
             self._add_to_buffer(data, 0)
-        else:
+        elif not self._serve_cached(data):  # too short to be worth charging; the handler is charged
             self._account.run(self._parse, data, 0)
         if self._buffer:
             self._schedule_parse()
@@ -137,8 +137,6 @@ class HttpProtocol(HttpToolsProtocol):
         """Parse until a request is complete or the limits of one iteration are reached. Buffer the rest."""
         previous = self.cycle
         is_new_request = start == 0 and self._between_requests
-        if is_new_request and previous is not None and previous.response_complete and self._serve_cached(data):
-            return
         self._chunks = 0
         for _ in range(PARTS_PER_ITERATION):
             if self.is_responding or self._chunks >= CHUNKS_PER_ITERATION:
@@ -158,6 +156,9 @@ class HttpProtocol(HttpToolsProtocol):
 
     def _serve_cached(self, data: bytes) -> bool:
         """Start the request in ``data`` without the parser. False unless it is complete and its head is cached."""
+        previous = self.cycle
+        if previous is None or not previous.response_complete or not self._between_requests:
+            return False
         head = self._header_cache.find(data)
         if head is None:
             return False
@@ -210,7 +211,8 @@ class HttpProtocol(HttpToolsProtocol):
             self.flow.full = False
             self.flow.resume_reading()
         self._limiter.set_buffered(self.transport, self.client, self._buffered_bytes)
-        self._parse(data, start)
+        if start or not self._serve_cached(data):
+            self._parse(data, start)
         self._buffered_elapsed = None
         if self in self.connections:
             self._schedule_parse()

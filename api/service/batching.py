@@ -69,10 +69,6 @@ class Batch(Generic[Item, Result]):
         self.items: list[Item] = []
         self.waiters: list[asyncio.Future[None]] = []
 
-    def accepts(self, deadline: float, timeout_s: float) -> bool:
-        """Whether a heartbeat may join. It gives up at most a quarter of its timeout."""
-        return self.deadline <= deadline <= self.deadline + timeout_s / 4
-
     def finish(self, outcome: Result | ArtemisError) -> None:
         """Wake the callers."""
         self._outcome = outcome
@@ -137,8 +133,9 @@ class Batcher(Generic[Item, Result]):
         return batch, first, waiter
 
     def _batch_for(self, deadline: float, timeout_s: float) -> Batch[Item, Result]:
+        """An open batch that has room, and for which a heartbeat gives up at most a quarter of its timeout."""
         for batch in self._open[-BATCHES_TRIED:]:
-            if len(batch.items) < self._items_max and batch.accepts(deadline, timeout_s):
+            if batch.deadline <= deadline <= batch.deadline + timeout_s / 4 and len(batch.items) < self._items_max:
                 return batch
         self._open.append(Batch(deadline - min(SPREAD_S, timeout_s / 10)))
         return self._open[-1]

@@ -306,13 +306,11 @@ def _key_of(item: WriteItem) -> InstanceKey:
 def _conditions(items: Sequence[WriteItem], expected_revision: int | None) -> tuple[Condition, ...]:
     if expected_revision is not None:
         return (Condition(0, revision=expected_revision),)
-    return tuple(
-        [
-            Condition(position, item.expected_revision, item.expected_epoch)
-            for position, item in enumerate(items)
-            if item.expected_revision is not None or item.expected_epoch is not None
-        ]
-    )
+    conditions = []
+    for position, item in enumerate(items):
+        if item.expected_revision is not None or item.expected_epoch is not None:
+            conditions.append(Condition(position, item.expected_revision, item.expected_epoch))
+    return tuple(conditions)
 
 
 def _conflicts(items: Sequence[WriteItem], conflicts: Iterable[Conflict]) -> Iterable[ItemFailure]:

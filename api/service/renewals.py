@@ -42,10 +42,11 @@ class RenewalBatcher:
         lease_ids: list[int] = []
         leased: list[int] = []
         unleased: list[int] = []
-        conditional = {condition.position: condition for condition in conditions}
+        conditional = {condition.position: condition for condition in conditions} if conditions else {}
         for position, key in enumerate(keys):
             record = find(key)
-            if record is not None and _by_lease(conditional.get(position), record.lease_id):
+            condition = conditional.get(position)
+            if record is not None and (condition is None or _by_lease(condition, record.lease_id)):
                 lease_ids.append(record.lease_id)
                 leased.append(position)
                 if record.deadline_ms < expires_ms:
@@ -57,9 +58,12 @@ class RenewalBatcher:
             outcome = await propose(self._node, command, Renewed, timeout_ms)
         else:
             patience = patience_s(idle_s, timeout_ms, expires_ms - registry.clock_ms)
-            outcome = await self._renew_leases(lease_ids, timeout_ms, patience)
+            batch, first, done = self._batcher.join(lease_ids, timeout_ms, patience)
+            await done
+            outcome = batch.result()
             if not outcome.missing_leases:
                 return [], [], outcome.revision
+            outcome = _part_of(outcome, first, len(lease_ids))
         missing = [unleased[index] for index in outcome.missing_keys]
         refused = [replace(conflict, position=unleased[conflict.position]) for conflict in outcome.refused]
         if outcome.missing_leases:
@@ -79,21 +83,17 @@ class RenewalBatcher:
             refused.sort(key=lambda conflict: conflict.position)
         return missing, refused, outcome.revision
 
-    async def _renew_leases(self, lease_ids: list[int], timeout_ms: int, patience: float) -> Renewed:
-        """Add ``lease_ids`` to the open batch, and return their part of its outcome."""
-        batch, first, done = self._batcher.join(lease_ids, timeout_ms, patience)
-        await done
-        outcome = batch.result()
-        missing = outcome.missing_leases
-        if not missing:
-            return outcome
-        own = missing[bisect_left(missing, first) : bisect_left(missing, first + len(lease_ids))]
-        return Renewed(outcome.revision, tuple([position - first for position in own]))
+
+def _part_of(outcome: Renewed, first: int, count: int) -> Renewed:
+    """The outcome of a batch for the ``count`` leases from position ``first``."""
+    missing = outcome.missing_leases
+    own = missing[bisect_left(missing, first) : bisect_left(missing, first + count)]
+    return Renewed(outcome.revision, tuple([position - first for position in own]))
 
 
-def _by_lease(condition: Condition | None, lease_id: int) -> bool:
+def _by_lease(condition: Condition, lease_id: int) -> bool:
     """Whether renewing ``lease_id`` implies ``condition``. An epoch is a lease id, so it needs no separate check."""
-    return condition is None or (condition.revision is None and condition.epoch == lease_id)
+    return condition.revision is None and condition.epoch == lease_id
 
 
 def _renewal(

@@ -272,7 +272,7 @@ class Catalog(Part):
             self.remove(record, "expired", state)
 
     def _register(self, command: Register, state: State) -> Registered | Refused:
-        if self.any_reserved(key_of(item.instance) for item in command.items):
+        if self._reserved.regions and self.any_reserved(key_of(item.instance) for item in command.items):
             return Refused(state.revision, "reserved")
         encodings = [encode_instance(item.instance) for item in command.items]
         if state.log_format >= 3 and (reason := self.over_quota(command, list(map(len, encodings)), state)):
@@ -280,7 +280,7 @@ class Catalog(Part):
         lease_ids: list[int] = []
         created: list[bool] = []
         conflicts: list[Conflict] = []
-        conditions = {condition.position: condition for condition in command.conditions}
+        conditions = {condition.position: condition for condition in command.conditions} if command.conditions else {}
         for position, (item, encoded) in enumerate(zip(command.items, encodings, strict=True)):
             key = key_of(item.instance)
             replaced = self.index.find(key)

@@ -223,7 +223,7 @@ class Imports(Part):
         return False
 
     def advance(self, state: State) -> None:
-        if not self.has_work(state.clock_ms):
+        if not self.by_name or not self.has_work(state.clock_ms):
             return
         room = REMOVALS_MAX
         for each in list(self.by_name.values()):
