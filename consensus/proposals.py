@@ -200,6 +200,7 @@ class ProposalSession:
                 self._take(pending.seq).resolve(Unavailable(reason, definite=True))
             else:
                 due_at = min(due_at, pending.held_until)
+        self._soonest = min(self._soonest, due_at)
         return due_at
 
     def fail_all(self, reason: str) -> None:

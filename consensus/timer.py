@@ -137,6 +137,7 @@ class Timer:
         """Tick now if the event loop would soon wake up only to notice stalls. Call this when it is awake anyway."""
         if self._timer is not None and self._early_from <= self._clock() < self._due:
             self._cancel()
+            self._due = self._clock()
             self._tick()
 
     def stop(self) -> None:

@@ -119,7 +119,7 @@ def test_an_answer_cut_in_its_middle_is_no_answer_and_its_retry_gets_the_whole(s
 def test_a_node_killed_before_it_answers_has_not_lost_what_it_ordered(script: Script) -> None:
     node, other = script.followers
     exchange = script.send(node, registration("x"))
-    script.until(applied(script, "x"))
+    assert script.world.run_until_true(applied(script, "x"), 1.0, step=0.00002)  # less than a message takes
     script.cluster.kill(node)
     script.until(lambda: exchange.failure == "reset")
     assert write_outcome(exchange) == "info"

@@ -173,7 +173,8 @@ def test_a_follower_that_is_far_behind_refuses_writes_at_once(cause):
         assert write(cluster, leader, f"i{number}")
         cluster.world.run_for(1)
     assert any(reason.startswith("state is") for reason in follower.readiness.status().reasons)
-    results = []
-    follower.proposals.propose(register("s", ("late",), FOREVER_MS), None, 1_800, results.append)
-    cluster.world.run_for(0.3)
-    assert [(type(result), result.definite) for result in results] == [(Unavailable, True)]
+    for _ in range(8):  # at different phases of the follower's timer
+        results = []
+        follower.proposals.propose(register("s", ("late",), FOREVER_MS), None, 1_800, results.append)
+        cluster.world.run_for(0.3)
+        assert [(type(result), result.definite) for result in results] == [(Unavailable, True)]
