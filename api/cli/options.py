@@ -45,15 +45,21 @@ def service_prefix(text: str) -> str:
     return text.removesuffix("*") or text
 
 
-def single_option(*names: str, **attributes: Any) -> Callable[[F], F]:
-    """An option that people may expect to be repeatable. Click would silently keep only its last value."""
+def single_option(*names: str, strict: bool = False, **attributes: Any) -> Callable[[F], F]:
+    """An option that people may expect to be repeatable. Click would silently keep only its last value.
 
-    def only_value(_context: click.Context, option: click.Parameter, values: tuple[object, ...]) -> object:
+    Several values get a warning, because scripts override their defaults that way. With ``strict`` they are refused.
+    """
+
+    def last_value(_context: click.Context, option: click.Parameter, values: tuple[object, ...]) -> object:
         if len(set(values)) > 1:
-            raise click.UsageError(f"{option.opts[0]} takes one value, but was given {len(values)} times")
-        return values[0] if values else None
+            problem = f"{option.opts[0]} takes one value, but was given {len(values)} times"
+            if strict:
+                raise click.UsageError(problem)
+            click.echo(f"warning: {problem}; the last one is used.", err=True)
+        return values[-1] if values else None
 
-    return click.option(*names, multiple=True, callback=only_value, **attributes)
+    return click.option(*names, multiple=True, callback=last_value, **attributes)
 
 
 def combine(*options: Callable[[F], F]) -> Callable[[F], F]:

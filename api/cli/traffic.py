@@ -29,10 +29,17 @@ Row = Mapping[str, Any]
 _target_options = combine(
     click.argument("service", required=False, shell_complete=service_names),
     click.argument("instance", default="", shell_complete=instance_names),
-    single_option("--ip", metavar="IP", help="All instances at this address: their ip, or else the host of their URL."),
-    single_option("--zone", metavar="ZONE", help="The instances in this zone: those of SERVICE, or of all services."),
-    single_option("--group", metavar="GROUP", help="The instances of SERVICE in this group, in one zone."),
-    single_option("--region", metavar="REGION", help="Their region. [default: where they are registered]"),
+    single_option(
+        "--ip",
+        metavar="IP",
+        strict=True,
+        help="All instances at this address: their ip, or else the host of their URL.",
+    ),
+    single_option(
+        "--zone", metavar="ZONE", strict=True, help="The instances in this zone: those of SERVICE, or of all services."
+    ),
+    single_option("--group", metavar="GROUP", strict=True, help="The instances of SERVICE in this group, in one zone."),
+    single_option("--region", metavar="REGION", strict=True, help="Their region. [default: where they are registered]"),
     change_options,
 )
 """The parameters that ``pull-out`` and ``bring-back`` share."""

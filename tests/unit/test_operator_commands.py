@@ -235,13 +235,17 @@ def test_the_register_command_prints_the_warnings(artemis) -> None:
     assert (done.code, done.err.count("warning: "), "'heavy'" in done.err) == (0, 1, True)
 
 
+def test_a_repeated_option_keeps_its_last_value_with_a_warning(artemis) -> None:
+    done = artemis("register web w2 --ip 10.0.0.2 --port 80 --port 443 --json")
+    assert (done.code, "--port takes one value" in done.err) == (0, True)
+    assert "http://10.0.0.2:443/" in done.out
+
+
 @pytest.mark.parametrize(
     ("line", "error"),
     [
         ("pull-out --ip 10.30.0.7 --ip web-1.test --reason x", "--ip takes one value, but was given 2 times"),
         ("bring-back --zone east --zone west --reason x", "--zone takes one value"),
-        ("instances --health down --health failing", "--health takes one value"),
-        ("register web w2 --port 80 --port 443", "--port takes one value"),
         ("pull-out vault v1 --reason ' '", "'--reason': must not be empty"),
         ("pull-out vault --group bleu --reason x", "no instance is in group 'bleu'; the groups are 'default', 'blue'"),
         ("register web w2 --ip 10.0.0.7:80 --port 80", "must be an address without scheme or port"),
