@@ -9,15 +9,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
 IDLE_S_MIN: Final = 1.0
 """A heartbeat waits only if its connection was idle for this long: its client is in no hurry."""
-DELAY_S: Final = 0.015
-"""Enough to commit a write and send it to its watchers."""
+DELAY_S: Final = 0.04
+"""Enough to commit a few writes and send them to their watchers."""
+TIMEOUT_MS_MIN: Final = 400
+"""A heartbeat with a shorter timeout does not wait."""
 STARTED_PER_ITERATION: Final = 32
+
+
+def has_time(headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    """Whether the timeout of a request, if it names one, leaves room for the delay."""
+    timeout = dict(headers).get(b"x-artemis-timeout-ms")
+    return timeout is None or (timeout.isdigit() and int(timeout[:9]) >= TIMEOUT_MS_MIN)
 
 
 class HeartbeatQueue:

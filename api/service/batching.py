@@ -33,7 +33,7 @@ GATHER_S = 0.01
 form two groups that take turns and double the commits."""
 GATHER_CALLERS = range(8, 65)
 """Callers that are waited for. Fewer save little, and with more the node would idle during their commit."""
-YIELD_S = 0.015
+YIELD_S = 0.04
 """If a change ends the wait of a paced batch at the leader, the responses wait this long for its watchers."""
 SPREAD_S = 0.02
 """A batch expires this long before its first heartbeat does, so that heartbeats with earlier deadlines can join."""

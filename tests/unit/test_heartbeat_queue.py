@@ -35,11 +35,11 @@ class App:
         pass
 
 
-def delays(paths, *, idle_s, apart_s=0.0):
+def delays(paths, *, idle_s, apart_s=0.0, timeout_ms=1_800):
     """Send each path on a connection of its own. Returns the paths in order of their start, with their delays."""
 
     def request(path):
-        return b"POST %b HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n" % path.encode()
+        return b"POST %b HTTP/1.1\r\nhost: a\r\nx-artemis-timeout-ms: %d\r\n\r\n" % (path.encode(), timeout_ms)
 
     async def story():
         app = App()
@@ -70,6 +70,6 @@ def test_a_write_goes_ahead_of_a_burst_of_heartbeats():
     assert rest == [("/heartbeat", pytest.approx(DELAY_S))] * (CLIENTS - 1)
 
 
-@pytest.mark.parametrize(("idle_s", "apart_s"), [(IDLE_S_MIN / 2, 0.0), (2 * IDLE_S_MIN, 2 * DELAY_S)])
-def test_heartbeats_without_a_burst_or_without_idle_time_start_at_once(idle_s, apart_s):
-    assert delays(["/heartbeat"] * 5, idle_s=idle_s, apart_s=apart_s) == [("/heartbeat", pytest.approx(0))] * 5
+@pytest.mark.parametrize("case", [{"idle_s": IDLE_S_MIN / 2}, {"apart_s": 2 * DELAY_S}, {"timeout_ms": 100}])
+def test_heartbeats_that_are_alone_or_in_a_hurry_start_at_once(case):
+    assert delays(["/heartbeat"] * 5, **{"idle_s": 2 * IDLE_S_MIN, **case}) == [("/heartbeat", pytest.approx(0))] * 5
