@@ -160,6 +160,8 @@ class Leadership:
             self._lease_clock.on_committed(core.commit_index, self.clock())
         if self._transfer is not None:
             self._advance_transfer(self._transfer)
+        if self.batcher.gather():
+            self.timer.wake()
         now = self.clock()
         while core.leader_ready and (entry := self._next_entry()) is not None:
             index, appended = core.append(entry), True

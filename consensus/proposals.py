@@ -43,6 +43,11 @@ CATCH_UP_SECONDS = 0.25
 """How long a node that seems far behind holds a write. One that has just reconnected needs two heartbeats to prove that
 it is current."""
 
+GATHER_STEPS = 4
+"""Event-loop iterations that it takes to respond to the writes of an entry, and to read their clients' next ones."""
+GATHER_PROPOSALS = range(8, 64)
+"""An entry is large from the first of these sizes. From the last, a queue is not worth holding back."""
+
 NOT_SENT = "no leader could be reached in time"
 
 Resolve = Callable[[Outcome | ArtemisError], None]
@@ -224,6 +229,7 @@ class ProposalBatcher:
         self._highest: dict[tuple[str, int], int] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # index, and when it was appended
         self._last_entry_size = 0
+        self._gather_steps = 0
         self.lingers_until: float | None = None
         """While all queued proposals may wait for others: until when, in monotonic seconds."""
         self.commits = DurationHistogram()
@@ -242,7 +248,7 @@ class ProposalBatcher:
         self._queue.clear()
         self._highest.clear()
         self._in_flight.clear()
-        self.lingers_until = None
+        self.lingers_until, self._gather_steps = None, 0
 
     def is_due(self, now: float) -> bool:
         """Whether the queued proposals need an entry now.
@@ -250,9 +256,20 @@ class ProposalBatcher:
         An entry costs every member as much as ten writes. So while one is in flight, the next one waits for its commit
         unless it would have at least as many proposals. Single writes never wait for each other.
         """
-        if self._in_flight and len(self._queue) < self._last_entry_size:
+        if self._gather_steps or (self._in_flight and len(self._queue) < self._last_entry_size):
             return False
         return bool(self._queue) and (self.lingers_until is None or now >= self.lingers_until)
+
+    def gather(self) -> bool:
+        """Count a step of the leader. Returns whether the queue waits for the next one.
+
+        It does for a few steps after a large entry, whose clients may send again at once. They would otherwise take
+        turns with those that are queued, and double the entries. An idle loop passes these steps in microseconds.
+        """
+        if self._gather_steps and self._queue:
+            self._gather_steps = self._gather_steps - 1 if len(self._queue) < GATHER_PROPOSALS[-1] else 0
+            return self._gather_steps > 0
+        return False
 
     def add(
         self, origin: str, incarnation: int, batch: Sequence[tuple[int, bytes]], until: float | None = None
@@ -298,6 +315,8 @@ class ProposalBatcher:
         """Record that the entries up to ``index`` are applied."""
         while self._in_flight and self._in_flight[0][0] <= index:
             self.commits.observe(now - self._in_flight.popleft()[1])
+            if self._last_entry_size >= GATHER_PROPOSALS[0]:
+                self._gather_steps = GATHER_STEPS + 1
 
 
 @dataclass(eq=False, repr=False)
