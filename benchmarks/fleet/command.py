@@ -110,6 +110,8 @@ def life_table(applications: int, lives: Mapping[str, Life]) -> str:
     """One column for each system, and the ratio of the first to the second."""
     rows = [[f"{applications:,} applications", *lives, *(["ratio"] if len(lives) == 2 else [])]]
     for name, figure in ROWS.items():
+        if name.startswith("leader killed") and not all(life.leader_was_killed for life in lives.values()):
+            continue
         values = [figure(life) for life in lives.values()]
         ratio = [f"{values[0] / values[1]:.2f}" if values[1] else ""] if len(values) == 2 else []
         rows.append([name, *map(_number, values), *ratio])

@@ -43,6 +43,7 @@ class Life(msgspec.Struct, frozen=True, kw_only=True):
     arrival: Phase
     steady: Phase
     failover: Phase
+    leader_was_killed: bool
 
 
 class Storm(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +88,7 @@ def life(program: Path, system: str, cluster: Cluster, applications: int, durati
         arrival=Phase.of([each for each in seconds if each.second <= arrived]),
         steady=Phase.of([each for each in seconds if arrived < each.second <= killed]),
         failover=Phase.of([each for each in seconds if each.second > killed]),
+        leader_was_killed=bool(durations.failover),
     )
 
 
