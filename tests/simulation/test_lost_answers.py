@@ -7,7 +7,9 @@ with a request id is repeated on other nodes during the run and after it, and mu
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from collections.abc import Iterator
 
 import pytest
 
@@ -46,15 +48,17 @@ def test_what_is_said_of_failed_writes_is_true_with_three_of_ten_answers_lost() 
     assert repeated > 80
 
 
-def run_until_violated() -> None:
-    for seed in range(17, 43):
-        run_of(seed).run(SECONDS)
+def violations() -> Iterator[str]:
+    for seed in range(17, 60):
+        try:
+            run_of(seed).run(SECONDS)
+        except Violation as violation:
+            yield str(violation)
 
 
 @pytest.mark.tools
 def test_a_node_that_calls_every_late_write_not_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In some runs another check reports a consequence first, such as a request that seems applied in part."""
     call_unknown_writes_failed(monkeypatch)
-    with pytest.raises(
-        Violation, match=r"definitely failed|done-after-all|failed for certain|nobody added|does not find"
-    ):
-        run_until_violated()
+    expected = re.compile("definitely failed|done-after-all|failed for certain|nobody added|does not find")
+    assert any(map(expected.search, violations()))
