@@ -6,6 +6,7 @@ What a page leaves to its reader is added here: where a program listens, and tha
 from __future__ import annotations
 
 import contextlib
+import http.client
 import re
 import shutil
 import time
@@ -56,7 +57,7 @@ def eventually(attempt: Callable[[], T], what: str) -> T:
     while True:
         try:
             return attempt()
-        except (AssertionError, OSError, httpx.TransportError) as exc:
+        except (AssertionError, OSError, http.client.HTTPException, httpx.TransportError) as exc:
             if time.monotonic() > deadline:
                 raise AssertionError(f"not within {SETTLE_S:g} s: {what}: {exc}") from exc
         time.sleep(0.1)
