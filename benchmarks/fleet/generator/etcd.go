@@ -43,7 +43,7 @@ func (c *etcd) drop(conn *grpc.ClientConn) {
 	}
 }
 
-func (c *etcd) failOver(int) { c.stream = nil; c.drop(c.conn); backOff() }
+func (c *etcd) failOver(string, int, time.Duration) { c.stream = nil; c.drop(c.conn); backOff() }
 
 func (c *etcd) renewalInterval() time.Duration { return *ttl / 3 }
 

@@ -84,8 +84,8 @@ type registry interface {
 	renewalInterval() time.Duration
 	// registrationRenews tells whether the next renewal is due an interval after a change.
 	registrationRenews() bool
-	// failOver prepares another attempt after this many failed ones, and backs off.
-	failOver(failures int)
+	// failOver prepares another attempt after this many failed ones, which took elapsed in all, and backs off.
+	failOver(operation string, failures int, elapsed time.Duration)
 	watch()
 }
 
@@ -123,7 +123,7 @@ func retry(client registry, operation string, attempt func() error) {
 	began := time.Now()
 	for failures := 1; attempt() != nil; failures++ {
 		increment("failed")
-		client.failOver(failures)
+		client.failOver(operation, failures, time.Since(began))
 	}
 	observe(operation, began)
 }

@@ -1,8 +1,8 @@
 // The default Python client of Artemis, as an application uses it: register, follow five services, and now and then
 // register again. A test compares its requests with those of the real client, byte for byte.
 //
-// Left out: Retry-After and adaptive timeouts, which only matter under overload, and the third connection that the real
-// client opens if a registration coincides with a renewal. Here the registration waits.
+// Left out: the retry budget, adaptive connect timeouts, and the third connection that the real client opens if a
+// registration coincides with a renewal. Here the registration waits.
 package main
 
 import (
@@ -27,93 +27,35 @@ const (
 	userAgent      = "python-httpx/0.29.0"
 	connectTimeout = time.Second
 	readTimeout    = 2500 * time.Millisecond
+	callTimeout    = 5 * time.Second
+	keepAlive      = 50 * time.Second
 	bookmarkPeriod = 10 * time.Second
 	// The client waits this long for further services before it opens the watch.
 	watchDelay = 100 * time.Millisecond
 )
 
-// nodeSelector is the client's NodeSelector: it stays with one node until that fails, and tries the others in an order
-// of its own. Renewals and the watch share it.
-type nodeSelector struct {
-	sync.Mutex
-	order   []int
-	current int
-	health  []nodeHealth // by position in order
-}
-
-type nodeHealth struct {
-	failures           int
-	failedAt, usableAt time.Time
-}
-
-func (s *nodeSelector) pick() int {
-	s.Lock()
-	defer s.Unlock()
-	now, best := time.Now(), s.current
-	for step := 1; step < len(s.order); step++ {
-		if position := (s.current + step) % len(s.order); s.health[position].isBetter(s.health[best], now) {
-			best = position
-		}
-	}
-	s.current = best
-	return s.order[best]
-}
-
-func (h nodeHealth) isBetter(other nodeHealth, now time.Time) bool {
-	if h.failures == 0 || other.failures == 0 {
-		return other.failures > 0
-	}
-	if h.usableAt.After(now) || other.usableAt.After(now) {
-		return h.usableAt.Before(other.usableAt)
-	}
-	return h.failedAt.Before(other.failedAt)
-}
-
-func (s *nodeSelector) record(node int, err error) {
-	s.Lock()
-	defer s.Unlock()
-	health := &s.health[slices.Index(s.order, node)]
-	if err == nil {
-		*health = nodeHealth{}
-		return
-	}
-	ceiling := min(30, math.Exp2(float64(health.failures)))
-	health.failures++
-	health.failedAt = time.Now()
-	health.usableAt = health.failedAt.Add(inSeconds(ceiling * (1 + rand.Float64()) / 2))
-}
-
-// move leaves a node that has more than its share of clients.
-func (s *nodeSelector) move(node int, url string) {
-	increment("moved")
-	s.Lock()
-	defer s.Unlock()
-	if s.order[s.current] == node && len(nodes) > 1 {
-		s.current = slices.Index(s.order, nodeAt(url, node))
-		s.health[s.current] = nodeHealth{}
-	}
-}
-
 type connection struct {
 	net.Conn
-	node   int
-	reader *bufio.Reader
+	node      int
+	reader    *bufio.Reader
+	idleSince time.Time
 }
 
 type python struct {
 	*application
 	*credentials
-	nodes nodeSelector
-	// The pool of the real client: the watch takes the connection of the lookups, and renewals open another.
+	nodes   nodeSelector
+	timeout adaptiveTimeout
+	// The pool of the real client, by node: the watch takes the connection of the lookups, and renewals open another.
 	mutex     sync.Mutex
-	idle      *connection
+	idle      []*connection
 	epoch     string
 	sent      int64
 	requestID string
 }
 
 func newPython(app *application, credentials *credentials) registry {
-	client := &python{application: app, credentials: credentials, epoch: "0"}
+	client := &python{application: app, credentials: credentials, epoch: "0", idle: make([]*connection, len(nodes))}
 	client.nodes.order, client.nodes.health = rand.Perm(len(nodes)), make([]nodeHealth, len(nodes))
 	return client
 }
@@ -122,11 +64,11 @@ func inSeconds(seconds float64) time.Duration { return time.Duration(seconds * f
 
 func (c *python) connect(node int) (*connection, error) {
 	c.mutex.Lock()
-	idle := c.idle
-	c.idle = nil
+	idle := c.idle[node]
+	c.idle[node] = nil
 	c.mutex.Unlock()
 	if idle != nil {
-		if idle.node == node {
+		if time.Since(idle.idleSince) < keepAlive {
 			return idle, nil
 		}
 		idle.Close()
@@ -140,16 +82,16 @@ func (c *python) connect(node int) (*connection, error) {
 	if c.tls != nil {
 		conn = tls.Client(conn, c.tls)
 	}
-	return &connection{conn, node, bufio.NewReaderSize(conn, 1024)}, nil
+	return &connection{Conn: conn, node: node, reader: bufio.NewReaderSize(conn, 1024)}, nil
 }
 
 func (c *python) release(conn *connection) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if c.idle != nil {
-		c.idle.Close()
+	if previous := c.idle[conn.node]; previous != nil {
+		previous.Close()
 	}
-	c.idle = conn
+	c.idle[conn.node], conn.idleSince = conn, time.Now()
 }
 
 // nodeTimeoutMs is the timeout that the client gives the node: a little less than its own.
@@ -182,18 +124,24 @@ func (c *python) send(node int, path, headers, body string, timeoutMs int, timeo
 		conn.Close()
 		return nil, nil, err
 	}
+	if seconds, err := strconv.Atoi(response.Header.Get("retry-after")); err == nil {
+		path, _, _ = strings.Cut(path, "?")
+		c.nodes.delay(node, path, seconds)
+	}
 	return conn, response, nil
 }
 
-// post makes one attempt at the current node.
-func (c *python) post(path, headers, body string, timeout time.Duration) (http.Header, []byte, error) {
-	node := c.nodes.pick()
+// post makes one attempt at the current node. Its timeout is base, stretched to at most limit.
+func (c *python) post(path, headers, body string, base, limit time.Duration) (_ http.Header, content []byte, err error) {
+	node := c.nodes.pick(path)
+	began, timeout := time.Now(), min(limit, c.timeout.stretch(base))
+	defer func() { c.timeout.record(base, time.Since(began), err) }()
 	conn, response, err := c.send(node, path, headers, body, nodeTimeoutMs(timeout), timeout)
 	if err != nil {
 		c.nodes.record(node, err)
 		return nil, nil, err
 	}
-	content, err := io.ReadAll(response.Body)
+	content, err = io.ReadAll(response.Body)
 	if err != nil || response.Close {
 		conn.Close()
 	} else {
@@ -226,7 +174,8 @@ func (c *python) register(sent int64) error {
 	if c.epoch != "" {
 		fields += `,"expectedEpoch":` + c.epoch
 	}
-	headers, content, err := c.post("registry/register.json", jsonType+"x-artemis-request-id: "+c.requestID+"\r\n", c.body(sent, fields), readTimeout)
+	idHeader := "x-artemis-request-id: " + c.requestID + "\r\n"
+	headers, content, err := c.post("registry/register.json", jsonType+idHeader, c.body(sent, fields), readTimeout, callTimeout-connectTimeout)
 	if err != nil {
 		return err
 	}
@@ -247,7 +196,7 @@ func (c *python) renew() (bool, error) {
 	budget := min(5, ttl.Seconds()/6)
 	connect, read := min(connectTimeout.Seconds(), 0.3*budget), min(readTimeout.Seconds(), 0.75*budget)
 	timeout := inSeconds(read * min(1, budget/(connect+read)))
-	_, content, err := c.post("registry/heartbeat.json", jsonType, c.body(c.sent, `,"expectedEpoch":`+c.epoch), timeout)
+	_, content, err := c.post("registry/heartbeat.json", jsonType, c.body(c.sent, `,"expectedEpoch":`+c.epoch), timeout, inSeconds(0.9*budget))
 	if err == nil && !isSuccess(content) {
 		c.epoch = "0"
 	}
@@ -260,16 +209,24 @@ func (c *python) renewalInterval() time.Duration {
 
 func (c *python) registrationRenews() bool { return true }
 
-// failOver only backs off, with full jitter: the failed attempt has told the selector.
-func (c *python) failOver(failures int) {
-	time.Sleep(inSeconds(rand.Float64() * min(1, 0.1*math.Exp2(float64(failures-1)))))
+// failOver only backs off: the failed attempt has told the selector.
+func (c *python) failOver(operation string, failures int, elapsed time.Duration) {
+	growth := math.Exp2(float64(failures - 1))
+	if operation == "renew" && elapsed > *ttl/24 {
+		// The call has no time for another whole attempt, so the lease backs off: less as its expiry comes closer.
+		left := (*ttl*2/3 - elapsed).Seconds()
+		ceiling := min(ttl.Seconds()/24*growth, ttl.Seconds()/6, max(ttl.Seconds()/24, left/4))
+		time.Sleep(inSeconds(ceiling * (1 + rand.Float64()) / 2))
+		return
+	}
+	time.Sleep(inSeconds(rand.Float64() * min(1, 0.1*growth)))
 }
 
 // read looks up services, and returns the revision from which to watch them.
 func (c *python) read(services ...string) (revision int) {
 	body := `{"discoveryConfigs":[{"serviceId":"` + strings.Join(services, `"},{"serviceId":"`) + `"}],"regionId":null,"zoneId":null}`
 	retry(c, "lookup", func() error {
-		headers, _, err := c.post("discovery/lookup.json", "x-artemis-consistency: linearizable\r\n"+jsonType, body, readTimeout)
+		headers, _, err := c.post("discovery/lookup.json", "x-artemis-consistency: linearizable\r\n"+jsonType, body, readTimeout, callTimeout-connectTimeout)
 		revision, _ = strconv.Atoi(headers.Get("x-artemis-revision"))
 		return err
 	})
@@ -291,7 +248,7 @@ func (c *python) watch() {
 	for failures := 0; ; {
 		time.Sleep(time.Until(opensAt))
 		opensAt = time.Now().Add(watchDelay)
-		node := c.nodes.pick()
+		node := c.nodes.pick("watch")
 		began, err := c.stream(node, services, &since)
 		if began {
 			failures = 0
@@ -305,7 +262,7 @@ func (c *python) watch() {
 			}
 			c.nodes.record(node, err)
 			failures++
-			c.failOver(failures)
+			c.failOver("watch", failures, 0)
 		}
 	}
 }

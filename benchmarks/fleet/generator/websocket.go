@@ -36,7 +36,7 @@ func (c *socketClient) renewalInterval() time.Duration { return *ttl / 3 }
 
 func (c *socketClient) registrationRenews() bool { return true }
 
-func (c *socketClient) failOver(int) {
+func (c *socketClient) failOver(string, int, time.Duration) {
 	if c.conn != nil {
 		c.conn.Close()
 		c.conn = nil
