@@ -11,7 +11,7 @@ import click
 
 from benchmarks.etcd import Etcd
 from benchmarks.fleet import scenarios
-from benchmarks.fleet.load import Phase, build
+from benchmarks.fleet.load import TTL_S, Phase, build
 from benchmarks.fleet.scenarios import Durations, Life, Storm
 from benchmarks.report import machine
 from benchmarks.scratch import scratch
@@ -71,6 +71,13 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
 @click.option("--runs", type=click.IntRange(1, 20), default=1, help="Runs of each system, in turns. Prints medians.")
 @click.option("--workers", type=click.IntRange(0, 16), default=0, help="Worker processes of each Artemis node.")
 @click.option("--tls", is_flag=True, help="TLS and tokens for Artemis.")
+@click.option(
+    "--ttl",
+    type=click.IntRange(3, 600),
+    default=TTL_S,
+    show_default=True,
+    help="Seconds. Renewals and changes slow down in proportion, so that a small machine carries more connections.",
+)
 @click.option("--idle", type=click.IntRange(1, 600), default=10, show_default=True, help="Seconds.")
 @click.option(
     "--arrival",
@@ -104,6 +111,8 @@ def main(
         raise click.UsageError("--restart needs a leader that was killed: --failover must not be 0")
     if rates and runs > 1:
         raise click.UsageError("--runs does not apply to --storm; repeat --storm instead")
+    if rates and seconds["ttl"] != TTL_S:
+        raise click.UsageError("--ttl does not apply to --storm")
     systems = systems or (("artemis", "etcd") if Etcd.version() else ("artemis",))
     names = {system: f"etcd {Etcd.version()}" if system == "etcd" else "Artemis" for system in systems}
     with scratch("fleet") as directory:

@@ -19,6 +19,10 @@ from jepsen_lite.cluster import HOST, Cluster
 SOURCE = Path(__file__).parent / "generator"
 APPLICATIONS_MAX = 8_000
 """Applications of one generator process. Each needs two file descriptors."""
+TTL_S = 20
+"""The default of the Python client."""
+TTLS_PER_CHANGE = 15
+"""The mean time between two changes of an application. So a longer TTL slows all its writes alike."""
 
 
 class Second(msgspec.Struct, frozen=True):
@@ -84,11 +88,12 @@ def running(
     ramp_s: float,
     seconds: int,
     client: str = "python",
+    ttl_s: int = TTL_S,
 ) -> Iterator[Load]:
     """Let the applications ``numbers`` of a fleet of ``total`` arrive within ``ramp_s``, and stay for ``seconds``."""
     nodes = ",".join(f"{HOST}:{address.http_port}" for address in cluster.addresses.values())
     command = [str(program), f"-system={system}", f"-nodes={nodes}", f"-total={total}", f"-ramp={ramp_s}s"]
-    command.append(f"-client={client}")
+    command += [f"-client={client}", f"-ttl={ttl_s}s", f"-life={TTLS_PER_CHANGE * ttl_s}s"]
     if cluster.tls is not None:
         command.append(f"-ca={cluster.directory / 'n1-ca.pem'}")
     token = cluster.credentials.get("authorization", "").removeprefix("Bearer ")

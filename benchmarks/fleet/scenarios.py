@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.fleet.load import Phase, running
+from benchmarks.fleet.load import TTL_S, Phase, running
 from benchmarks.node_facts import memory_mb, processor_us
 from benchmarks.wrk import BenchmarkError
 from jepsen_lite.cluster import Cluster
@@ -21,13 +21,12 @@ SETTLE_S = 5
 """Time after the last arrival that still counts as arriving."""
 COUNT_S = 2
 STORM_S_MAX = 120
-TTL_S = 20
-"""The generator's default."""
 
 
 class Durations(msgspec.Struct, frozen=True, kw_only=True):
-    """Seconds of each phase."""
+    """Seconds of each phase, and of a lease."""
 
+    ttl: int = TTL_S
     idle: int = 10
     arrival: int = 20
     steady: int = 24
@@ -98,6 +97,7 @@ def life(
         ramp_s=durations.arrival,
         seconds=end + COUNT_S,
         client=client,
+        ttl_s=durations.ttl,
     ) as load:
         began = time.monotonic()
         time.sleep(arrived)
