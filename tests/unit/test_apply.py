@@ -126,6 +126,53 @@ def test_an_apply_does_not_end_the_rollback_of_a_canary(site):
     assert list(site.lookup("db")) == ["db-1"]
 
 
+def roll_back_next(site, name="canary", **weights):
+    write(TEAM, instances=ALL_KINDS["instances"], rules=[rule(name=name, **weights)])
+    site.run("apply -f team")
+    site.post("rules/rollback", service_id="db", rule=name, group_id="next", **ANN)
+
+
+@pytest.mark.parametrize("name", ["canary", "colors"])
+@pytest.mark.parametrize("percent", [10, 100])
+def test_an_apply_gives_a_rolled_back_group_no_share_in_a_new_zone(site, name, percent):
+    roll_back_next(site, name, stable=100 - percent, next=percent)
+    assert "'next' was rolled back" in site.run("apply -f team")
+    register(site, instance("db-3", group_id="next", zone_id="b"))
+    assert site.shares("db") == {"stable": 100, "next": 0}
+    site.assert_matches("-f team")
+
+    site.post("bring-back", group={"service_id": "db", "zone_id": "", "group_id": "next"}, **ANN)
+    assert "rolled back" not in site.run("apply -f team")
+    assert site.shares("db") == {"stable": 100 - percent, "next": percent}
+
+
+def test_an_apply_changes_the_other_groups_of_a_rule_after_a_rollback(site):
+    roll_back_next(site, stable=90, next=10)
+    register(site, instance("db-3", group_id="next", zone_id="b"), instance("db-4", group_id="old"))
+    write(TEAM, rules=[rule(stable=60, old=20, next=20)])
+    site.run("apply -f team")
+    assert site.shares("db") == {"stable": 75, "old": 25, "next": 0}
+
+
+def test_a_rollback_outlasts_the_deletion_of_its_rule_and_an_apply(site):
+    roll_back_next(site, stable=90, next=10)
+    site.post("rules/delete", service_id="db", rule="canary", **ANN)
+    register(site, instance("db-3", group_id="next", zone_id="b"))
+    write(TEAM, rules=[rule(next=100)])
+    assert "every group with a weight was rolled back" in site.refused("apply -f team")
+    write(TEAM, rules=[rule(stable=90, next=10)])
+    site.run("apply -f team")
+    assert site.shares("db") == {"stable": 100, "next": 0}
+
+
+def test_an_apply_keeps_a_canary_that_an_operator_has_resumed_in_one_zone(site):
+    register(site, instance("db-3", group_id="next", zone_id="b"))
+    roll_back_next(site, stable=90, next=10)
+    site.run("rule set db canary stable=90 next@b=10 --by ann --reason fixed")
+    site.run("apply -f team")
+    assert (sorted(site.lookup("db")), site.shares("db")) == (["db-1", "db-3"], {"stable": 90, "next": 10})
+
+
 @pytest.mark.parametrize("name", ["canary", "colors"])
 def test_a_rule_matches_while_its_groups_grow_and_shrink(site, name):
     def member(number, group, zone):

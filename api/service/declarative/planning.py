@@ -31,7 +31,7 @@ from artemis.api.service.declarative.describing import (
     difference,
     foreign_protocol,
 )
-from artemis.api.service.declarative.rule_weights import new_weights
+from artemis.api.service.declarative.rule_weights import new_weights, without_rolled_back
 from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.regions.failover import FailoverService
 from artemis.api.service.registration.service import NO_EXTRAS, RegistrationService
@@ -191,11 +191,19 @@ class ObjectPlanner:
         management = self._registry.management
         stored = management.routing.rules.get(ScopedName(ref.service_id, ref.name))
         stored = None if stored is None or stored.deleted else stored
+        rule, held = without_rolled_back(rule, stored, self._services.rules.rolled_back(ref.service_id))
+        warnings = [
+            f"group {shown(name)} was rolled back; it stays out with weight 0 until bring-back and another apply"
+            for name in held
+        ]
+        if held and not any(group.weight for group in rule.groups):
+            if stored is None:
+                raise Rejected("groups: every group with a weight was rolled back; bring one back first")
+            return Comparison(warnings=warnings)
         weights = new_weights(rule, stored, sizes, self._home_region)
         if weights is None:
-            return Comparison()
+            return Comparison(warnings=warnings)
 
-        warnings = []
         names = {key.name for key in sizes}
         for group in rule.groups:
             if group.weight and canonical(group.group_id) not in names:

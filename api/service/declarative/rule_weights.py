@@ -7,7 +7,9 @@ Those numbers change all the time. So a rule matches if it gives each group its 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
 
 from artemis.api.service.declarative.definitions import Group, Rule
 from artemis.api.service.declarative.describing import describe_rule, released_weights
@@ -33,6 +35,21 @@ def new_weights(rule: Rule, stored: RouteRule | None, sizes: Counter[GroupKey], 
     if not _covers_zones(rule, current, sizes):
         return weights
     return None if rule.groups == describe_rule(stored).groups or _has_shares(rule, current) else weights
+
+
+def without_rolled_back(rule: Rule, stored: RouteRule | None, rolled_back: Iterable[str]) -> tuple[Rule, list[str]]:
+    """The definition with a weight of 0 for groups that were rolled back, and the names of those that lose a weight.
+
+    The pull-out of a rollback covers only the zones that the group had then, so a weight would send requests to its
+    instances in any other zone. A group that has a weight in the stored rule is exempt: an operator has resumed it.
+    """
+    current = {} if stored is None else _nonzero(released_weights(stored))
+    held = {name.strip() for name in rolled_back} - {key.name.strip() for key in current}
+    losing = [group for group in rule.groups if group.weight and canonical(group.group_id).strip() in held]
+    if not losing:
+        return rule, []
+    groups = [replace(group, weight=0) if group in losing else group for group in rule.groups]
+    return replace(rule, groups=groups), list(dict.fromkeys(group.group_id for group in losing))
 
 
 def _nonzero(weights: Weights) -> Weights:

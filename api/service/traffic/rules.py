@@ -211,10 +211,16 @@ class RuleService:
 
     def _end_rollbacks(self, groups: Iterable[GroupKey]) -> Iterator[Edit]:
         """A group that gets a weight again is a new attempt, so the pull-out of its rollback ends."""
-        for key in groups:
-            row = self._node.registry.management.operations.get(key.target)
-            if row is not None and any(each.name == ROLLBACK for each in row.operations):
-                yield End(key.target, ROLLBACK)
+        return (End(key.target, ROLLBACK) for key in groups if self._is_rolled_back(key))
+
+    def rolled_back(self, service_id: str) -> set[str]:
+        """The canonical names of the groups of a canonical ``service_id`` that a rollback keeps out in any zone."""
+        keys = (group.key.canonical for group in self._node.registry.management.routing.groups.of_service(service_id))
+        return {key.name for key in keys if self._is_rolled_back(key)}
+
+    def _is_rolled_back(self, key: GroupKey) -> bool:
+        row = self._node.registry.management.operations.get(key.target)
+        return row is not None and any(each.name == ROLLBACK for each in row.operations)
 
     async def _change(
         self, call: CallContext, service_id: str, name: str, plan: _Plan, intent: Intent, expected: RoutesAre
