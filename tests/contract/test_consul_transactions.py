@@ -115,6 +115,25 @@ def test_large_results_are_streamed_and_bounded(consul, monkeypatch):
 def test_a_retry_returns_the_versions_of_the_first_attempt(consul):
     first, retry = (consul.send("PUT", "txn", [kv("cas", "a", b"v")], x_artemis_request_id="r") for _ in range(2))
     assert (retry.status_code, retry.json()) == (200, first.json())
+    assert "warning" not in retry.headers
+
+
+@pytest.mark.parametrize(
+    "omitted", [kv("get", "b"), kv("get-tree", "b"), kv("get-or-empty", "c"), machine("get"), service("set")]
+)
+def test_a_retry_warns_of_the_results_that_it_omits(consul, omitted):
+    results(consul, kv("set", "b", b"old"), machine("set"))
+    operations = [omitted, kv("set", "a", b"v")]
+    first, retry = (consul.send("PUT", "txn", operations, x_artemis_request_id="r") for _ in range(2))
+    assert (len(first.json()["Results"]), first.headers.get("warning")) == (2, None)
+    assert (retry.status_code, retry.json()["Results"]) == (200, first.json()["Results"][1:])
+    assert "Results omits" in retry.headers["warning"]
+
+
+def test_a_repeated_transaction_that_only_reads_has_all_results(consul):
+    consul.put("a")
+    first, retry = (consul.send("PUT", "txn", [kv("get", "a")], x_artemis_request_id="r") for _ in range(2))
+    assert (retry.json()["Results"], retry.headers.get("warning")) == (first.json()["Results"], None)
 
 
 def test_one_of_several_concurrent_swaps_succeeds(consul):

@@ -14,7 +14,7 @@ from artemis.api.http.errors import bad_request, too_many
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, ApiResponse, Headers
-from artemis.api.protocols.common.warnings import WarningCollector, warning_headers
+from artemis.api.protocols.common.warnings import WarningCollector, warning_header, warning_headers
 from artemis.api.protocols.consul import decoding
 from artemis.api.protocols.consul.coordination import Coordination
 from artemis.api.protocols.consul.encoding import Json, encode_check, encode_node, encode_service
@@ -34,6 +34,10 @@ from artemis.keys.model import KeyVerb
 BODY_BYTES_MAX = 512 * 1024
 VALUES_PER_OPERATION = 100
 _KINDS = ("KV", "Node", "Service", "Check")
+_PARTIAL_RESULTS = (
+    "The transaction was applied by an earlier request with this id. "
+    "Results omits get, get-tree, get-or-empty, and operations on nodes, services and checks."
+)
 
 
 class TransactionRoutes:
@@ -58,13 +62,15 @@ class TransactionRoutes:
             meta["ConsistencyLevel"] = ""
             headers += _read_headers(known_leader=status.known_leader, lag_ms=status.apply_lag_ms)
         try:
-            results = await self._coordination.commit(write, lambda: self._transactions.run(write, verbs))
+            results, is_partial = await self._coordination.commit(write, lambda: self._transactions.run(write, verbs))
         except TransactionFailed as exc:
             errors = [{"OpIndex": position, "What": _message(each)} for position, each in exc.failures.items()]
             failure = orjson.dumps({"Results": None, "Errors": errors, **meta})
             response = self._coordination.respond(failure, headers + NOT_APPLIED)
             response.status_code, response.outcome = HTTPStatus.CONFLICT, "condition-failed"
             return response
+        if is_partial:
+            headers.append(warning_header(_PARTIAL_RESULTS))
         response = self._coordination.respond(b"", headers)
         pieces = joined(self._rows(results), b'{"Results":[', b"]," + orjson.dumps({"Errors": None, **meta})[1:])
         if sum(len(each.value) + 256 if isinstance(each, KeyResult) else 4096 for each in results) > BODY_BYTES_MAX:

@@ -29,12 +29,20 @@ TREE_KEYS_MAX = 10_000
 
 Verb = KeyVerb | CatalogVerb
 
+_GET_VERBS = ("get", "get-tree", "get-or-empty")
+
 
 class KeyResult(NamedTuple):
     key: str
     value: bytes
     """Empty unless the verb asks for it."""
     version: KeyVersion
+
+
+class TransactionResults(NamedTuple):
+    results: list[KeyResult | CatalogResult]
+    is_partial: bool = False
+    """The request is a retry, and some of its verbs have results that the cached outcome does not contain."""
 
 
 class KeyFailure(NamedTuple):
@@ -65,6 +73,10 @@ def writes(verbs: Sequence[Verb]) -> bool:
     return any(each.stores or each.deletes for each in verbs)
 
 
+def _has_uncached_result(verb: Verb) -> bool:
+    return not verb.deletes if isinstance(verb, CatalogVerb) else verb.verb in _GET_VERBS
+
+
 class ConsulTransactions:
     """The methods raise ``TransactionFailed``, or another ``ArtemisError``."""
 
@@ -82,7 +94,7 @@ class ConsulTransactions:
         self._keys = keys
         self._catalog = catalog
 
-    async def run(self, write: Write, verbs: Sequence[Verb]) -> list[KeyResult | CatalogResult]:
+    async def run(self, write: Write, verbs: Sequence[Verb]) -> TransactionResults:
         """Execute a transaction. For one that only reads, the caller has waited for the consistency that it needs."""
         call, key_verbs = write.call, [each for each in verbs if isinstance(each, KeyVerb)]
         call.describe = lambda: verb_audit_fields(key_verbs)
@@ -94,7 +106,7 @@ class ConsulTransactions:
         findings, drafts = _Findings(), list[Draft]()
         if not writes(verbs):
             self._evaluate(self._store.draft(write), verbs, findings)
-            return self._results(verbs, findings, None)
+            return TransactionResults(self._results(verbs, findings, None))
 
         async def plan(draft: Draft) -> None:
             drafts[:] = [draft]
@@ -105,12 +117,13 @@ class ConsulTransactions:
             await evaluation.plan(Slicer(HEAVY_BATCH_SIZE))
 
         await self._store.commit(write, plan)
-        # A retry is not evaluated. Its cached outcome describes the keys, but has no values.
         outcome = drafts[0].outcome if drafts else None
-        if outcome is None and write.key is not None:
-            cached = self._node.registry.outcome_of(write.key)
-            outcome = cached if isinstance(cached, Transacted) else None
-        return self._results(verbs, findings, outcome)
+        if outcome is not None or write.key is None:
+            return TransactionResults(self._results(verbs, findings, outcome))
+        # A retry is not evaluated. Its cached outcome describes the keys, but has no values.
+        cached = self._node.registry.outcome_of(write.key)
+        results = self._results(verbs, _Findings(), cached if isinstance(cached, Transacted) else None)
+        return TransactionResults(results, is_partial=any(map(_has_uncached_result, verbs)))
 
     def _evaluate(self, draft: Draft, verbs: Sequence[Verb], findings: _Findings) -> CatalogEvaluation:
         """Evaluate all verbs on one state, and make what they return a condition of ``draft``."""
@@ -155,7 +168,7 @@ class ConsulTransactions:
                     results.append(result.committed(self._node.registry, 0 if outcome is None else outcome.revision))
                 continue
             version, entries = next(versions, None), findings.entries.get(position)
-            if verb.verb in ("get", "get-tree", "get-or-empty"):
+            if verb.verb in _GET_VERBS:
                 results += [KeyResult(each.key, each.value, version_of(each, revision)) for each in entries or ()]
                 if verb.verb == "get-or-empty" and entries == []:
                     results.append(KeyResult(verb.key, b"", KeyVersion(0, None, 0, 0, 0)))
