@@ -16,6 +16,7 @@ from artemis.api.http.application import Application
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.dispatch import Dispatcher
 from artemis.api.http.origins import OriginPolicy
+from artemis.api.http.repeats import Repeater
 from artemis.api.http.sockets import OpenSockets
 from artemis.api.metric_totals import MetricTotals
 from artemis.api.metrics import CallbackCollector, HttpMetrics, client_metrics, node_metrics
@@ -88,18 +89,26 @@ def create_app(
     site = Console(deps, sockets.limit) if settings.console else None
     if site is not None:
         routes += console.routes(site)
+    guard, observe = deps.layer.guard, requests.observe
+    repeater = Repeater(node, deps.layer.registration.renewals, guard, deps.resources, observe)
     app = Application(
         routes,
         operation_routes(deps, _scrape_of(deps.processes, metrics, process_metrics), deployment),
         settings,
         dispatcher=Dispatcher(
-            node, deps.layer.guard, deps.resources, now_ms, requests.observe, settings.request_timeout_ms_max
+            node,
+            guard,
+            deps.resources,
+            now_ms,
+            observe,
+            settings.request_timeout_ms_max,
+            repeater if settings.fast_path else None,
         ),
         sockets=sockets,
         origins=OriginPolicy(settings, lambda: (member.url for member in node.registry.members.values())),
         resources=deps.resources,
     )
-    app.state.deps = deps
+    app.state.deps, app.state.repeater = deps, repeater
     app.on_reload.append(deps.layer.use)
     app.on_drain.append(deps.layer.feed.drain)
     app.on_drain.append(deps.layer.wakeups.drain)

@@ -22,6 +22,7 @@ from starlette.types import Message, Scope, Send
 from artemis.api.http.auth import authorize, grant_of, verify, while_granted
 from artemis.api.http.compression import COMPRESSED_BYTES_MIN, GZIP_HEADERS, Compressor, accepts_gzip
 from artemis.api.http.errors import ValidationError, error_body
+from artemis.api.http.repeats import Repeater
 from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, ApiResponse, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
@@ -52,11 +53,13 @@ class Dispatcher:
         now_ms: Callable[[], int],
         observe: Callable[[str, str, float], None],
         work_timeout_ms: int,
+        repeater: Repeater | None = None,
     ) -> None:
         """``observe`` gets the operation, the outcome and the seconds of each request. ``work_timeout_ms``: the
         deadline for the long work of a read."""
         self._work_timeout_s = work_timeout_ms / 1000
         self.authorize = partial(authorize, guard)
+        self._repeater = repeater
         self._guard = guard
         self._resources = resources
         self._now_ms = now_ms
@@ -103,6 +106,8 @@ class Dispatcher:
                 verify(grant)
             elif not operation.writes and principal is not None and not guard.authorizer.is_current(principal):
                 authorize(guard, scope, operation)
+            if response.renewed is not None and route.fast and self._repeater is not None:
+                self._repeater.remember(route, request, response, response.renewed)
             self._headers.add_to(response)
             if response.stream is None:
                 work.close()  # the server counts a complete response for as long as it is unread

@@ -19,6 +19,7 @@ from artemis.api.http.compression import VARY, compress_stream
 from artemis.api.http.streaming import Piece, in_chunks
 from artemis.api.server.http_cycle import CONNECTION, WHOLE_RESPONSE
 from artemis.api.service.limits import LimitReached
+from artemis.api.service.registration.renewals import RenewedLeases
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.work import WorkStopped
 from artemis.consensus.status import NodeStatus
@@ -70,6 +71,8 @@ class ApiResponse(Response):
 
     node_headers = b""
     """Encoded headers that precede ``raw_headers``."""
+    renewed: RenewedLeases | None = None
+    """The same request gets the same body for as long as renewing these leases succeeds (``repeats.py``)."""
 
     def __init__(
         self,

@@ -29,8 +29,9 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import httptools
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
+from artemis.api.server.cadence import REPEAT_IDLE_S_MIN, Cadence
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
 from artemis.api.server.header_cache import HEAD_END
@@ -38,7 +39,6 @@ from artemis.api.server.http_cycle import CONNECTION, WHOLE_RESPONSE, BoundedFlo
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED
 from artemis.api.server.runner import RequestRunner
 from artemis.api.service.limits import CLIENT
-from artemis.api.service.pacing import Cadence
 from artemis.consensus.transport.tls import names_of
 
 HEAD_BYTES_MAX: Final = 32 * 1024
@@ -87,8 +87,9 @@ class HttpProtocol(HttpToolsProtocol):
     """Bytes parsed since the start of the request or its last body chunk: a head, or little more."""
     _idle_deadline: float | None = None
     """When to close the connection, on the event loop's clock; None unless ``idle``."""
-    _deferred_elapsed: Callable[[], float] | None = None
-    """The age of a repeated heartbeat that waits unparsed (``service/pacing.py``); None without one."""
+    _repeated_at: float | None = None
+    """The arrival of a repeated heartbeat that waits without a cycle (``cadence.py``), on the age tracker's clock."""
+    _closes_after_repeat = False
     _between_requests = True
     """The parser has reached the end of every request."""
     _age_token = 0.0
@@ -123,40 +124,66 @@ class HttpProtocol(HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         if self._idle_deadline is not None:
-            self._cadence.idle_s = self.loop.time() - self._idle_deadline + self.timeout_keep_alive
+            cadence, now = self._cadence, self.loop.time()
+            cadence.idle_s = idle_s = now - self._idle_deadline + self.timeout_keep_alive
             self._idle_deadline = None
-            if self._cadence.defer(data, self._end_deferral, self.loop):
-                tracker = self._age_tracker
-                self._deferred_elapsed = tracker.elapsed(tracker.start(self._opened_at, self.made_after))
+            if cadence.repeat is not None and data == cadence.request and self._may_repeat(idle_s):
+                self._repeated_at = self._age_tracker.now()
+                cadence.repeat.start(self, now, idle_s)
                 return
-        elif self._deferred_elapsed is not None:
-            self._end_deferral()
-        if self._buffer or (len(data) > SMALL_BYTES and self._account.is_throttled):
+        if self._buffer or self._repeated_at is not None or (len(data) > SMALL_BYTES and self._account.is_throttled):
             self._add_to_buffer(data, 0)
         elif not self._serve_cached(data):  # too short to be worth charging; the handler is charged
             self._account.run(self._parse, data, 0)
         if self._buffer:
             self._schedule_parse()
 
-    def _end_deferral(self) -> None:
-        """Start the heartbeat that waits, if there is one. Everything else on the connection comes after it."""
-        elapsed, self._deferred_elapsed = self._deferred_elapsed, None
-        if elapsed is None or self.transport.is_closing():
+    def _may_repeat(self, idle_s: float) -> bool:
+        is_ordinary = self._connection.move_to is None and not self.flow.write_paused
+        return is_ordinary and idle_s >= REPEAT_IDLE_S_MIN and self._age_tracker.is_current()
+
+    def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
+        """Implements ``cadence.WaitingConnection``."""
+        self._repeated_at = None
+        if self.transport.is_closing():
             return
-        self._buffered_elapsed = elapsed
-        if not self._serve_cached(self._cadence.request):
-            self._parse(self._cadence.request, 0)
+        parts = [STATUS_LINE[status]]
+        for name, value in self.server_state.default_headers:
+            parts += (name, b": ", value, b"\r\n")
+        parts += (head, b"connection: close\r\n\r\n" if self._closes_after_repeat else b"\r\n", body)
+        self.transport.write(b"".join(parts))
+        if self._closes_after_repeat:
+            self.transport.close()
+        self.on_response_complete()
+
+    def serve_repeat(self) -> None:
+        """Implements ``cadence.WaitingConnection``."""
+        repeated_at, self._repeated_at = self._repeated_at, None
+        assert repeated_at is not None
+        if self.transport.is_closing():
+            return
+        request, tracker = self._cadence.request, self._age_tracker
+        self._cadence.idle_s = 0.0  # its patience is used up
+        self._buffered_elapsed = lambda: tracker.now() - repeated_at
+        if not self._serve_cached(request):
+            self._parse(request, 0)
         self._buffered_elapsed = None
+        if self._closes_after_repeat and self.cycle is not None:
+            self.cycle.keep_alive = False
 
     def shutdown(self) -> None:
-        self._end_deferral()  # the heartbeat is owed a response
-        super().shutdown()
+        if self._repeated_at is None:
+            super().shutdown()
+        else:
+            self._closes_after_repeat = True
 
     @property
     def is_responding(self) -> bool:
         """Whether a request was read completely and has no response yet."""
         cycle = self.cycle
-        return bool(self.pipeline) or not (cycle is None or cycle.more_body or cycle.response_complete)
+        if self.pipeline or self._repeated_at is not None:
+            return True
+        return not (cycle is None or cycle.more_body or cycle.response_complete)
 
     def _parse(self, data: bytes, start: int) -> None:
         """Parse until a request is complete or the limits of one iteration are reached. Buffer the rest."""
@@ -204,6 +231,8 @@ class HttpProtocol(HttpToolsProtocol):
         is_ordinary = cycle.keep_alive and not cycle.waiting_for_100_continue and self._refusal is None
         if is_ordinary and self._header_cache.find(data) is None:
             self._header_cache.put(data, cycle.scope, len(cycle.body))
+        if is_ordinary and len(data) <= SMALL_BYTES and self._header_cache.find(data) is not None:
+            self._cadence.begin(data)
 
     def _add_to_buffer(self, data: bytes, start: int, *, first: bool = False) -> None:
         elapsed = self._buffered_elapsed or self._age_tracker.elapsed(
@@ -286,9 +315,11 @@ class HttpProtocol(HttpToolsProtocol):
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """Keep the connection open while the client is owed a response."""
-        self._end_deferral()
         self._eof = True
         if self._buffer:
+            return True
+        if self._repeated_at is not None:
+            self._closes_after_repeat = True
             return True
         cycle = self.cycle
         if cycle is None or cycle.response_complete or cycle.more_body:
@@ -436,4 +467,5 @@ class HttpProtocol(HttpToolsProtocol):
         self._runner.close()
         # Requests that never started refer to this object: a reference cycle until the next full garbage collection.
         self.pipeline.clear()
+        self._cadence.begin(b"")
         self.cycle = None

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct
 
 from artemis.api.service.access.auth import Principal
-from artemis.api.service.pacing import Cadence
 from artemis.errors import Unavailable
 
 
@@ -44,8 +43,8 @@ class CallContext(Struct):
     """Makes a retry return the result of the first attempt instead of writing again."""
     idle_s: float = 0.0
     """How long the client's connection was idle before this call. A client that sends rarely can wait a little."""
-    cadence: Cadence | None = None
-    """The cadence of the client's HTTP connection."""
+    may_repeat: bool = False
+    """The client's connection would recognize the same request again."""
     describe: Callable[[], Mapping[str, object]] = dict
     """Returns the details of the call for the audit log. Batch writes set it before they propose, so it is also
     available when they raise."""

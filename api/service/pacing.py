@@ -13,15 +13,12 @@ Clients that send back to back have no patience, so they share commits by group 
 waits briefly for the commit in flight, and then for the clients of that commit to return. Without the second wait,
 they would form two groups that take turns.
 
-Where a heartbeat waits does not change when it is proposed, but it changes the cost. A handler that runs alone finds
-the processor's caches cold, and takes several times as long as one of many in a row. So a heartbeat that repeats the
-previous request of its connection byte for byte waits unparsed (``Cadence``). Any other waits in its handler.
+A heartbeat waits in its handler, or without one if it repeats an earlier request (``http/repeats.py``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from math import inf
@@ -33,8 +30,6 @@ COMMIT_WAIT_S_MAX = 0.05
 RETURN_WAIT_S_MAX = 0.01
 RETURNING_CLIENTS = range(8, 65)
 """How many clients are waited for. Fewer save little, and with more the node would idle during their commit."""
-STARTED_PER_ITERATION = 16
-"""Unparsed heartbeats that are started in one event-loop iteration, so that other requests do not wait for all."""
 
 
 def patience_s(idle_s: float, timeout_ms: int, expires_in_ms: int) -> float:
@@ -53,8 +48,7 @@ class Pacer:
     def __init__(self, propose_waiting: Callable[[], Awaitable[None]]) -> None:
         """``propose_waiting`` proposes all heartbeats whose handlers wait."""
         self._propose_waiting = propose_waiting
-        self._unparsed = deque[Callable[[], None]]()
-        """Each starts the handler of a heartbeat."""
+        self._join_deferred: Callable[[], None] | None = None
         self._count = 0
         """The number of waiting heartbeats."""
         self._patience = inf
@@ -75,15 +69,12 @@ class Pacer:
         self._hold_until = min(self._hold_until, loop.time() + min(COMMIT_WAIT_S_MAX, timeout_ms / 1000 / 10))
         self._set_timer(loop)
 
-    def defer(self, start: Callable[[], None], patience: float, loop: asyncio.AbstractEventLoop) -> bool:
-        """Call ``start`` just before a heartbeat with this patience is due. Returns False instead if it is due now."""
-        if min(self._proposed_at + patience, self._due_at) <= loop.time():
-            return False
-        self._unparsed.append(start)
+    def defer(self, join: Callable[[], None], patience: float, loop: asyncio.AbstractEventLoop) -> None:
+        """Record that a heartbeat waits without a handler. ``join`` adds all of those just before the proposal."""
+        self._join_deferred = join
         if patience < self._patience:
             self._patience = patience
             self._set_timer(loop)
-        return True
 
     def _set_timer(self, loop: asyncio.AbstractEventLoop) -> None:
         due_at = self._proposed_at + self._patience
@@ -110,8 +101,9 @@ class Pacer:
         task, is_back_to_back = asyncio.current_task(loop), self._patience < RETURN_WAIT_S_MAX
         proposed = self._count
         try:
-            if self._unparsed:
-                await self._start_unparsed(loop)
+            join, self._join_deferred = self._join_deferred, None
+            if join is not None:
+                join()
             self._proposed_at, self._count = loop.time(), 0
             self._due_at = self._patience = self._hold_until = inf
             await self._propose_waiting()
@@ -121,41 +113,3 @@ class Pacer:
         self._expected_count = min(clients, RETURNING_CLIENTS[-1]) if clients >= RETURNING_CLIENTS[0] else 0
         self._committed_at = loop.time()
         self._set_timer(loop)
-
-    async def _start_unparsed(self, loop: asyncio.AbstractEventLoop) -> None:
-        while self._unparsed:
-            for _ in range(min(len(self._unparsed), STARTED_PER_ITERATION)):
-                loop.call_soon(self._unparsed.popleft())
-            await asyncio.sleep(0)
-        await asyncio.sleep(0)  # the last handlers run in this iteration
-
-
-class Cadence:
-    """The previous request of a connection, by which the server recognises a heartbeat without parsing it."""
-
-    __slots__ = ("_expires_in_ms", "_pacer", "_timeout_ms", "idle_s", "request")
-
-    def __init__(self) -> None:
-        self.idle_s = 0.0
-        """How long the connection was idle before its latest request."""
-        self.request = b""
-        """The latest request, if it was small and arrived in one piece."""
-        self._pacer: Pacer | None = None
-
-    def begin(self, request: bytes) -> None:
-        """Record that a request has arrived. It is no known heartbeat until its handler calls ``expect_repeat``."""
-        self.request, self._pacer = request, None
-
-    def expect_repeat(self, pacer: Pacer, timeout_ms: int, expires_in_ms: Callable[[], int]) -> None:
-        """Record that the latest request is a heartbeat. ``expires_in_ms`` returns what is left of its leases."""
-        if self.request:
-            self._pacer, self._timeout_ms, self._expires_in_ms = pacer, timeout_ms, expires_in_ms
-
-    def defer(self, request: bytes, start: Callable[[], None], loop: asyncio.AbstractEventLoop) -> bool:
-        """Return True if ``request`` is a heartbeat that may wait. ``start`` is then called when it is due."""
-        if self._pacer is None or request != self.request:
-            return False
-        if not self._pacer.defer(start, patience_s(self.idle_s, self._timeout_ms, self._expires_in_ms()), loop):
-            return False
-        self.idle_s = 0.0  # it has no patience left when its handler runs
-        return True

@@ -85,6 +85,10 @@ class Replica:
 
     # Called by the application
 
+    def is_behind(self) -> bool:
+        """Whether another process of this node may have shown a later state."""
+        return self._sequence < self._memory.cells[SEQUENCE]
+
     def catch_up(self) -> Awaitable[None] | None:
         """Before a request: wait for all that any process of this node may have shown. None if there is no need."""
         sequence = self._memory.cells[SEQUENCE]

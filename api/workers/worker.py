@@ -174,7 +174,7 @@ class Worker(Processes):
             processes=self,
         )
         app.use(self._settings.http)
-        app.before_request = replica.catch_up
+        app.before_request, app.state.repeater.is_behind = replica.catch_up, replica.is_behind
         return app
 
     async def _while_serving(self) -> None:

@@ -33,6 +33,11 @@ class Batch(Generic[Item, Result]):
         """How many of the items each caller has added."""
         self.waiters: list[asyncio.Future[None]] = []
 
+    def on_finished(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` soon after the batch has finished."""
+        self.waiters.append(waiter := asyncio.get_running_loop().create_future())
+        waiter.add_done_callback(lambda _: callback())
+
     def finish(self, outcome: Result | ArtemisError) -> None:
         """Wake the callers."""
         self._outcome = outcome
@@ -72,6 +77,17 @@ class Batcher(Generic[Item, Result]):
     ) -> tuple[Batch[Item, Result], int, asyncio.Future[None]]:
         """Add ``items`` to a waiting batch. Returns it, the position of the first item, and a future for its end."""
         loop = asyncio.get_running_loop()
+        batch = self.open_batch(timeout_ms, loop)
+        first = len(batch.items)
+        batch.items += items
+        batch.sizes.append(len(items))
+        # A future of its own, so that a cancelled caller does not cancel the batch. asyncio.shield is slower.
+        batch.waiters.append(waiter := loop.create_future())
+        self.pacer.schedule(patience, timeout_ms, loop)
+        return batch, first, waiter
+
+    def open_batch(self, timeout_ms: int, loop: asyncio.AbstractEventLoop) -> Batch[Item, Result]:
+        """A waiting batch that has room, and that ends within ``timeout_ms``. The pacer is not told."""
         deadline = loop.time() + timeout_ms / 1000
         timeout_class = int(log(timeout_ms + 1, TIMEOUT_RATIO))
         batch = self._open.get(timeout_class)
@@ -80,13 +96,7 @@ class Batcher(Generic[Item, Result]):
             self._waiting.append(batch)
         elif deadline < batch.deadline:
             batch.deadline = deadline
-        first = len(batch.items)
-        batch.items += items
-        batch.sizes.append(len(items))
-        # A future of its own, so that a cancelled caller does not cancel the batch. asyncio.shield is slower.
-        batch.waiters.append(waiter := loop.create_future())
-        self.pacer.schedule(patience, timeout_ms, loop)
-        return batch, first, waiter
+        return batch
 
     async def _propose_waiting(self) -> None:
         batches, self._waiting, self._open = self._waiting, [], {}

@@ -6,13 +6,14 @@ of the heartbeat: if one is gone, the command renews none of them, and the heart
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-from artemis.api.service.pacing import Cadence, patience_s
+from artemis.api.service.pacing import patience_s
 from artemis.api.service.proposals import propose
-from artemis.api.service.registration.batching import Batcher
+from artemis.api.service.registration.batching import Batch, Batcher
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.catalog.commands import Condition, Renew, RenewGroups
 from artemis.errors import Unavailable
@@ -29,12 +30,22 @@ renew its copy: it would never register, and disappear with the copy. The bridge
 """
 
 
+class RenewedLeases(NamedTuple):
+    """The leases of a successful heartbeat. While they exist, renewing their ids is the same as sending it again."""
+
+    ids: tuple[int, ...]
+    service_ids: tuple[str, ...]
+    ttl_ms: int
+    """The shortest."""
+
+
 class RenewalBatcher:
     """The heartbeat batcher of a node."""
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
         self._batcher = Batcher[int, Renewed](node, self._shared_command, Renewed, BATCH_LEASES_MAX)
+        self.pacer = self._batcher.pacer
 
     def _shared_command(self, lease_ids: tuple[int, ...], sizes: list[int]) -> Renew | RenewGroups:
         if len(sizes) == len(lease_ids) or not self._has_groups:
@@ -51,15 +62,16 @@ class RenewalBatcher:
         conditions: Sequence[Condition],
         timeout_ms: int,
         idle_s: float = 0.0,
-        cadence: Cadence | None = None,
+        on_renewed: Callable[[RenewedLeases], None] | None = None,
     ) -> tuple[list[int], list[Conflict], int]:
         """Renew leases. Returns the sorted positions of missing ``keys``, the failed conditions, and the revision.
 
-        ``idle_s``, ``cadence``: see ``CallContext``. Renewals have no request id. Renewing twice is harmless, but a
-        cached outcome would acknowledge a renewal that did not extend the lease.
+        ``idle_s``: see ``CallContext``. ``on_renewed`` is called after a success that ``join_again`` can repeat.
+        Renewals have no request id. Renewing twice is harmless, but a cached outcome would acknowledge a renewal that
+        did not extend the lease.
         """
         registry = self._node.registry
-        expires_ms = DEADLINE_MS_MAX
+        expires_ms = ttl_ms = DEADLINE_MS_MAX
         lease_ids: list[int] = []
         copies: list[int] = []
         for key in keys:
@@ -71,6 +83,8 @@ class RenewalBatcher:
             lease_ids.append(record.lease_id)
             if record.deadline_ms < expires_ms:
                 expires_ms = record.deadline_ms
+            if on_renewed is not None and not record.permanent:
+                ttl_ms = min(ttl_ms, record.ttl_ms)
         # An epoch is a lease id, so renewing that lease implies the condition. Other conditions need the key.
         for condition in conditions:
             if condition.revision is not None or condition.epoch != lease_ids[condition.position]:
@@ -78,8 +92,6 @@ class RenewalBatcher:
         if copies and not {condition.position for condition in conditions}.issuperset(copies):
             return await self._by_key(keys, conditions, timeout_ms)
 
-        if cadence is not None:
-            cadence.expect_repeat(self._batcher.pacer, timeout_ms, partial(self._expires_in_ms, keys))
         is_atomic = len(keys) == 1 or self._has_groups
         patience = patience_s(idle_s, timeout_ms, expires_ms - registry.clock_ms)
         batch, first, done = self._batcher.join(lease_ids, timeout_ms, patience)
@@ -89,6 +101,8 @@ class RenewalBatcher:
         outcome = batch.result()
         missing = outcome.missing_leases
         if not missing or bisect_left(missing, first) == bisect_left(missing, first + len(keys)):
+            if on_renewed is not None and is_atomic:
+                on_renewed(RenewedLeases(tuple(lease_ids), tuple({key.service_id: 0 for key in keys}), ttl_ms))
             return [], [], outcome.revision
 
         # This node was behind: register on n1, register again on n2, heartbeat on n1 finds the first lease id
@@ -102,15 +116,23 @@ class RenewalBatcher:
             # During an upgrade, the other leases of the heartbeat are renewed already.
             raise Unavailable(exc.message, definite=False) from exc
 
-    def _expires_in_ms(self, keys: list[InstanceKey]) -> int:
-        """The time until the first of these leases expires; 0 if one is gone."""
-        registry, expires_ms = self._node.registry, DEADLINE_MS_MAX
-        for key in keys:
-            record = registry.find(key)
-            if record is None:
-                return 0
-            expires_ms = min(expires_ms, record.deadline_ms)
-        return expires_ms - registry.clock_ms
+    def join_again(
+        self, heartbeats: Sequence[RenewedLeases], timeout_ms: int
+    ) -> list[tuple[Batch[int, Renewed], list[tuple[int, int]]]]:
+        """Add heartbeats to the proposal that the pacer is about to make. Each renews all of its leases, or none.
+
+        Returns their batches, each with the index of its heartbeats and the position of their first lease.
+        """
+        loop, batch = asyncio.get_running_loop(), None
+        joined: list[tuple[Batch[int, Renewed], list[tuple[int, int]]]] = []
+        for index, leases in enumerate(heartbeats):
+            if batch is None or len(batch.items) >= BATCH_LEASES_MAX:
+                batch = self._batcher.open_batch(timeout_ms, loop)
+                joined.append((batch, []))
+            joined[-1][1].append((index, len(batch.items)))
+            batch.items += leases.ids
+            batch.sizes.append(len(leases.ids))
+        return joined
 
     async def renew_lease(self, lease_id: int, expires_ms: int, timeout_ms: int, idle_s: float = 0.0) -> bool:
         """Renew the lease of a session, which never gets another id. Returns whether it still exists."""

@@ -22,7 +22,7 @@ from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, Sta
 from artemis.api.service.log_format import wait_for_log_format
 from artemis.api.service.proposals import idempotency_key, propose
 from artemis.api.service.registration.input_warnings import WarningReason, remember_ignored
-from artemis.api.service.registration.renewals import RenewalBatcher
+from artemis.api.service.registration.renewals import RenewalBatcher, RenewedLeases
 from artemis.api.service.registration.validation import (
     EUREKA_FIELDS,
     Extras,
@@ -61,6 +61,8 @@ class WriteResult(Struct, frozen=True, gc=False):
     """False if no item was accepted. Nothing was proposed then, and ``revision`` is only this node's."""
     first_epoch: int = 0
     """After a registration without conflicts, the lease epoch of its first instance. The others count up from it."""
+    leases: RenewedLeases | None = None
+    """After a heartbeat that succeeded completely, if its client may repeat it."""
 
 
 class RegistrationService:
@@ -152,7 +154,11 @@ class RegistrationService:
             return self._nothing_accepted(failures)
         keys = [identity(item.region_id, item.service_id, item.instance_id) for item in accepted]
         conditions = _conditions(accepted, expected_revision)
-        missing, refused, revision = await self.renewals.renew(keys, conditions, timeout_ms, call.idle_s, call.cadence)
+        renewed: list[RenewedLeases] = []
+        on_renewed = renewed.append if call.may_repeat and not failures else None
+        missing, refused, revision = await self.renewals.renew(keys, conditions, timeout_ms, call.idle_s, on_renewed)
+        if renewed:
+            return WriteResult(failures, revision, len(accepted), leases=renewed[0])
         if missing or refused:
             failures += [ItemFailure(accepted[position], "not-found", RE_REGISTER) for position in missing]
             failures += _conflicts(accepted, refused)

@@ -99,7 +99,10 @@ class RegistryRoutes:
         times = RenewalTimes(self._deps.layer.catalog, items) if RENEWALS in request.raw_headers else None
         result = await self._registration.renew(call, items, policy, _if_match(options, body))
         headers = () if times is None else times.headers(result.failures)
-        return self._respond("heartbeat", request.dialect, body, result, headers)
+        response = self._respond("heartbeat", request.dialect, body, result, headers)
+        if times is None:
+            response.renewed = result.leases
+        return response
 
     def _empty_write(self, kind: ResponseKind, dialect: Dialect, body: WriteBody) -> ApiResponse:
         # The Rust server accepted an empty list. Lists of keys come from its contract, in either spelling.

@@ -1,0 +1,43 @@
+"""What a connection remembers of its latest request, so that a repeated heartbeat needs no parser and no handler."""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+REPEAT_IDLE_S_MIN: Final = 0.25
+"""Repeats are not charged to their client (``scheduler.py``), so each connection gets only a few per second."""
+
+
+class WaitingConnection(Protocol):
+    """A connection whose repeated request waits. Exactly one of these methods must be called, once."""
+
+    def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
+        """Send the response. ``head``: header lines, each ended by CRLF, including content-length."""
+
+    def serve_repeat(self) -> None:
+        """Pass the request to the application like any other."""
+
+
+class Repeat(Protocol):
+    """The application's shortcut for one request of one connection (``http/repeats.py``)."""
+
+    def start(self, connection: WaitingConnection, now: float, idle_s: float) -> None:
+        """The request has arrived again, at the event loop's time ``now``."""
+
+
+class Cadence:
+    """The latest request of a connection."""
+
+    __slots__ = ("idle_s", "repeat", "request")
+
+    def __init__(self) -> None:
+        self.idle_s = 0.0
+        """How long the connection was idle before the request."""
+        self.request = b""
+        """Its bytes, if it was small, arrived in one piece, and followed a pause."""
+        self.repeat: Repeat | None = None
+        """Set by the application while it handles the request."""
+
+    def begin(self, request: bytes) -> None:
+        """Record that another request has arrived."""
+        self.request, self.repeat = request if self.idle_s >= REPEAT_IDLE_S_MIN else b"", None
