@@ -34,10 +34,10 @@ class Cadence:
         self.idle_s = 0.0
         """How long the connection was idle before the request."""
         self.request = b""
-        """Its bytes, if it was small, arrived in one piece, and followed a pause."""
+        """Its bytes, if it was small, arrived in one piece, and was the first or followed a pause."""
         self.repeat: Repeat | None = None
         """Set by the application while it handles the request."""
 
-    def begin(self, request: bytes) -> None:
+    def begin(self, request: bytes, *, is_first: bool = False) -> None:
         """Record that another request has arrived."""
-        self.request, self.repeat = request if self.idle_s >= REPEAT_IDLE_S_MIN else b"", None
+        self.request, self.repeat = request if is_first or self.idle_s >= REPEAT_IDLE_S_MIN else b"", None

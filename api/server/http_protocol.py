@@ -127,20 +127,18 @@ class HttpProtocol(HttpToolsProtocol):
             cadence, now = self._cadence, self.loop.time()
             cadence.idle_s = idle_s = now - self._idle_deadline + self.timeout_keep_alive
             self._idle_deadline = None
-            if cadence.repeat is not None and data == cadence.request and self._may_repeat(idle_s):
-                self._repeated_at = self._age_tracker.now()
-                cadence.repeat.start(self, now, idle_s)
-                return
+            is_repeat = data == cadence.request and idle_s >= REPEAT_IDLE_S_MIN
+            if is_repeat and cadence.repeat and self._connection.move_to is None and not self.flow.write_paused:
+                self._repeated_at = self._age_tracker.now_unless_stalled()
+                if self._repeated_at is not None:
+                    cadence.repeat.start(self, now, idle_s)
+                    return
         if self._buffer or self._repeated_at is not None or (len(data) > SMALL_BYTES and self._account.is_throttled):
             self._add_to_buffer(data, 0)
         elif not self._serve_cached(data):  # too short to be worth charging; the handler is charged
             self._account.run(self._parse, data, 0)
         if self._buffer:
             self._schedule_parse()
-
-    def _may_repeat(self, idle_s: float) -> bool:
-        is_ordinary = self._connection.move_to is None and not self.flow.write_paused
-        return is_ordinary and idle_s >= REPEAT_IDLE_S_MIN and self._age_tracker.is_current()
 
     def answer_repeat(self, status: int, head: bytes, body: bytes) -> None:
         """Implements ``cadence.WaitingConnection``."""
@@ -202,7 +200,7 @@ class HttpProtocol(HttpToolsProtocol):
                 self._reject_head()
             if start >= len(data) or self not in self.connections or self.transport.is_closing():
                 if is_new_request and self._between_requests and self.cycle is not previous:
-                    self._cache_head(data)
+                    self._cache_head(data, is_first=previous is None)
                 return  # everything is parsed, or the connection has become a WebSocket, or is closed
         self._add_to_buffer(data, start, first=True)
 
@@ -223,7 +221,7 @@ class HttpProtocol(HttpToolsProtocol):
         self._start_asgi_task(cycle, self.app)
         return True
 
-    def _cache_head(self, data: bytes) -> None:
+    def _cache_head(self, data: bytes, *, is_first: bool) -> None:
         """Cache the head of the request that was just parsed from ``data``, if it is an ordinary one."""
         cycle = self.cycle
         assert cycle is not None
@@ -232,7 +230,7 @@ class HttpProtocol(HttpToolsProtocol):
         if is_ordinary and self._header_cache.find(data) is None:
             self._header_cache.put(data, cycle.scope, len(cycle.body))
         if is_ordinary and len(data) <= SMALL_BYTES and self._header_cache.find(data) is not None:
-            self._cadence.begin(data)
+            self._cadence.begin(data, is_first=is_first)
 
     def _add_to_buffer(self, data: bytes, start: int, *, first: bool = False) -> None:
         elapsed = self._buffered_elapsed or self._age_tracker.elapsed(

@@ -97,9 +97,10 @@ class RequestAgeTracker:
         """What is read now from an open connection arrived after this time. Infinite before the first ticks."""
         return self._read_to
 
-    def is_current(self) -> bool:
-        """Whether what is read now from an idle connection counts as new."""
-        return self._clock() - self._read_to <= GAP_SECONDS
+    def now_unless_stalled(self) -> float | None:
+        """The current time, or None if what is read now from an idle connection may be older."""
+        now = self._clock()
+        return now if now - self._read_to <= GAP_SECONDS else None
 
     def now(self) -> float:
         """The current time on this tracker's clock."""

@@ -54,7 +54,6 @@ class Server:
         connection.connection_made(ToldTransport())
         self.connections.append(connection)
         await self.send(connection, request)
-        await self.send(connection, request, idle_s=0.3)
         connection.transport.written = b""
         return connection
 
@@ -104,7 +103,7 @@ async def test_repeats_share_one_command_and_need_no_handler():
 
 async def transcript(event, headers, fast_path):
     """What a client sees of four heartbeats, and the registry makes of them, with ``event`` after the first."""
-    server = Server(fast_path=fast_path, rate_limits={"heartbeat": 4 if event == "rate limit" else 1_000})
+    server = Server(fast_path=fast_path, rate_limits={"heartbeat": 3 if event == "rate limit" else 1_000})
     token, instances = Token("app", digest_of(b"secret"), "register"), [instance("orders", name) for name in "ab"]
     await server.commit(PutToken(token))
     enforcing = replace(server.settings, access=AccessSettings(mode="enforce"))
