@@ -24,7 +24,7 @@ from artemis.client.checks import ReportedVerdict
 from artemis.client.sync import ArtemisClient
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
-from artemis.consensus.status import MemberList, MemberStatus, NodeStatus
+from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, ServingStatus
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput, Unavailable
 from artemis.health.commands import CheckResult, Report, ResultKind
@@ -232,6 +232,9 @@ class _Node:
 
     async def change_members(self, change: ConfigChange, *, timeout_ms: int) -> None:
         raise InvalidInput("id", "a registry in memory has one member")
+
+    def serving_status(self) -> ServingStatus:
+        return self.status()
 
     def status(self) -> NodeStatus:
         index = self.registry.applied_index

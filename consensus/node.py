@@ -20,7 +20,7 @@ from artemis.consensus.environment import Environment
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.messages import MemberLoad
 from artemis.consensus.settings import Limits, StartPolicy, Timing
-from artemis.consensus.status import DurationHistogram, MemberList, NodeStatus
+from artemis.consensus.status import DurationHistogram, MemberList, NodeStatus, ServingStatus
 from artemis.consensus.storage.disk import FileDisk, ThreadDiskQueue
 from artemis.consensus.transport.address_cache import AddressCache
 from artemis.consensus.transport.settings import TransportCounters
@@ -103,6 +103,10 @@ class RegistryNode:
             reasons = (*status.reasons, "starting: storing this node's address and settings")
             return replace(status, reasons=reasons, joined=False)
         return status
+
+    def serving_status(self) -> ServingStatus:
+        """Return the part of the status that requests need."""
+        return self._engine.readiness.serving_status()
 
     def members(self) -> MemberList:
         """Return the members in this node's active configuration."""

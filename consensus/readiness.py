@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from msgspec.structs import asdict
+
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.bootstrap import REJOIN_ADVICE, Bootstrap
 from artemis.consensus.digests import StateDigests
@@ -14,7 +16,15 @@ from artemis.consensus.member_changes import MemberChanges
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reachability import Reachability
 from artemis.consensus.snapshotting import SnapshotManager
-from artemis.consensus.status import BEHIND_SECONDS, NO_LEADER, UNKNOWN_MS, UNKNOWN_US, NodeStatus, PeerStatus
+from artemis.consensus.status import (
+    BEHIND_SECONDS,
+    NO_LEADER,
+    UNKNOWN_MS,
+    UNKNOWN_US,
+    NodeStatus,
+    PeerStatus,
+    ServingStatus,
+)
 from artemis.consensus.timer import Timer
 
 STUCK_SECONDS = 5.0
@@ -71,6 +81,8 @@ class Readiness:
     _joined: bool = False
     _status: NodeStatus | None = None
     _status_at: float = float("-inf")
+    _serving: ServingStatus | None = None
+    _serving_at: float = float("-inf")
 
     def status(self) -> NodeStatus:
         """Return the current status, at most ``STATUS_SECONDS`` old."""
@@ -79,9 +91,16 @@ class Readiness:
             self._status, self._status_at = self._describe(), now
         return self._status
 
+    def serving_status(self) -> ServingStatus:
+        """Return the part of ``status`` that requests need, at most ``STATUS_SECONDS`` old."""
+        now = self.clock()
+        if self._serving is None or now - self._serving_at >= STATUS_SECONDS:
+            self._serving, self._serving_at = self._describe_serving(), now
+        return self._serving
+
     def invalidate(self) -> None:
         """Discard the cached status."""
-        self._status = None
+        self._status = self._serving = None
 
     def observe(self, now: float) -> None:
         """Check that the applied index advances, and whether the node has joined. Call several times per second."""
@@ -102,25 +121,32 @@ class Readiness:
         self._caught_up = error is None
         self.digests.report()
 
+    def _describe_serving(self) -> ServingStatus:
+        core = self.core
+        leader_id = core.leader_id
+        return ServingStatus(
+            node_id=core.node_id,
+            term=core.term,
+            leader_id=leader_id,
+            known_leader=leader_id is not None and core.elections.has_live_leader,
+            apply_lag_ms=min(UNKNOWN_MS, -(-core.age_us() // 1000)),  # rounded up: it is a bound
+            ready=self._caught_up
+            and self.stopped is None
+            and self.durability.healthy
+            and self.digests.reason() is None
+            and not self.changes.awaits_promotion,
+        )
+
     def _describe(self) -> NodeStatus:
         core, digests = self.core, self.digests
         return NodeStatus(
-            node_id=core.node_id,
+            **asdict(self._describe_serving()),
             role=core.role,
-            term=core.term,
-            leader_id=core.leader_id,
-            known_leader=core.leader_id is not None and core.elections.has_live_leader,
             commit_index=core.commit_index,
             applied_index=core.applied_index,
             last_log_index=core.journal.last_index,
             first_log_index=core.journal.first_index,
             snapshot_index=self.snapshots.index,
-            apply_lag_ms=min(UNKNOWN_MS, -(-core.age_us() // 1000)),  # rounded up: it is a bound
-            ready=self._caught_up
-            and self.stopped is None
-            and self.durability.healthy
-            and digests.reason() is None
-            and not self.changes.awaits_promotion,
             reasons=tuple(self._reasons()),
             peers=tuple(
                 PeerStatus(

@@ -61,24 +61,29 @@ class MemberList(msgspec.Struct, frozen=True):
     """Ids of former members."""
 
 
-class NodeStatus(msgspec.Struct, frozen=True):
-    """What a node knows about itself. Indexes are log positions."""
+class ServingStatus(msgspec.Struct, frozen=True):
+    """The part of a node's status that every response and watch message needs. It is cheaper to build than the rest."""
 
     node_id: str
-    role: Role
     term: int
     leader_id: str | None
     known_leader: bool
     """True if a leader was heard within the election timeout. On the leader: if a quorum replied within it."""
+    apply_lag_ms: int
+    """Upper bound on the staleness of the applied state, proven by round trips. ``UNKNOWN_MS`` without a proof."""
+    ready: bool
+    """True if the node has caught up with a leader since it started, and nothing has failed since."""
+
+
+class NodeStatus(ServingStatus, frozen=True):
+    """What a node knows about itself. Indexes are log positions."""
+
+    role: Role
     commit_index: int
     applied_index: int
     last_log_index: int
     first_log_index: int
     snapshot_index: int
-    apply_lag_ms: int
-    """Upper bound on the staleness of the applied state, proven by round trips. ``UNKNOWN_MS`` without a proof."""
-    ready: bool
-    """True if the node has caught up with a leader since it started, and nothing has failed since."""
     reasons: tuple[str, ...]
     """Why the node is not ready or is unhealthy. Empty on a healthy node."""
     peers: tuple[PeerStatus, ...]

@@ -128,6 +128,8 @@ class Repeater:
 
     def _admits(self, heartbeat: RepeatedHeartbeat) -> bool:
         guard, operation = self._guard, heartbeat.route.operation
+        if not all(map(self._node.registry.with_lease_id, heartbeat.leases.ids)):
+            return False  # before the rate limit, which its handler would charge a second time
         if operation.permission is not None and guard.authorizer.checks(operation.permission):
             if self.is_behind():
                 return False
@@ -157,7 +159,9 @@ class Repeater:
                 each.take_connection().serve_repeat()
                 continue
             if (response := responses.get(each.body)) is None:
-                success = ApiResponse(each.body, "success", self._node.status(), outcome.revision, "linearizable")
+                success = ApiResponse(
+                    each.body, "success", self._node.serving_status(), outcome.revision, "linearizable"
+                )
                 response = responses[each.body] = self._completed(success)
             self._send(each, response)
 

@@ -6,7 +6,7 @@ with the term, the leader or protection, so they are encoded once.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from http import HTTPStatus
 from typing import Literal
 
@@ -22,7 +22,7 @@ from artemis.api.service.limits import LimitReached
 from artemis.api.service.registration.renewals import RenewedLeases
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.work import WorkStopped
-from artemis.consensus.status import NodeStatus
+from artemis.consensus.status import ServingStatus
 
 Headers = list[tuple[bytes, bytes]]
 
@@ -69,6 +69,7 @@ def header_lines(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
 class ApiResponse(Response):
     """The response of an API handler. ``ResponseHeaders.add_to`` completes it before it is sent."""
 
+    background = None
     node_headers = b""
     """Encoded headers that precede ``raw_headers``."""
     renewed: RenewedLeases | None = None
@@ -78,7 +79,7 @@ class ApiResponse(Response):
         self,
         body: bytes,
         outcome: str,
-        node_status: NodeStatus,
+        node_status: ServingStatus,
         revision: int,
         consistency: Consistency | None = None,
         headers: Sequence[tuple[bytes, bytes]] = (),
@@ -94,7 +95,8 @@ class ApiResponse(Response):
         ``rest``: further pieces of a long body. Joining them would block the event loop.
         ``stream``: the continuation of a body of unknown length, produced as fast as the client reads it.
         """
-        super().__init__(None, status_code)
+        # Starlette's constructor would only render a body and headers that are replaced here.
+        self.status_code = status_code
         self.body: bytes = body
         self.raw_headers = [*headers]
         self.content_type = media_type
@@ -104,9 +106,6 @@ class ApiResponse(Response):
         self.consistency = consistency
         self.rest = rest
         self.stream = stream
-
-    def init_headers(self, headers: Mapping[str, str] | None = None) -> None:
-        """Add no headers yet: the length is known only after compression."""
 
     @property
     def size(self) -> int:
@@ -203,12 +202,14 @@ class ResponseHeaders:
 
     def for_error(self, body: bytes, media_type: bytes) -> Headers:
         """The headers of an error response. No handler has read any state, so they name the current one."""
-        response = ApiResponse(body, "", self._node.status(), self._node.registry.revision, media_type=media_type)
+        response = ApiResponse(
+            body, "", self._node.serving_status(), self._node.registry.revision, media_type=media_type
+        )
         self.add_to(response)
         return split_headers(response.node_headers)
 
 
-def _slowly_changing(status: NodeStatus, protected: str | None) -> Headers:
+def _slowly_changing(status: ServingStatus, protected: str | None) -> Headers:
     headers = [
         VARY,
         (b"x-artemis-term", b"%d" % status.term),

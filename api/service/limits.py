@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from itertools import islice
+from operator import indexOf
 from typing import Any, NamedTuple, Protocol
 
 from artemis.api.config.settings import HELD_BYTES_MAX
@@ -84,7 +86,11 @@ class ResourceLimit:
         if None in amounts:
             amounts = amounts.copy()
             del amounts[None]
-        return self._usage.of(max(amounts, key=amounts.__getitem__)) if amounts else 0
+        if not amounts:
+            return 0
+        # This runs every second over all clients, so it reads only the values and looks up no key.
+        position = indexOf(amounts.values(), max(amounts.values()))
+        return self._usage.of(next(islice(amounts, position, None)))
 
     def acquire(self, client: Client, amount: int = 1) -> None:
         """Acquire ``amount``, or raise ``LimitReached`` and acquire nothing."""

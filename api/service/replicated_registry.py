@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from artemis.consensus.members import ConfigChange
-from artemis.consensus.status import MemberList, NodeStatus
+from artemis.consensus.status import MemberList, NodeStatus, ServingStatus
 from artemis.deduplication import RequestId
 from artemis.outcomes import Outcome
 from artemis.part import Command
@@ -53,6 +53,10 @@ class ReplicatedRegistry(Protocol):
 
     def status(self) -> NodeStatus:
         """This node's view of itself and of the cluster, as it is now."""
+        ...
+
+    def serving_status(self) -> ServingStatus:
+        """The part of ``status`` that requests need. Frequent callers use this, because it may be cheaper."""
         ...
 
     def members(self) -> MemberList:

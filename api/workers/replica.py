@@ -23,7 +23,7 @@ from artemis.commands import decode_entry
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.readiness import STATUS_SECONDS
-from artemis.consensus.status import BEHIND_SECONDS, UNKNOWN_MS, MemberList, NodeStatus
+from artemis.consensus.status import BEHIND_SECONDS, UNKNOWN_MS, MemberList, NodeStatus, ServingStatus
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
 from artemis.outcomes import Outcome
@@ -109,6 +109,9 @@ class Replica:
     @property
     def registry(self) -> Registry:
         return self._state.registry
+
+    def serving_status(self) -> ServingStatus:
+        return self.status()
 
     def status(self) -> NodeStatus:
         """The last status of the consensus process. The staleness bound includes the time since."""

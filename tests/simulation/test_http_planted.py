@@ -61,8 +61,8 @@ def read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
 
 
 def claim_a_fresh_state(patch: pytest.MonkeyPatch) -> None:
-    guarded = RegistryNode.status
-    patch.setattr(RegistryNode, "status", lambda self: msgspec.structs.replace(guarded(self), apply_lag_ms=0))
+    guarded = RegistryNode.serving_status
+    patch.setattr(RegistryNode, "serving_status", lambda self: msgspec.structs.replace(guarded(self), apply_lag_ms=0))
 
 
 def let_late_writes_wait(patch: pytest.MonkeyPatch) -> None:

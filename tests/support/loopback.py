@@ -15,7 +15,7 @@ from artemis import snapshot
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.commands import LOG_FORMAT, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange, apply_change, format_address, initial_configuration
-from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus
+from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, PeerStatus, ServingStatus
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput, Unavailable
 from artemis.members import Announce
@@ -173,6 +173,9 @@ class LoopbackNode:
             self.catch_up()
         if self._registry.revision < revision:
             raise Unavailable(f"revision {revision} was not applied within {timeout_ms} ms", definite=True)
+
+    def serving_status(self) -> ServingStatus:
+        return self.status()
 
     def status(self) -> NodeStatus:
         leader_id = self.cluster.leader_id

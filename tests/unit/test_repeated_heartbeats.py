@@ -103,7 +103,7 @@ async def test_repeats_share_one_command_and_need_no_handler():
 
 async def transcript(event, headers, fast_path):
     """What a client sees of four heartbeats, and the registry makes of them, with ``event`` after the first."""
-    server = Server(fast_path=fast_path, rate_limits={"heartbeat": 3 if event == "rate limit" else 1_000})
+    server = Server(fast_path=fast_path, rate_limits={"heartbeat": 3 if event.endswith("rate limit") else 1_000})
     token, instances = Token("app", digest_of(b"secret"), "register"), [instance("orders", name) for name in "ab"]
     await server.commit(PutToken(token))
     enforcing = replace(server.settings, access=AccessSettings(mode="enforce"))
@@ -121,7 +121,7 @@ async def transcript(event, headers, fast_path):
         match event:
             case "one unregistered":
                 await server.commit(unregister(instances[1]))
-            case "registered again":
+            case "registered again" | "registered again, rate limit":
                 await server.commit(register(instances[0], ttl_ms=30_000))
             case "cut off":
                 server.node.cut_off = True
@@ -147,7 +147,7 @@ async def transcript(event, headers, fast_path):
     "event",
     [
         *("nothing", "one unregistered", "registered again", "cut off", "outcome lost", "unknown field", "rate limit"),
-        *("access enforced", "token replaced", "token limited"),
+        *("access enforced", "token replaced", "token limited", "registered again, rate limit"),
     ],
 )
 def test_a_repeat_has_the_response_and_the_effect_of_its_handler(event, headers):

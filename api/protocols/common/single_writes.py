@@ -16,4 +16,4 @@ def written(
 ) -> ApiResponse:
     """The empty response to a committed write."""
     headers = warning_headers(deps, warnings)
-    return ApiResponse(b"", "success", deps.node.status(), revision, "linearizable", headers, status_code)
+    return ApiResponse(b"", "success", deps.node.serving_status(), revision, "linearizable", headers, status_code)

@@ -131,7 +131,7 @@ class WriteRoutes:
 
     def _true(self, revision: int, warnings: WarningCollector) -> ApiResponse:
         headers = warning_headers(self._deps, warnings)
-        return ApiResponse(b"true", "success", self._deps.node.status(), revision, "linearizable", headers)
+        return ApiResponse(b"true", "success", self._deps.node.serving_status(), revision, "linearizable", headers)
 
     async def _body(self, request: ApiRequest) -> bytes:
         return await request.read_body(self._deps.settings.body_bytes_max)

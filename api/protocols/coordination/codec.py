@@ -97,7 +97,7 @@ class Codec:
     def respond(self, body: Revisioned, level: Consistency | None = None) -> ApiResponse:
         encoded = _encoder.encode(body)
         hold(len(encoded))
-        return ApiResponse(encoded, "success", self._deps.node.status(), body.revision, level)
+        return ApiResponse(encoded, "success", self._deps.node.serving_status(), body.revision, level)
 
     async def respond_changes(self, response: KeyChangesResponse) -> ApiResponse:
         """Encode in slices, because the deletion of a prefix is one batch however many keys it had."""
@@ -111,7 +111,7 @@ class Codec:
             yield b"]}"
 
         body = await collect(pieces())
-        status = self._deps.node.status()
+        status = self._deps.node.serving_status()
         return ApiResponse(b"", "success", status, response.revision, "session", rest=body.pieces, stream=body.stream)
 
     def refuse(self, operation: Operation, request: ApiRequest, exc: Refusal | ArtemisError) -> ApiResponse:
@@ -122,7 +122,7 @@ class Codec:
         now_ms = self._deps.layer.clock.now_ms()
         fault = CoordinationFault(now_ms, int(status), status.phrase, refusal.message, request.scope["path"], code)
         headers = (NOT_APPLIED if exc.definite else UNKNOWN) if operation.writes else []
-        node_status = self._deps.node.status()
+        node_status = self._deps.node.serving_status()
         return ApiResponse(
             _encoder.encode(fault), code or refusal.code, node_status, self.revision, None, headers, status
         )

@@ -65,7 +65,7 @@ class WatchPoll:
         self._watches.check_health(idle=not batch.changes)
         imports = self._imports(subscription, options.max_stale_ms) if self._deps.layer.catalog.regions else ()
         self._watches.counters.sent("poll" if bookmark_s is None else "stream", batch)
-        encoder, status = self._encoders[request.dialect], self._node.status()
+        encoder, status = self._encoders[request.dialect], self._node.serving_status()
         response = ApiResponse(
             encoder.response(batch), "success", status, batch.revision, level, import_headers(imports)
         )
@@ -84,4 +84,4 @@ class WatchPoll:
         revision = self._deps.layer.catalog.revision
         body = self._encoders[dialect].compacted(behind)
         headers = [(b"x-artemis-compacted", b"%d" % behind.oldest)]
-        return ApiResponse(body, "data-not-found", self._node.status(), revision, level, headers)
+        return ApiResponse(body, "data-not-found", self._node.serving_status(), revision, level, headers)

@@ -16,7 +16,7 @@ from artemis.api.config.settings import Consistency
 from artemis.api.service.access.auth import Principal
 from artemis.api.service.regions.imports import ImportStatuses
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.consensus.status import UNKNOWN_MS, NodeStatus
+from artemis.consensus.status import UNKNOWN_MS, ServingStatus
 from artemis.errors import Unavailable
 
 logger = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class ReadOptions(NamedTuple):
 class ReadResult(Struct, frozen=True, gc=False):
     """Describes the state that a read sees."""
 
-    status: NodeStatus
+    status: ServingStatus
     level: Consistency
     """The level that the read got, which is lower than the requested one after a fallback."""
     revision: int
@@ -64,12 +64,12 @@ class ReadResult(Struct, frozen=True, gc=False):
         return ReadResult(self.status, self.level, self.revision, imports) if imports else self
 
 
-def is_current(status: NodeStatus) -> bool:
+def is_current(status: ServingStatus) -> bool:
     """Whether clients should use this node. A node that has lost its quorum stays current for a few seconds."""
     return status.ready and status.apply_lag_ms <= LAG_MS_MAX
 
 
-def require_ready(status: NodeStatus) -> None:
+def require_ready(status: ServingStatus) -> None:
     """Raise ``Unavailable`` while the node is not ready."""
     if not status.ready:
         raise Unavailable("this node is not ready", definite=True)
@@ -94,15 +94,15 @@ class ReadConsistency:
             if options.min_revision:
                 # After a barrier, a missing revision was never acknowledged by this cluster.
                 self.require_revision(options.min_revision)
-            return ReadResult(node.status(), "linearizable", node.registry.revision)
+            return ReadResult(node.serving_status(), "linearizable", node.registry.revision)
         if options.min_revision or options.consistency == "session":
-            require_ready(node.status())
+            require_ready(node.serving_status())
             await node.applied(options.min_revision, timeout_ms=options.timeout_ms)
         return self._read_now(options, options.consistency)
 
     async def _wait_or_fall_back(self, options: ReadOptions) -> ReadResult:
         # Half of the timeout is longer than an election takes. The rest is for the response.
-        patience_ms = options.timeout_ms // 2 if self._node.status().known_leader else 0
+        patience_ms = options.timeout_ms // 2 if self._node.serving_status().known_leader else 0
         if patience_ms:
             try:
                 return await self.wait(options._replace(timeout_ms=patience_ms, may_fall_back=False))
@@ -118,7 +118,7 @@ class ReadConsistency:
             raise Unavailable(f"this node has applied revision {revision}, not yet {min_revision}", definite=True)
 
     def _read_now(self, options: ReadOptions, level: Consistency) -> ReadResult:
-        status = self._node.status()
+        status = self._node.serving_status()
         require_ready(status)
         lag_ms, lag_ms_max = status.apply_lag_ms, options.max_stale_ms
         if lag_ms_max is not None and lag_ms > lag_ms_max:

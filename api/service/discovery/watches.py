@@ -81,7 +81,7 @@ class WatchService:
 
         ``idle``: the batch has no changes. That is only meaningful with a leader; without one this node may be cut off.
         """
-        status = self._node.status()
+        status = self._node.serving_status()
         require_ready(status)
         if idle and not status.known_leader:
             raise Unavailable("this node knows no leader", definite=True)

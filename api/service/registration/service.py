@@ -300,7 +300,7 @@ class RegistrationService:
 
     def _nothing_accepted(self, failures: Sequence[ItemFailure]) -> WriteResult:
         # A missing leader takes precedence over errors in the request (``java-http.md`` 4.2).
-        if not self._node.status().known_leader:
+        if not self._node.serving_status().known_leader:
             raise Unavailable("no leader is known", definite=True)
         return WriteResult(failures, self._node.registry.revision, 0, committed=False)
 

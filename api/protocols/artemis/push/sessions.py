@@ -229,14 +229,14 @@ class PushSessions:
         if peer is not None and peer[0] in self._denied[kind]:
             self.refused[kind, "denied"] += 1
             raise HTTPException(HTTPStatus.FORBIDDEN, f"{peer[0]} is not allowed to open a WebSocket here")
-        if kind in PUSHED_KINDS and not is_current(self._node.status()):
+        if kind in PUSHED_KINDS and not is_current(self._node.serving_status()):
             self.refused[kind, "not-current"] += 1
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT.text)
 
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
-        current = is_current(self._node.status())
+        current = is_current(self._node.serving_status())
         for session, since in self._open.items():
             if not current and session.kind in PUSHED_KINDS:
                 session.end(NOT_CURRENT)

@@ -124,7 +124,7 @@ class RegistryRoutes:
         return ApiResponse(
             dialect.encode_write_result(kind, result.failures, by_key=bool(body.keys)),
             "partial_fail" if result.failures else "success",
-            self._deps.node.status(),
+            self._deps.node.serving_status(),
             result.revision,
             "linearizable" if result.committed else None,
             (*NOT_APPLIED, *headers) if result.failures and not result.applied else headers,
