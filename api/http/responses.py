@@ -6,7 +6,7 @@ with the term, the leader or protection, so they are encoded once.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Literal
 
@@ -69,7 +69,6 @@ def header_lines(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
 class ApiResponse(Response):
     """The response of an API handler. ``ResponseHeaders.add_to`` completes it before it is sent."""
 
-    background = None
     node_headers = b""
     """Encoded headers that precede ``raw_headers``."""
     renewed: RenewedLeases | None = None
@@ -95,8 +94,7 @@ class ApiResponse(Response):
         ``rest``: further pieces of a long body. Joining them would block the event loop.
         ``stream``: the continuation of a body of unknown length, produced as fast as the client reads it.
         """
-        # Starlette's constructor would only render a body and headers that are replaced here.
-        self.status_code = status_code
+        super().__init__(None, status_code)
         self.body: bytes = body
         self.raw_headers = [*headers]
         self.content_type = media_type
@@ -106,6 +104,9 @@ class ApiResponse(Response):
         self.consistency = consistency
         self.rest = rest
         self.stream = stream
+
+    def init_headers(self, headers: Mapping[str, str] | None = None) -> None:
+        """Add no headers yet: the length is known only after compression."""
 
     @property
     def size(self) -> int:

@@ -15,6 +15,7 @@ from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.repeats import ANSWERED_PER_ITERATION
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
+from artemis.api.server.request_age import RequestAgeTracker
 from artemis.api.service.access.auth import digest_of
 from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.auth.tokens import PutToken, Token
@@ -41,7 +42,10 @@ class Server:
         self.cluster, self.metrics, self.settings = LoopbackCluster(), CollectorRegistry(), HttpSettings(**settings)
         self.node = self.cluster["n1"]
         self.app = create_app(self.node, self.settings, now_ms=lambda: NOW_MS, metrics=self.metrics)
-        self.config = uvicorn_config(self.app, connections_max=1_000, keep_alive_s=60, shutdown_timeout_s=1)
+        tracker = RequestAgeTracker(asyncio.get_running_loop().time)  # error messages name the time that was left
+        self.config = uvicorn_config(
+            self.app, connections_max=1_000, keep_alive_s=60, shutdown_timeout_s=1, age_tracker=tracker
+        )
         self.connections = []
 
     async def commit(self, command):
