@@ -34,7 +34,7 @@ class Cadence:
         self.idle_s = 0.0
         """How long the connection was idle before the request."""
         self.request = b""
-        """Its bytes, if it was small, arrived in one piece, and was the first or followed a pause."""
+        """The raw request if it is small, came in a single read, and was the first or followed an idle period."""
         self.repeat: Repeat | None = None
         """Set by the application while it handles the request."""
 
