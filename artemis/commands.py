@@ -31,7 +31,7 @@ LOG_FORMAT = 7
   restore moves revisions and lease ids. Health checks, permanent instances and native registrations.
   Pull-outs of a zone of all services, and of machines by the host of a URL (``management.model.wide_targets_of``).
   Imports, export tokens and failover. Version 0.3.0 writes 6.
-- 7: not released yet.
+- 7: written by version 0.4.0.
   Transactions. Consul's nodes are a part, and impose their verdict on their instances (``artemis.nodes``).
   Pull-outs match a missing region with that of the members, and cover the workers of an id (``ALIASES_FORMAT``).
   ``RenewGroups``. The quota of one instance applies to its native registration separately.
