@@ -1,6 +1,6 @@
 """Every write of every protocol: its audit line names its subject, and each of its refusals states the outcome.
 
-``tests/unit/test_failed_writes.py`` checks that every write route has a sample, and that outcomes are true.
+``tests/unit/api/service/test_failed_writes.py`` checks that every write route has a sample, and that outcomes are true.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Real sync processes, kubectl and controllers. ``tests/unit/test_kubernetes_faults.py`` has the other faults."""
+"""Real sync processes, kubectl and controllers.
+
+``tests/unit/client/kubernetes/test_kubernetes_faults.py`` has the other faults."""
 
 import json
 

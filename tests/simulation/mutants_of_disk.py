@@ -77,7 +77,11 @@ def cut_a_damaged_middle(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(records, "find_mark", lambda data, seed, offset: None)
 
 
-@mutant("D3", "records.decode", Named("unit/test_records.py::test_no_flipped_bit_and_no_shorter_prefix_decodes"))
+@mutant(
+    "D3",
+    "records.decode",
+    Named("unit/consensus/storage/test_records.py::test_no_flipped_bit_and_no_shorter_prefix_decodes"),
+)
 def believe_any_checksum(patch: pytest.MonkeyPatch) -> None:
     def trusting(data: bytes, seed: int, offset: int) -> tuple[int, bytes, int] | DecodeFailure:
         if offset + 9 > len(data):
@@ -95,7 +99,7 @@ def believe_any_checksum(patch: pytest.MonkeyPatch) -> None:
     "D3",
     "recovery.recover",
     Named(
-        "unit/test_journal.py::test_what_a_failed_sync_left_in_memory_is_written_again_before_it_is_vouched_for",
+        "unit/consensus/storage/test_journal.py::test_what_a_failed_sync_left_in_memory_is_written_again_before_it_is_vouched_for",
         sees="DataDamaged",
     ),
 )
@@ -140,7 +144,7 @@ def lead_with_a_disk_that_fails(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "D6",
     "segments.SegmentWriter.append",
-    Named("unit/test_journal.py::test_nothing_is_deleted_before_the_base_is_on_disk"),
+    Named("unit/consensus/storage/test_journal.py::test_nothing_is_deleted_before_the_base_is_on_disk"),
 )
 def delete_segments_before_the_base_is_on_disk(patch: pytest.MonkeyPatch) -> None:
     guarded = SegmentWriter.append
@@ -165,7 +169,11 @@ def start_with_everything_committed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "getRaftCommitIndex", lambda self: self.last_index or 1)
 
 
-@mutant("N6", "disk.FileDisk.lock", Named("unit/test_disk.py::test_the_lock_keeps_others_out_until_it_is_released"))
+@mutant(
+    "N6",
+    "disk.FileDisk.lock",
+    Named("unit/consensus/storage/test_disk.py::test_the_lock_keeps_others_out_until_it_is_released"),
+)
 def let_two_processes_share_a_directory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FileDisk, "lock", lambda self: None)
     patch.setattr(FileDisk, "unlock", lambda self: None)
@@ -208,7 +216,7 @@ def drop_the_log_behind_the_snapshot_at_start(patch: pytest.MonkeyPatch) -> None
     "E",
     "snapshots.SnapshotStore._publish",
     Named(
-        "unit/test_snapshots.py::test_a_crash_at_every_disk_operation_leaves_the_old_or_the_new_one_whole",
+        "unit/consensus/storage/test_snapshots.py::test_a_crash_at_every_disk_operation_leaves_the_old_or_the_new_one_whole",
         sees="LookupError: there is no snapshot",
     ),
 )
@@ -246,7 +254,7 @@ def acknowledge_a_snapshot_before_it_is_installed(patch: pytest.MonkeyPatch) -> 
     patch.setattr(SnapshotManager, "on_chunk", hasty)
 
 
-@mutant("P2", "snapshot.encode", Named("unit/test_snapshot.py::test_every_part_comes_back"))
+@mutant("P2", "snapshot.encode", Named("unit/artemis/test_snapshot.py::test_every_part_comes_back"))
 def leave_the_sessions_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
     guarded = snapshot.encode
 
@@ -352,7 +360,9 @@ def tell_what_is_not_on_disk(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "journal._next_start",
-    Named("unit/test_journal.py::test_starts_on_a_disk_and_on_the_one_that_replaced_it_have_other_numbers"),
+    Named(
+        "unit/consensus/storage/test_journal.py::test_starts_on_a_disk_and_on_the_one_that_replaced_it_have_other_numbers"
+    ),
 )
 def number_starts_without_chance(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(journal, "_next_start", lambda number, drawn: Start(number + 1))

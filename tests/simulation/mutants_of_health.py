@@ -13,7 +13,7 @@ from artemis.model import InstanceHealth, Record
 from tests.simulation.mutant import Named, mutant
 
 MODEL = Named("property/test_health_model.py::test_the_properties_hold_after_every_entry")
-TESTS = "unit/test_check_state.py::"
+TESTS = "unit/artemis/health/test_check_state.py::"
 
 
 @mutant("P9", "verdicts.Verdicts.apply_probe", MODEL)

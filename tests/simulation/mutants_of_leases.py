@@ -51,7 +51,7 @@ def step_while_a_step_is_uncommitted(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P4",
     "leases.LEASE_STAMP_ERROR_MS",
-    Named("unit/test_leases.py::test_a_renewal_under_an_old_stamp_is_not_cut_short"),
+    Named("unit/artemis/leases/test_leases.py::test_a_renewal_under_an_old_stamp_is_not_cut_short"),
 )
 def deadlines_without_the_error_of_stamps(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(table, "LEASE_STAMP_ERROR_MS", 0)
@@ -79,7 +79,7 @@ def lose_the_time_since_the_last_stamp_at_each_failover(patch: pytest.MonkeyPatc
     "P4",
     "lease_clock.LeaseClock.__init__",
     Named(
-        "unit/test_lease_clock.py::test_a_new_leader_counts_no_more_of_the_time_without_a_leader_than_a_stamp_may_err"
+        "unit/consensus/test_lease_clock.py::test_a_new_leader_counts_no_more_of_the_time_without_a_leader_than_a_stamp_may_err"
     ),
 )
 def count_all_time_since_the_last_stamp_at_a_failover(patch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ def count_all_time_since_the_last_stamp_at_a_failover(patch: pytest.MonkeyPatch)
 @mutant(
     "P4",
     "lease_clock.LeaseClock.__init__",
-    Named("unit/test_lease_clock.py::test_no_lease_ends_early_over_any_number_of_leaders"),
+    Named("unit/consensus/test_lease_clock.py::test_no_lease_ends_early_over_any_number_of_leaders"),
 )
 def count_the_error_of_a_stamp_at_each_failover_whatever_has_passed(patch: pytest.MonkeyPatch) -> None:
     guarded = LeaseClock.__init__
@@ -118,7 +118,7 @@ def never_step_the_clock(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P4",
     "registry.Registry.apply",
-    Named("unit/test_leases.py::test_a_renewal_in_the_entry_that_reaches_the_deadline_wins"),
+    Named("unit/artemis/leases/test_leases.py::test_a_renewal_in_the_entry_that_reaches_the_deadline_wins"),
 )
 def evict_before_the_renewals_of_an_entry(patch: pytest.MonkeyPatch) -> None:
     guarded = Registry.apply
@@ -131,7 +131,9 @@ def evict_before_the_renewals_of_an_entry(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Registry, "apply", eager)
 
 
-@mutant("P4", "leases.LeaseTable.renew", Named("unit/test_leases.py::test_an_ended_lease_cannot_be_renewed"))
+@mutant(
+    "P4", "leases.LeaseTable.renew", Named("unit/artemis/leases/test_leases.py::test_an_ended_lease_cannot_be_renewed")
+)
 def renew_what_has_ended(patch: pytest.MonkeyPatch) -> None:
     guarded = LeaseTable.renew
     patch.setattr(LeaseTable, "renew", lambda self, lease_id, clock_ms: guarded(self, lease_id, clock_ms) or True)
@@ -140,7 +142,7 @@ def renew_what_has_ended(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P4",
     "catalog.part.Catalog.put",
-    Named("unit/test_registry.py::test_a_renewal_of_an_earlier_epoch_is_missing_and_does_not_help_the_new_one"),
+    Named("unit/artemis/test_registry.py::test_a_renewal_of_an_earlier_epoch_is_missing_and_does_not_help_the_new_one"),
 )
 def let_an_old_lease_renew_its_successor(patch: pytest.MonkeyPatch) -> None:
     guarded = LeaseTable.renew

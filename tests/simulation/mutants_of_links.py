@@ -12,8 +12,8 @@ from artemis.consensus.transport.frames import FrameTagger
 from artemis.consensus.transport.local_identity import LocalIdentity
 from tests.simulation.mutant import Named, mutant
 
-HANDSHAKE = "unit/test_handshake.py::test_"
-FRAMES = "unit/test_frames.py::test_"
+HANDSHAKE = "unit/consensus/transport/test_handshake.py::test_"
+FRAMES = "unit/consensus/transport/test_frames.py::test_"
 REFUSED = "AssertionError|assert |DID NOT RAISE|ExceptionGroup"
 
 

@@ -97,7 +97,9 @@ def find_one_instance_of_a_machine(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P8",
     "sweep._by_key",
-    Named("unit/test_management.py::test_a_machine_is_pulled_out_in_the_same_order_after_a_snapshot"),
+    Named(
+        "unit/artemis/management/test_management.py::test_a_machine_is_pulled_out_in_the_same_order_after_a_snapshot"
+    ),
 )
 def change_the_instances_of_a_machine_in_the_order_of_their_arrival(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sweep, "_by_key", list)

@@ -19,7 +19,7 @@ from artemis.consensus.transport.handshake import RefusalReason
 from artemis.consensus.transport.local_identity import LocalIdentity
 from tests.simulation.mutant import Named, mutant
 
-DIGESTS = "unit/test_digests.py::test_"
+DIGESTS = "unit/consensus/test_digests.py::test_"
 MEMBERS = "simulation/test_members.py::test_"
 
 

@@ -15,7 +15,7 @@ from artemis.part import State
 from artemis.registry import Registry
 from tests.simulation.mutant import Named, mutant
 
-TESTS = "unit/test_protection.py::"
+TESTS = "unit/artemis/leases/test_protection.py::"
 
 
 @mutant(

@@ -27,9 +27,9 @@ from artemis.consensus.raft.replication import Replication
 from artemis.consensus.storage.journal import Journal
 from tests.simulation.mutant import Named, Seeds, faults, mutant
 
-CORE = "unit/test_core.py::test_"
-ELECTIONS = "unit/test_elections.py::test_"
-REPLICATION = "unit/test_replication.py::test_"
+CORE = "unit/consensus/raft/test_core.py::test_"
+ELECTIONS = "unit/consensus/raft/test_elections.py::test_"
+REPLICATION = "unit/consensus/raft/test_replication.py::test_"
 SCHEDULES = "simulation/test_schedules.py::test_"
 
 

@@ -53,7 +53,7 @@ def forget_request_ids(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "deduplication.Deduplication.outcome_of",
-    Named("unit/test_deduplication.py::test_a_request_id_of_another_request_is_refused_and_changes_nothing"),
+    Named("unit/artemis/test_deduplication.py::test_a_request_id_of_another_request_is_refused_and_changes_nothing"),
 )
 def answer_a_reused_request_id(patch: pytest.MonkeyPatch) -> None:
     def careless(self: Deduplication, request: Any, revision: int) -> Any:
@@ -66,7 +66,7 @@ def answer_a_reused_request_id(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "registry.Registry._apply_proposal",
-    Named("unit/test_deduplication.py::test_an_earlier_start_is_superseded_and_changes_nothing"),
+    Named("unit/artemis/test_deduplication.py::test_an_earlier_start_is_superseded_and_changes_nothing"),
 )
 def apply_what_an_earlier_start_left(patch: pytest.MonkeyPatch) -> None:
     guarded = Registry._apply_proposal
@@ -86,7 +86,7 @@ def apply_what_an_earlier_start_left(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "catalog.part._holds",
-    Named("unit/test_conditions.py::test_an_unmet_condition_changes_nothing_and_names_what_is_there"),
+    Named("unit/artemis/catalog/test_conditions.py::test_an_unmet_condition_changes_nothing_and_names_what_is_there"),
 )
 def ignore_conditions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(catalog, "_holds", lambda condition, record: True)
@@ -95,7 +95,7 @@ def ignore_conditions(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P2",
     "catalog.part._holds",
-    Named("unit/test_conditions.py::test_an_unmet_condition_changes_nothing_and_names_what_is_there"),
+    Named("unit/artemis/catalog/test_conditions.py::test_an_unmet_condition_changes_nothing_and_names_what_is_there"),
 )
 def compare_the_epoch_with_the_expected_revision(patch: pytest.MonkeyPatch) -> None:
     guarded = catalog._holds
@@ -111,7 +111,9 @@ def compare_the_epoch_with_the_expected_revision(patch: pytest.MonkeyPatch) -> N
 @mutant(
     "P2",
     "catalog.part.Catalog._register",
-    Named("unit/test_conditions.py::test_conditions_are_decided_one_by_one_in_the_order_of_the_request"),
+    Named(
+        "unit/artemis/catalog/test_conditions.py::test_conditions_are_decided_one_by_one_in_the_order_of_the_request"
+    ),
 )
 def decide_conditions_before_the_request_begins(patch: pytest.MonkeyPatch) -> None:
     guarded = Catalog._register
@@ -146,7 +148,9 @@ def count_duplicates_and_failed_conditions_towards_the_quota(patch: pytest.Monke
 # changes
 
 
-@mutant("P6", "changes.ChangeRing.since", Named("unit/test_changes.py::test_every_later_change_once_and_in_order"))
+@mutant(
+    "P6", "changes.ChangeRing.since", Named("unit/artemis/test_changes.py::test_every_later_change_once_and_in_order")
+)
 def leave_out_the_first_change(patch: pytest.MonkeyPatch) -> None:
     guarded = ChangeRing.since
     patch.setattr(ChangeRing, "since", lambda self, revision: guarded(self, revision + 1))
@@ -155,7 +159,7 @@ def leave_out_the_first_change(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "P6",
     "changes.ChangeRing.since",
-    Named("unit/test_changes.py::test_a_full_ring_drops_the_oldest_and_says_from_where_it_is_complete"),
+    Named("unit/artemis/test_changes.py::test_a_full_ring_drops_the_oldest_and_says_from_where_it_is_complete"),
 )
 def hide_that_changes_were_dropped(patch: pytest.MonkeyPatch) -> None:
     guarded = ChangeRing.since
@@ -183,7 +187,7 @@ def never_read_the_records_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StateDigests, "_advance_scrub", lambda self, now: None)
 
 
-@mutant("P8", "digests.StateDigests._compare", Named("unit/test_digests.py::test_of_five_three_must_agree"))
+@mutant("P8", "digests.StateDigests._compare", Named("unit/consensus/test_digests.py::test_of_five_three_must_agree"))
 def believe_the_first_two(patch: pytest.MonkeyPatch) -> None:
     guarded = StateDigests.__init__
 

@@ -58,7 +58,7 @@ def count_answers_to_an_earlier_leadership(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "G4",
     "reads.ReadBarriers.restart",
-    Named("unit/test_reads.py::test_a_restart_needs_a_fresh_round_and_ignores_the_old_answer"),
+    Named("unit/consensus/test_reads.py::test_a_restart_needs_a_fresh_round_and_ignores_the_old_answer"),
 )
 def keep_a_read_round_across_leaders(patch: pytest.MonkeyPatch) -> None:
     """Only a unit test minds: a round takes in nobody after it was asked, so an index that the earlier leader had
@@ -79,7 +79,7 @@ def read_before_the_index_is_applied(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "G4",
     "staleness.StalenessBound.on_append",
-    Named("unit/test_staleness.py::test_heartbeats_read_after_a_pause_do_not_look_fresh"),
+    Named("unit/consensus/raft/test_staleness.py::test_heartbeats_read_after_a_pause_do_not_look_fresh"),
 )
 def count_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
     guarded = StalenessBound.on_append
@@ -93,7 +93,7 @@ def count_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "G4",
     "staleness.StalenessBound.on_reply",
-    Named("unit/test_staleness.py::test_acknowledgements_read_after_a_pause_do_not_make_a_leader_fresh"),
+    Named("unit/consensus/raft/test_staleness.py::test_acknowledgements_read_after_a_pause_do_not_make_a_leader_fresh"),
 )
 def count_a_leaders_age_from_arrival(patch: pytest.MonkeyPatch) -> None:
     guarded = StalenessBound.on_reply
@@ -116,7 +116,7 @@ def vouch_before_being_ready(patch: pytest.MonkeyPatch) -> None:
 @mutant(
     "G4",
     "reads.ReadBarriers (base)",
-    Named("unit/test_reads.py::test_an_answer_to_an_earlier_life_of_the_node_counts_for_nothing"),
+    Named("unit/consensus/test_reads.py::test_an_answer_to_an_earlier_life_of_the_node_counts_for_nothing"),
 )
 def number_read_rounds_from_zero(patch: pytest.MonkeyPatch) -> None:
     guarded = ReadBarriers.__init__

@@ -1,6 +1,6 @@
 """A request for every write route, each of which changes the state that ``SETUP`` leaves.
 
-A new write route needs a row in ``WRITES``; ``tests/unit/test_failed_writes.py`` fails until it has one.
+A new write route needs a row in ``WRITES``; ``tests/unit/api/service/test_failed_writes.py`` fails until it has one.
 """
 
 from typing import NamedTuple

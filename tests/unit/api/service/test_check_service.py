@@ -1,0 +1,163 @@
+"""Health checks in the service layer, called directly."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from artemis.api.config.settings import AccessSettings, CheckSettings, HttpSettings
+from artemis.api.service.access.auth import RANKS, Principal
+from artemis.api.service.checks.results import ProbeResult
+from artemis.api.service.checks.service import truncated_note
+from artemis.api.service.checks.specs import CheckSpec
+from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, StateConflict
+from artemis.api.service.registration.validation import WritePolicy
+from artemis.api.service.reports.checks import CheckQuery
+from artemis.errors import InvalidInput, RequestIdReused
+from artemis.health.commands import Report
+from artemis.health.definitions import CheckDefinition
+from artemis.model import Instance, NativeRegistration
+from tests.support.checks import TCP, TTL
+from tests.support.loopback import LoopbackCluster
+from tests.unit.api.service.test_service_layer import KEY, POLICY, call, layer_of, listed, spec
+
+pytestmark = pytest.mark.anyio
+
+NETWORKS = CheckSettings(networks=("10.0.0.0/8",))
+INSTANCE = Instance(region_id="lab", service_id="orders", instance_id="i1", ip="10.0.0.9", port=80)
+NATIVE = NativeRegistration("eureka", b"{}")
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture
+def node():
+    return LoopbackCluster("n1")["n1"]
+
+
+@pytest.fixture
+def layer(node):
+    return layer_of(node, checks=NETWORKS)
+
+
+def names(node):
+    return [check.name for check in node.registry.health.definitions_of(node.registry.find(KEY))]
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"checks": [CheckSpec()]}, "checks[0].type: must be"),
+        ({"checks": [CheckSpec(type="tcp"), CheckSpec(type="tcp", interval_ms=2**70)]}, "checks[1].interval_ms: "),
+        ({"checks": [CheckSpec(type="tcp", address="192.0.2.1:80")]}, "checks[0].address: 192.0.2.1"),
+        ({"checks": [CheckSpec(type="tcp")] * 9}, "checks: an instance may have 4 checks, not 9"),
+        ({"checks": [CheckSpec(type="ttl", ttl_ms=5)]}, "checks[0].ttl_ms: must be 1000 to"),
+        ({"metadata": {"artemis.check": "udp"}}, "metadata.artemis.check: must be http, tcp or grpc"),
+        ({"metadata": {"artemis.check": "http"}}, "metadata.artemis.check: url is required"),
+        ({"permanent": True, "lease_ttl_ms": 5_000}, "instance.lease_ttl_ms: cannot be combined"),
+    ],
+)
+async def test_an_invalid_instance_names_its_field_and_the_others_are_written(layer, fields, message):
+    specs = [spec(ip="10.0.0.9", port=80, **fields), spec("i2"), spec("i3", permanent=True)]
+    result = await layer.registration.register(call(request_id="r"), specs, POLICY)
+    assert [failure.message[: len(message)] for failure in result.failures] == [message]
+    assert await listed(layer) == ["i2", "i3"]
+
+
+async def test_probed_checks_are_refused_until_check_networks_is_set(node):
+    layer = layer_of(node)
+    await layer.registration.register_one(call(), INSTANCE, None, POLICY, checks=[TTL])
+    with pytest.raises(Rejected, match="check_networks"):
+        await layer.registration.register_one(call(), INSTANCE, None, POLICY, checks=[TCP])
+    layer.use(HttpSettings(checks=NETWORKS))
+    await layer.registration.register_one(call(), INSTANCE, None, POLICY, checks=[TCP])
+
+
+async def test_a_health_check_url_alone_is_no_check(node, layer):
+    await layer.registration.register_one(call(), INSTANCE.replace(health_check_url="http://10.0.0.9/"), 9_000, POLICY)
+    assert (await listed(layer), names(node)) == (["i1"], [])
+
+
+async def test_a_permanent_instance_without_a_check_requires_operate(node):
+    layer = layer_of(node, checks=NETWORKS, access=AccessSettings(mode="enforce"))
+    owner, operator = (call(principal=Principal("127.0.0.1", RANKS[name])) for name in ("register", "operate"))
+    with pytest.raises(PermissionDenied, match="operate"):
+        await layer.registration.register_one(owner, INSTANCE, None, POLICY)
+    await layer.registration.register_one(operator, INSTANCE, None, POLICY)
+    await layer.registration.register_one(owner, INSTANCE, None, WritePolicy(unchecked_permanent="register"))
+    await layer.registration.register_one(owner, INSTANCE, None, POLICY, checks=[TTL])
+    with pytest.raises(PermissionDenied, match="operate"):
+        await layer.checks.remove(owner, KEY, "beat", POLICY)
+    with pytest.raises(PermissionDenied):
+        await layer.checks.report(call(principal=Principal("127.0.0.1", RANKS["read"])), KEY, None, "passing")
+
+
+async def test_until_all_members_are_upgraded_a_native_registration_is_left_out():
+    node = LoopbackCluster("n1", log_format=5)["n1"]
+    await layer_of(node).registration.register_one(call(), INSTANCE, 9_000, POLICY, native=NATIVE)
+    assert node.registry.find(KEY).native is None
+
+
+async def test_a_request_id_covers_the_checks(layer):
+    await layer.registration.register(call(request_id="r"), [spec()], POLICY)
+    with pytest.raises(RequestIdReused):
+        await layer.registration.register(call(request_id="r"), [spec(permanent=True)], POLICY)
+
+
+async def test_an_update_keeps_checks_and_follows_the_metadata(node, layer):
+    await layer.registration.register_one(call(), INSTANCE, None, POLICY, checks=[TTL], native=NATIVE)
+    for metadata, expected in ({"artemis.check": " TCP"}, ["beat", "artemis.check"]), ({}, ["beat"]):
+        await layer.registration.update(call(), node.registry.find(KEY), INSTANCE.replace(metadata=metadata))
+        record = node.registry.find(KEY)
+        assert (names(node), record.native, record.permanent) == (expected, NATIVE, True)
+
+
+async def test_concurrent_edits_all_take_effect_within_one_epoch(node, layer):
+    await layer.registration.register_one(call(), INSTANCE, 9_000, POLICY)
+    before = node.registry.find(KEY)
+    await asyncio.gather(
+        *(layer.checks.add(call(), KEY, CheckDefinition(type="tcp", name=name), POLICY) for name in "abc"),
+        layer.checks.edit_native(call(), KEY, lambda _: NATIVE),
+    )
+    await layer.checks.add(call(), KEY, CheckDefinition(type="grpc", name="a"), POLICY)
+    await layer.checks.remove(call(), KEY, "b", POLICY)
+    record = node.registry.find(KEY)
+    assert (sorted(names(node)), record.native, record.lease_id) == (["a", "c"], NATIVE, before.lease_id)
+    with pytest.raises(NotFound, match="has no check"):
+        await layer.checks.remove(call(), KEY, "b", POLICY)
+    with pytest.raises(StateConflict):
+        await layer.registration.update(call(), before, INSTANCE)
+
+
+async def test_ttl_reports_share_a_command(node, layer):
+    await layer.registration.register_one(call(), INSTANCE, None, POLICY, checks=[TTL])
+    index = node.registry.applied_index
+    await asyncio.gather(*(layer.checks.report(call(), KEY, name, "passing") for name in ("beat", None) * 10))
+    assert (await listed(layer), node.registry.applied_index) == (["i1"], index + 1)
+    with pytest.raises(NotFound, match="has no TTL check"):
+        await layer.checks.report(call(), KEY, "other", "passing")
+    with pytest.raises(InvalidInput, match="note"):
+        await layer.checks.report(call(), KEY, None, "failing", "ü" * 129)
+    assert truncated_note("x" + "ü" * 129) == "x" + "ü" * 127
+
+
+async def test_checks_are_listed_and_probed_without_a_change(node, layer):
+    secret = CheckDefinition(type="http", url="/health?key=secret")
+    await layer.registration.register_one(call(), INSTANCE, None, POLICY, checks=[secret, TTL])
+    await node.propose(Report("n1"), timeout_ms=1_000)
+    views, _, following = await layer.reports.checks(CheckQuery("orders", verdict="starting", limit=1))
+    assert ([(view.target, view.probers) for view in views], bool(following)) == (
+        [("http://10.0.0.9:80/health", ["n1"])],
+        True,
+    )
+
+    async def probe(target):
+        return ProbeResult("fail", "status", target.port)
+
+    index = node.registry.applied_index
+    assert await layer.checks.run([node.registry.find(KEY)], probe) == [(views[0], ProbeResult("fail", "status", 80))]
+    assert node.registry.applied_index == index

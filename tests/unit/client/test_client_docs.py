@@ -1,0 +1,72 @@
+"""Every Python block of the client's documentation, and of the README, runs as it stands."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.fake_cluster import FakeCluster
+from tests.support.paths import ROOT
+
+BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+OUTPUTS = {
+    "docs/client.md": [
+        "['http://10.0.0.7:8080/']\n",
+        "active 10000\n",
+        "orders-1\n",
+        "",
+        "http://10.0.0.7:8080/ 1 1 False\n",
+        "http://10.0.0.7:8080/shop/api/7\n",
+        "instance.url | must be a non-blank string, not None\n",
+        "http://10.0.0.7:8080/\n()\n",
+    ],
+    "docs/reference/python-client.md": [
+        "this process leads InstanceVersion(revision=1, epoch=1)\n()\n",
+        "() 0 n1 stale 0.0\n['http://n1.test:1', 'http://n2.test:2', 'http://n3.test:3']\n",
+        "start [('orders', 1)]\n[(2, 'new', 'stock-1')]\n",
+        "1 of 1 instances of orders\n() pulled-out\n['new disk', 'its disk fails']\n",
+    ],
+}
+"""What the blocks of each page print, in order."""
+
+
+def blocks(name: str) -> list[str]:
+    return [block for block in BLOCK.findall((ROOT / name).read_text("utf-8")) if "artemis.client" in block]
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeCluster:
+    """The addresses of the snippets lead to a cluster in memory. Instances answer with the URL they are asked for."""
+    monkeypatch.chdir(tmp_path)
+    cluster = FakeCluster()
+    cluster.extra_headers = {"x-artemis-node": "n1", "etag": '"1"', "x-artemis-lease-epoch": "1"}
+    blocking, awaiting = httpx.MockTransport(cluster.handle), httpx.MockTransport(cluster.handle_async)
+    monkeypatch.setattr("artemis.client.sync.SyncTransport", lambda tls, names, polls: blocking)
+    monkeypatch.setattr("artemis.client.async_http.AsyncTransport", lambda tls, names: awaiting)
+    instances = httpx.MockTransport(lambda request: httpx.Response(200, text=str(request.url)))
+    monkeypatch.setattr(httpx, "HTTPTransport", lambda **options: instances)
+    return cluster
+
+
+@pytest.mark.parametrize(("page", "number"), [(page, n) for page in OUTPUTS for n in range(len(OUTPUTS[page]))])
+def test_the_guide_runs_as_it_stands(page: str, number: int, cluster: FakeCluster, capsys) -> None:
+    exec(compile(blocks(page)[number], page, "exec"), {})
+    assert capsys.readouterr().out == OUTPUTS[page][number]
+    assert cluster.instances == {}, "each snippet leaves nothing behind"
+
+
+@pytest.mark.parametrize("page", OUTPUTS)
+def test_every_block_of_the_guide_is_run(page: str) -> None:
+    assert len(blocks(page)) == len(OUTPUTS[page])
+
+
+def test_the_client_blocks_of_the_readme_run_as_they_stand(cluster: FakeCluster) -> None:
+    shown = blocks("README.md")
+    for block in shown:
+        exec(compile(block, "README.md", "exec"), {})
+    assert bool(cluster.requests) == bool(shown)
+    assert cluster.instances == {}

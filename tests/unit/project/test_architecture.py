@@ -1,0 +1,632 @@
+"""Properties of the code itself: which way imports go, how long a function is, who may catch everything.
+
+Each rule has a test that it can fail. An exception to a rule is named here with its reason, so that a new one is a
+decision and not an accident.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+DOMAIN, CONSENSUS, API, CLIENT = "artemis", "consensus", "api", "client"
+PRODUCT = (DOMAIN, CONSENSUS, API, CLIENT)
+SERVICE, PROTOCOLS = f"{API}/service", f"{API}/protocols"
+TOOLS = ("jepsen-lite", "benchmarks")
+
+DOMAIN_LIBRARY = {
+    "__future__",
+    "array",
+    "bisect",
+    "collections",
+    "dataclasses",
+    "enum",
+    "functools",
+    "hashlib",
+    "heapq",
+    "ipaddress",
+    "itertools",
+    "math",
+    "msgspec",
+    "operator",
+    "struct",
+    "types",
+    "typing",
+    "zlib",
+}
+"""All that the domain may import from outside: nothing that knows a clock, chance, a thread, a file or a socket."""
+
+ARROWS = {
+    DOMAIN: {DOMAIN},
+    CONSENSUS: {DOMAIN, CONSENSUS},
+    API: {DOMAIN, CONSENSUS, API},
+    CLIENT: {CLIENT, "artemis.errors", "artemis.model", "artemis.region_ids", "artemis.weights", "artemis.worker_ids"},
+}
+"""What each folder may import of this package."""
+
+COMMANDS = f"{API}/cli/"
+"""The command ``artemis`` is a client as well: it also imports the Python client."""
+
+BRIDGE = f"{CLIENT}/bridge/"
+"""``artemis bridge`` needs the server extra anyway, and converts registrations with the codecs of a node."""
+
+SYNC = (f"{CLIENT}/kubernetes/", f"{CLIENT}/mirror/")
+SYNC_MAY_IMPORT = {
+    "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
+    "artemis.api.config.text_files": "the sync reads a token file as the command ``artemis`` does",
+    "artemis.api.server.logs": "the sync logs in the formats of a node",
+}
+"""What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""
+
+ABOVE_ALL = {"client/testing.py": "a registry and its client in one process; needs the server extra"}
+"""Files that may import everything, and why. Nothing in the product imports them."""
+
+LAYERS = {
+    DOMAIN: (
+        "backup",
+        "snapshot",
+        "registry",
+        "state commands",
+        "transactions",
+        "parts",
+        "ownership",
+        "keys",
+        "coordination",
+        "regions",
+        "nodes",
+        "health",
+        "management",
+        "auth members deduplication",
+        "catalog",
+        "leases changes management.routes",
+        "part management.model health.definitions",
+        "region_ids machines weights worker_ids ring sorted_names",
+        "model outcomes",
+        "errors fields lower_case byte_source",
+    ),
+    CONSENSUS: (
+        "node",
+        "engine",
+        "readiness",
+        "dispatch applier",
+        "member_changes joins",
+        "leadership membership",
+        "bootstrap snapshotting reads proposals reachability",
+        "digests rollback_detection identities backpressure",
+        "applied_state raft",
+        "durability",
+        "storage transport timer",
+        "environment",
+        "messages status settings lease_clock tls",
+        "members",
+        "credentials",
+    ),
+    API: (
+        "cli",
+        "process",
+        "reload",
+        "workers",
+        "app",
+        "metrics metric_totals console",
+        "protocols.openapi",
+        "protocols",
+        "http jobs",
+        "server",
+        "service",
+        "config",
+    ),
+    PROTOCOLS: (
+        "openapi",
+        "admin artemis consul coordination dns eureka views watch",
+        "components",
+        "common",
+        "dialects",
+    ),
+    SERVICE: (
+        "consul",
+        "layer",
+        "declarative mirror",
+        "eureka reports",
+        "access.tokens regions traffic",
+        "checks.service coordination optimistic",
+        "registration transactions",
+        "cluster consul.nodes proposals",
+        "discovery eureka.fields log_format",
+        "consul.reading context registration.validation",
+        "access checks regions.imports spelling",
+        "clock consul.model limits pacing placement slicing",
+        "bounded_cache coordination.limits endpoints errors operations processes replicated_registry text work",
+        "json_depth",
+    ),
+    CLIENT: (
+        "bridge kubernetes",
+        "mirror",
+        "__init__",
+        "testing transports",
+        "asgi sync",
+        "aio",
+        "operations",
+        "watcher",
+        "keepalive",
+        "coordination registrar",
+        "base",
+        "disk_cache views",
+        "service_cache",
+        "watch_cursor",
+        "core registrations",
+        "leases",
+        "async_http call sharing streams traffic",
+        "responses sync_http",
+        "backpressure balancer policy resolver wire",
+        "actions blocking certificates checks errors exits nodes results signal_safe_event",
+    ),
+}
+"""Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above.
+
+A dotted name gives one file another layer than the rest of its package. ``__init__`` stands for what a folder exports.
+"""
+
+INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "Collector", "Dialect", "Java"}
+
+FUNCTION_LINES_MAX = 70
+LONGER_FUNCTIONS: dict[str, int] = {}
+"""Functions over the limit, as ``path:name``, with the length they must not exceed. May only shrink."""
+
+BROAD_EXCEPTS = {
+    "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
+    "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
+    "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
+    "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
+    "client/coordination/campaigns.py:_notify": "a user's callback may raise anything, and the campaign must go on",
+    "client/coordination/keeper.py:_run": "a user's transport may raise anything, and no session may end for it",
+    "client/coordination/key_watch.py:_run": "a user's transport may raise anything, and no view may freeze for it",
+    "client/keepalive.py:_run_heartbeats": "no lease may end because something failed once, such as a new thread",
+    "client/keepalive.py:_send_batch": "a transport given by the user may raise anything, and no lease may end for it",
+    "client/keepalive.py:_notify": "a callback given by the user may raise anything, and no lease may end for it",
+    "client/watcher.py:_refresh": "a transport given by the user may raise anything, and no view may freeze for it",
+    "consensus/storage/disk.py:run": "the border of the disk thread: the engine's thread gets the exception",
+    "consensus/engine.py:_guarded": "the border of the core: what escapes it stops the node",
+}
+"""Where everything is caught and not raised again, as ``path:function``, and why."""
+
+
+CACHES = {
+    "api/service/registration/input_warnings.py:likely_field": "256 names of at most 64 characters",
+    "api/service/access/auth.py:__init__": "4,096 addresses",
+    "api/jobs/checks/connections.py:__init__": "50,000 addresses",
+    "api/service/limits.py:__init__": "4,096 addresses",
+    "api/http/cache.py:cached_header_test": "does not keep long headers",
+    "api/config/machine.py:this_machine": "one value",
+    "api/config/table.py:_fields": "by class",
+    "api/config/table.py:settings": "one value",
+    "api/protocols/dialects/snake.py:camel": "by names in the code",
+    "api/protocols/dialects/snake.py:snake": "by names in the code",
+    "api/protocols/dns/access.py:__init__": "4,096 addresses",
+    "api/protocols/openapi/schemas.py:response_of": "by class",
+    "api/server/scheduler.py:__init__": "4,096 addresses",
+    "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
+    "artemis/lower_case.py:_later": "one value",
+}
+"""Functions that remember their results, as ``path:function``, and why requests cannot fill the memory with them."""
+
+
+def sources(*folders: str) -> list[Path]:
+    """Python files under their real paths; the links inside ``artemis/`` are left out."""
+    found: list[Path] = []
+    for folder in folders:
+        links = [link for link in (ROOT / folder).iterdir() if link.is_symlink()]
+        files = sorted((ROOT / folder).rglob("*.py"))
+        found += [path for path in files if not any(path.is_relative_to(link) for link in links)]
+    return found
+
+
+def name_of(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+@cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"), str(path))
+
+
+def imports(tree: ast.AST) -> Iterator[str]:
+    """Full names of imported modules. Of ``from a import b`` both ``a`` and ``a.b``, which may be a module."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield ("." * node.level) + (node.module or "")
+            if node.module == "artemis":
+                yield from (f"artemis.{alias.name}" for alias in node.names)
+
+
+def room_of(module: str) -> str:
+    """``artemis.consensus.raft.core`` is in ``consensus``, ``artemis.model`` in ``artemis``."""
+    parts = module.split(".")
+    return parts[1] if len(parts) > 1 and parts[1] in (CONSENSUS, API, CLIENT) else DOMAIN
+
+
+def wrong_arrows(folder: str, tree: ast.AST) -> list[str]:
+    """Imports of our own modules that go the wrong way. Relative imports hide the way and are wrong too."""
+    allowed = ARROWS[folder]
+    return [
+        module
+        for module in imports(tree)
+        if module.startswith(".")
+        or (module.startswith("artemis.") and room_of(module) not in allowed and module not in allowed)
+    ]
+
+
+def entry_of(folder: str, module: str) -> str:
+    """The most specific name in ``LAYERS`` that contains ``module``, which is given relative to ``folder``."""
+    names = [name for layer in LAYERS[folder] for name in layer.split() if f"{module}.".startswith(f"{name}.")]
+    return max(names, key=len, default=module.split(".")[0])
+
+
+def entry_of_path(folder: str, path: Path) -> str:
+    return entry_of(folder, ".".join(path.relative_to(ROOT / folder).with_suffix("").parts))
+
+
+def is_module(folder: str, name: str) -> bool:
+    return (ROOT / folder / name).is_dir() or (ROOT / folder / f"{name}.py").exists()
+
+
+def entries(tree: ast.AST, folder: str) -> Iterator[str]:
+    """The files and packages at the top of ``folder`` that ``tree`` imports."""
+    prefix = DOMAIN if folder == DOMAIN else f"{DOMAIN}.{folder.replace('/', '.')}"
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module == prefix:
+            yield from (alias.name if is_module(folder, alias.name) else "__init__" for alias in node.names)
+        elif isinstance(node, ast.Import):
+            modules = [alias.name for alias in node.names if alias.name.startswith(f"{prefix}.")]
+            yield from (entry_of(folder, module.removeprefix(f"{prefix}.")) for module in modules)
+        elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith(f"{prefix}."):
+            module = (node.module or "").removeprefix(f"{prefix}.")
+            yield from (entry_of(folder, f"{module}.{alias.name}") for alias in node.names)
+
+
+def wrong_layers(folder: str, entry: str, tree: ast.AST) -> list[str]:
+    """What ``entry`` imports from its own layer or from above."""
+    depth = {name: number for number, layer in enumerate(LAYERS[folder]) for name in layer.split()}
+    others = set(entries(tree, folder)) - {entry}
+    return sorted(other for other in others if depth.get(other, 0) <= depth.get(entry, 0))
+
+
+def foreign_to_domain(tree: ast.AST) -> list[str]:
+    return [module for module in imports(tree) if module.split(".")[0] not in DOMAIN_LIBRARY | {"artemis"}]
+
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def functions(tree: ast.AST) -> Iterator[Function]:
+    yield from (node for node in ast.walk(tree) if isinstance(node, Function))
+
+
+def lines_of(function: Function) -> int:
+    return (function.end_lineno or function.lineno) - function.lineno + 1
+
+
+def is_broad(caught: ast.expr | None) -> bool:
+    """``except:``, ``except Exception``, ``except BaseException``, also inside a tuple."""
+    if caught is None:
+        return True
+    if isinstance(caught, ast.Tuple):
+        return any(map(is_broad, caught.elts))
+    return isinstance(caught, ast.Name) and caught.id in ("Exception", "BaseException")
+
+
+def is_call_of(node: ast.AST, *names: str) -> bool:
+    """``name(...)`` or ``anything.name(...)``."""
+    if not isinstance(node, ast.Call):
+        return False
+    called = node.func
+    return (isinstance(called, ast.Name) and called.id in names) or (
+        isinstance(called, ast.Attribute) and called.attr in names
+    )
+
+
+def broad_excepts(tree: ast.AST, function: str = "<module>") -> Iterator[str]:
+    """Names of functions that catch everything and do not end the handler by raising."""
+    for node in ast.iter_child_nodes(tree):
+        inner = node.name if isinstance(node, Function) else function
+        if isinstance(node, ast.ExceptHandler) and is_broad(node.type) and not isinstance(node.body[-1], ast.Raise):
+            yield function
+        if isinstance(node, ast.Call) and is_call_of(node, "suppress"):
+            yield from (function for argument in node.args if is_broad(argument))
+        yield from broad_excepts(node, inner)
+
+
+MARKER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK")) + r")\b")
+
+
+@pytest.mark.parametrize("folder", PRODUCT)
+def test_imports_go_one_way(folder: str) -> None:
+    wrong = {name_of(path): found for path in sources(folder) if (found := wrong_arrows(folder, parsed(path)))}
+    for name in [name for name in wrong if name.startswith(COMMANDS)]:
+        if all(room_of(module) == CLIENT for module in wrong[name]):
+            del wrong[name]
+    for name in [name for name in wrong if name.startswith(SYNC)]:
+        if set(wrong[name]) <= SYNC_MAY_IMPORT.keys():
+            del wrong[name]
+    for name in [name for name in wrong if name.startswith(BRIDGE)]:
+        if not any(module.startswith((".", "artemis.api.cli", "artemis.consensus")) for module in wrong[name]):
+            del wrong[name]
+    assert wrong.keys() == {name for name in ABOVE_ALL if name.startswith(f"{folder}/")}
+    modules = {f"artemis.{name.removesuffix('.py').replace('/', '.')}" for name in ABOVE_ALL}
+    assert not [name_of(path) for path in sources(folder) if modules & set(imports(parsed(path)))]
+
+
+@pytest.mark.parametrize("folder", LAYERS)
+def test_imports_go_downwards(folder: str) -> None:
+    wrong = {}
+    for path in sources(folder):
+        entry = entry_of_path(folder, path)
+        if (entry != "__init__" or entry in LAYERS[folder]) and (found := wrong_layers(folder, entry, parsed(path))):
+            wrong[name_of(path)] = found
+    assert not wrong
+
+
+@pytest.mark.parametrize("folder", LAYERS)
+def test_every_file_and_package_has_a_layer(folder: str) -> None:
+    there = {entry_of_path(folder, path) for path in sources(folder)}
+    assert there - {"__init__"} == {name for layer in LAYERS[folder] for name in layer.split()} - {"__init__"}
+
+
+def test_the_domain_imports_nothing_that_could_differ_between_nodes() -> None:
+    wrong = {name_of(path): found for path in sources(DOMAIN) if (found := foreign_to_domain(parsed(path)))}
+    assert not wrong
+
+
+WIRE_MODULES = (
+    *("http", "json", "orjson", "starlette", "uvicorn", "websockets", "xml"),
+    *("artemis.api.http", "artemis.api.protocols", "artemis.api.server"),
+)
+SERVICE_MAY_IMPORT = {
+    "artemis.api.service.limits": "the memory limit and client addresses, which have no HTTP in them",
+    "api/service/access/audit.py:orjson": "the format of its log file",
+}
+
+
+def test_the_service_layer_knows_no_wire_format() -> None:
+    wrong = [
+        f"{name_of(path)}:{module}"
+        for path in sources("api/service")
+        for module in imports(parsed(path))
+        if f"{module}.".startswith(tuple(f"{name}." for name in WIRE_MODULES))
+        and not SERVICE_MAY_IMPORT.keys() & {module, f"{name_of(path)}:{module}"}
+    ]
+    assert not wrong
+
+
+def test_protocols_reach_consensus_only_through_the_service_layer() -> None:
+    wrong = [
+        f"{name_of(path)}:{node.lineno}"
+        for path in sources("api/protocols")
+        for node in ast.walk(parsed(path))
+        if is_call_of(node, "propose", "barrier", "applied")
+        or (is_call_of(node, "change_members") and not ast.unparse(node.func).endswith(".cluster.change_members"))
+    ]
+    assert not wrong
+
+
+def registry_reads(tree: ast.AST) -> list[int]:
+    """The lines that take the registry from a node, or import its class."""
+    return [
+        node.lineno
+        for node in ast.walk(tree)
+        if (isinstance(node, ast.Attribute) and node.attr == "registry")
+        or (isinstance(node, ast.Import | ast.ImportFrom) and "artemis.registry" in imports(node))
+    ]
+
+
+def test_protocols_read_the_registry_only_through_the_service_layer() -> None:
+    wrong = {name_of(path): found for path in sources("api/protocols") if (found := registry_reads(parsed(path)))}
+    assert not wrong
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["deps.node.registry.service(name)", "from artemis.registry import Registry", "from artemis import registry"],
+)
+def test_a_read_of_the_registry_is_seen(line: str) -> None:
+    assert registry_reads(ast.parse(line)) == [1]
+
+
+def test_only_consensus_imports_pysyncobj() -> None:
+    others = [folder for folder in (*PRODUCT, *TOOLS) if folder != CONSENSUS]
+    wrong = [
+        name_of(path)
+        for path in sources(*others)
+        for module in imports(parsed(path))
+        if module.split(".")[0] == "pysyncobj"
+    ]
+    assert not wrong
+
+
+def test_only_the_server_imports_uvicorn() -> None:
+    importers = {
+        path.parent.relative_to(ROOT).as_posix()
+        for path in sources(*PRODUCT)
+        if any(module.split(".")[0] == "uvicorn" for module in imports(parsed(path)))
+    }
+    assert importers == {"api/server"}
+
+
+def interpreter_tricks(tree: ast.AST) -> Iterator[str]:
+    """Code that relies on internals of asyncio, or on objects that their own class has not built."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            of_asyncio = ast.unparse(node.value).split(".")[0] == "asyncio" and node.attr.startswith("_")
+            swaps_class = node.attr == "__class__" and isinstance(node.ctx, ast.Store)
+            if of_asyncio or swaps_class or node.attr.startswith("_asyncio") or isinstance(node.ctx, ast.Del):
+                yield ast.unparse(node)
+        elif isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in ("asyncio", "_asyncio"):
+            yield from (alias.name for alias in node.names if alias.name.startswith("_"))
+        elif isinstance(node, ast.ClassDef) and not all(map(has_no_init, node.bases)):
+            inits = [each for each in node.body if isinstance(each, Function) and each.name == "__init__"]
+            if inits and "super().__init__(" not in ast.unparse(inits[0]):
+                yield f"{node.name}.__init__"
+
+
+def has_no_init(base: ast.expr) -> bool:
+    """Whether a base class is one of the interfaces that have nothing to initialize."""
+    return ast.unparse(base).partition("[")[0] in INTERFACES
+
+
+def test_the_api_uses_no_interpreter_tricks() -> None:
+    assert not {name_of(path): found for path in sources(API) if (found := list(interpreter_tricks(parsed(path))))}
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "awaited._asyncio_future_blocking = False",
+        "asyncio.tasks._enter_task(loop, task)",
+        "from asyncio.tasks import _current_tasks",
+        "cycle.__class__ = Other",
+        "del self.parser",
+        "class Whole(Cycle):\n    def __init__(self): self.body = b''",
+    ],
+)
+def test_an_interpreter_trick_is_seen(code: str) -> None:
+    assert list(interpreter_tricks(ast.parse(code)))
+
+
+def caches(tree: ast.Module) -> Iterator[str]:
+    """Functions and constants that use a cache of ``functools``, or ``sys.intern``, which keeps texts as well."""
+    for node in (*functions(tree), *tree.body):
+        if isinstance(node, Function | ast.Assign):
+            used = {getattr(part, "id", None) or getattr(part, "attr", None) for part in ast.walk(node)}
+            if used & {"lru_cache", "cache", "intern"}:
+                yield node.name if isinstance(node, Function) else ast.unparse(node.targets[0])
+
+
+def test_each_cache_of_a_function_has_a_bound_in_bytes() -> None:
+    assert {f"{name_of(path)}:{name}" for path in sources(*PRODUCT) for name in caches(parsed(path))} == set(CACHES)
+    assert set(caches(ast.parse("@functools.lru_cache(9)\ndef f(text): ...\ng = cache(f)"))) == {"f", "g"}
+
+
+def test_nothing_imports_pickle() -> None:
+    pickles = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle"}
+    wrong = [
+        name_of(path)
+        for path in sources(*PRODUCT)
+        for module in imports(parsed(path))
+        if module.split(".")[0] in pickles or module.startswith("pysyncobj.pickle")
+    ]
+    assert not wrong
+
+
+def test_the_domain_asks_for_no_hash_or_address_and_names_no_any() -> None:
+    wrong = [
+        f"{name_of(path)}:{ast.unparse(node)}"
+        for path in sources(DOMAIN)
+        for node in ast.walk(parsed(path))
+        if is_call_of(node, "hash", "id") or (isinstance(node, ast.Name) and node.id == "Any")
+    ]
+    assert not wrong
+
+
+def test_functions_fit_on_a_screen() -> None:
+    wrong = {}
+    for path in sources(*PRODUCT, *TOOLS):
+        for function in functions(parsed(path)):
+            where = f"{name_of(path)}:{function.name}"
+            if lines_of(function) > LONGER_FUNCTIONS.get(where, FUNCTION_LINES_MAX):
+                wrong[where] = lines_of(function)
+    assert not wrong
+
+
+def test_only_named_functions_catch_everything() -> None:
+    found = {f"{name_of(path)}:{function}" for path in sources(*PRODUCT) for function in broad_excepts(parsed(path))}
+    assert found - BROAD_EXCEPTS.keys() == set()
+    assert BROAD_EXCEPTS.keys() - found == set(), "named, but no longer there"
+
+
+def test_no_markers_are_left_over() -> None:
+    files = [*sources(*PRODUCT, *TOOLS, "tests"), ROOT / "pyproject.toml", *(ROOT / "configs").rglob("*.*")]
+    wrong = [
+        f"{name_of(path)}:{number}"
+        for path in files
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1)
+        if MARKER.search(line)
+    ]
+    assert not wrong
+
+
+def test_every_folder_was_looked_at() -> None:
+    assert all(len(sources(folder)) > 1 for folder in PRODUCT)
+    assert not [path for path in sources(DOMAIN) if "consensus" in path.parts]
+
+
+@pytest.mark.parametrize(
+    ("folder", "line"),
+    [
+        (DOMAIN, "from artemis.consensus.messages import encode"),
+        (DOMAIN, "from artemis import api"),
+        (DOMAIN, "import artemis.client.core"),
+        (CONSENSUS, "from artemis.api.app import App"),
+        (API, "from artemis.client import ArtemisClient"),
+        (CLIENT, "from artemis.registry import Registry"),
+        (CLIENT, "from artemis.api.names import NAMES"),
+        (API, "from .app import App"),
+    ],
+)
+def test_an_arrow_the_wrong_way_is_seen(folder: str, line: str) -> None:
+    assert wrong_arrows(folder, ast.parse(f"def late() -> None:\n    {line}"))
+
+
+@pytest.mark.parametrize("line", ["from artemis.api.app import App", "from artemis.api import app, service"])
+def test_an_import_upwards_is_seen(line: str) -> None:
+    assert wrong_layers(API, "protocols", ast.parse(line)) == ["app"]
+
+
+@pytest.mark.parametrize(
+    ("folder", "entry", "line", "wrong"),
+    [
+        (PROTOCOLS, "consul", "from artemis.api.protocols.watch.poll import WatchPoll", "watch"),
+        (PROTOCOLS, "common", "from artemis.api.protocols import admin", "admin"),
+        (SERVICE, "discovery", "from artemis.api.service.traffic.service import TrafficService", "traffic"),
+        (SERVICE, "registration", "from artemis.api.service.checks import service, specs", "checks.service"),
+        (CLIENT, "base", "import artemis.client.keepalive", "keepalive"),
+        (CLIENT, "exits", "from artemis.client import ArtemisClient", "__init__"),
+    ],
+)
+def test_an_import_sideways_or_in_a_cycle_is_seen(folder: str, entry: str, line: str, wrong: str) -> None:
+    assert wrong_layers(folder, entry, ast.parse(line)) == [wrong]
+
+
+@pytest.mark.parametrize("module", ["time", "random", "os.path", "asyncio", "logging", "pysyncobj", "httpx", "uuid"])
+def test_an_impure_import_of_the_domain_is_seen(module: str) -> None:
+    assert foreign_to_domain(ast.parse(f"import {module}")) == [module]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "try:\n    go()\nexcept:\n    pass",
+        "try:\n    go()\nexcept (OSError, Exception) as exc:\n    note(exc)",
+        "with contextlib.suppress(BaseException):\n    go()",
+    ],
+)
+def test_a_broad_except_is_seen(body: str) -> None:
+    assert list(broad_excepts(ast.parse(body))) == ["<module>"]
+
+
+def test_a_narrow_except_and_one_that_raises_again_are_not_broad() -> None:
+    body = "try:\n    go()\nexcept OSError:\n    pass\nexcept BaseException:\n    undo()\n    raise"
+    assert list(broad_excepts(ast.parse(body))) == []
+
+
+def test_a_long_function_and_a_marker_are_seen() -> None:
+    long = ast.parse("def long():\n" + "    go()\n" * FUNCTION_LINES_MAX)
+    assert [lines_of(function) for function in functions(long)] == [FUNCTION_LINES_MAX + 1]
+    assert MARKER.search("# TO" + "DO: later")
