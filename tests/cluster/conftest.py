@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import shlex
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster
 from tests.cluster.calls import Calls, calls_on, checked
+from tests.support.command_line import Artemis, Done
 from tests.support.java_sdk import Unavailable, build
 
 _numbers = itertools.count(1)
@@ -52,3 +55,16 @@ def class_path(tmp_path_factory: pytest.TempPathFactory) -> str:
 def service() -> str:
     """A service id that no other test uses."""
     return f"service-{next(_numbers)}"
+
+
+@pytest.fixture
+def artemis(cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Artemis:
+    """Runs a command line in this process. ``{pid}`` and the like are not replaced."""
+    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(address.url for address in cluster.addresses.values()))
+
+    def run(line: str) -> Done:
+        capsys.readouterr()
+        code = tools.main(shlex.split(line))
+        return Done(code, *capsys.readouterr())
+
+    return run

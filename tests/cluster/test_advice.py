@@ -14,7 +14,7 @@ import pytest
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster, node_command
-from tests.cluster.test_identities import Operator
+from tests.support.operator import Operator
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -10,13 +10,11 @@ import sys
 import pytest
 
 from jepsen_lite.cluster import Cluster, free_ports
-from tests.cluster import test_command_line
 from tests.cluster.calls import checked
+from tests.support.command_line import ARTEMIS
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
-
-artemis = test_command_line.artemis
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +68,7 @@ def test_a_program_is_listed_once_its_check_passes(artemis, service, tmp_path):
     (port,) = free_ports(1)
     options = f"--ip 127.0.0.1 --port {port} --drain 1ms --check http=/ready --check-interval 1s".split()
     program = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", str(port)]
-    command = [test_command_line.ARTEMIS, "run", service, *options, "--", *program]
+    command = [ARTEMIS, "run", service, *options, "--", *program]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             until(lambda: "status 404" in artemis(f"checks {service}").out)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import signal
 import socket
 import subprocess
@@ -14,41 +13,17 @@ import tarfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
-from artemis.api.cli import tools
 from jepsen_lite.cluster import Cluster, free_ports
+from tests.support.command_line import ARTEMIS, Artemis
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.cluster
 
-ARTEMIS = Path(sys.executable).with_name("artemis")
 ROOT = Path(__file__).resolve().parents[2]
 DEADLINE_S = 30.0
-
-
-class Done(NamedTuple):
-    code: int
-    out: str
-    err: str
-
-
-Artemis = Callable[..., Done]
-
-
-@pytest.fixture
-def artemis(cluster: Cluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Artemis:
-    """Runs a command line in this process. ``{pid}`` and the like are not replaced."""
-    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(address.url for address in cluster.addresses.values()))
-
-    def run(line: str) -> Done:
-        capsys.readouterr()
-        code = tools.main(shlex.split(line))
-        return Done(code, *capsys.readouterr())
-
-    return run
 
 
 VERBS = {

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import threading
-from http.server import ThreadingHTTPServer
 from pathlib import Path
 
 import httpx
@@ -18,37 +16,15 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION, ZONE
 from tests.cluster.calls import checked
-from tests.cluster.test_java_sdk import EXPECTED_ALARMS, HURRIED
-from tests.cluster.test_programs import REQUESTS, Backend, backend, through
 from tests.support import programs, spring
-from tests.support.java_sdk import Sdk, until
+from tests.support.backends import REQUESTS, backend, checked_backend, through
+from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk, until
 from tests.support.waiting import until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SETTLE_S = 60 + FAILBACK_AFTER_MS / 1000
 BY = {"by": "ann", "reason": "a test"}
-
-
-class CheckedBackend(Backend):
-    """Fails its health check on demand, but keeps serving: only the registry can then move requests elsewhere."""
-
-    def do_GET(self):
-        if self.path == "/health" and not self.server.healthy:
-            self.send_error(503)
-        else:
-            super().do_GET()
-
-
-@contextlib.contextmanager
-def checked_backend():
-    with ThreadingHTTPServer((HOST, *free_ports(1)), CheckedBackend) as server:
-        server.healthy = True
-        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
 
 
 def instance(region, service_id, port, instance_id="db-1"):

@@ -16,26 +16,11 @@ from jepsen_lite.http1 import Lost, NotSent
 from jepsen_lite.registry import REGION, ZONE, instances_in
 from jepsen_lite.registry import instance as wire_instance
 from tests.cluster.calls import SETTLE_S, Calls, checked, eventually, everybody_lists_everybody, succeeded
-from tests.support.java_sdk import Sdk, until
+from tests.support.java_sdk import EXPECTED_ALARMS, HURRIED, Sdk, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.anyio]
 
 TTL_S = 6.0
-HURRIED = {
-    "instance-registry.heartbeat-interval": 1_000,
-    "instance-registry.instance-ttl": 6_000,
-    "websocket-session.health-check.dynamic-scheduled-thread.run-interval": 250,
-    # It picks any node again, the dead one too: five tries, its default, all go there once in 243 times.
-    "websocket-session.reconnect-times.rate-limiter.default-rate-limit": 60,
-}
-"""As often as the SDK lets itself be set; its defaults are 5 s, 20 s, 1 s and 5 in 20 s."""
-EXPECTED_ALARMS = (
-    "org.mydotey.scf.source.stringproperty.propertiesfile.PropertiesFileConfigurationSource - file not found",
-    # Its watchdog begins as if it had never beaten.
-    "org.mydotey.artemis.client.registry.InstanceRegistry - heartbeat interval time is more than",
-    # Where the machine is slow: it asks for the connection that it is just making.
-    "org.mydotey.artemis.client.websocket.WebSocketSessionContext - WebSocketSession is not available now",
-)
 
 
 @pytest.fixture(scope="module")

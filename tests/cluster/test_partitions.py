@@ -1,4 +1,4 @@
-"""Links that are cut and nodes that are stopped (C12 to C15, C28): the nodes reach each other through proxies."""
+"""Links that are cut and nodes that are stopped (C12 to C15, C28)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from jepsen_lite.cluster import Cluster
-from jepsen_lite.namespaces import obstacle
+from jepsen_lite.namespaces import NamespaceCluster, obstacle
 from jepsen_lite.proxy import ProxiedCluster, SeverableCluster
 from jepsen_lite.registry import (
     Consistency,
@@ -30,17 +30,10 @@ BEAT_S = 0.4
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with checked(ProxiedCluster(tmp_path_factory.mktemp("cluster"))) as cluster:
+    """Packets are dropped in the kernel where network namespaces are available, and by proxies elsewhere."""
+    kind = ProxiedCluster if obstacle() else NamespaceCluster
+    with checked(kind(tmp_path_factory.mktemp("cluster"))) as cluster:
         yield cluster
-
-
-@pytest.fixture
-def severable(cluster: Cluster) -> SeverableCluster:
-    """Proxies take the place of ``test_namespaces``, where packets are lost in the kernel."""
-    if isinstance(cluster, ProxiedCluster) and not obstacle():
-        pytest.skip("runs in network namespaces here")
-    assert isinstance(cluster, SeverableCluster)
-    return cluster
 
 
 def node_of(cluster: Cluster, role: str) -> str:
@@ -68,13 +61,13 @@ async def until_not_ready(cluster: Cluster, node: str) -> None:
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_c12_only_the_side_with_a_majority_writes(
-    calls: Calls, severable: SeverableCluster, service: str, role: str
+    calls: Calls, cluster: SeverableCluster, service: str, role: str
 ) -> None:
-    alone = node_of(severable, role)
+    alone = node_of(cluster, role)
     other, third = (node for node in NODES if node != alone)
     before = succeeded(await calls.register(alone, service, ["k"], {"v": "0"}))
     assert {await value(calls, node, service) for node in NODES} == {"0"}
-    severable.links.isolate(alone)
+    cluster.links.isolate(alone)
 
     started = time.monotonic()
     refused, read = await asyncio.gather(
@@ -90,14 +83,14 @@ async def test_c12_only_the_side_with_a_majority_writes(
 
     await eventually(write_b, "the majority accepts a write")
     assert await value(calls, third, service) == "B"
-    await until_not_ready(severable, alone)
+    await until_not_ready(cluster, alone)
     assert evidence_of(await calls.lookup(alone, service)).code == "service-unavailable"
     stale = await calls.lookup(alone, service, "stale")
     if evidence_of(stale).code != "service-unavailable":
         assert await value(calls, alone, service, "stale") == "0"
         assert revision(stale) >= revision(before)
 
-    await asyncio.to_thread(severable.heal)
+    await asyncio.to_thread(cluster.heal)
     values: list[str] = []
 
     async def read_everywhere() -> None:
@@ -106,7 +99,7 @@ async def test_c12_only_the_side_with_a_majority_writes(
     # A node may refuse for a moment, if another leader is elected.
     await eventually(read_everywhere, "every node answers")
     assert set(values) == {"B"}
-    await asyncio.to_thread(severable.wait_ready, [alone])
+    await asyncio.to_thread(cluster.wait_ready, [alone])
     succeeded(await calls.register(alone, service, ["after"], {"v": "C"}))
     assert {await value(calls, node, service) for node in NODES} == {"B"}
 
@@ -154,30 +147,30 @@ async def test_c14_a_stopped_node_ends_no_living_lease(calls: Calls, cluster: Cl
 
 @pytest.mark.parametrize("blocked", ["from the leader", "to the leader"])
 async def test_c15_loss_in_one_direction_ends_no_lease(
-    calls: Calls, severable: SeverableCluster, service: str, blocked: str
+    calls: Calls, cluster: SeverableCluster, service: str, blocked: str
 ) -> None:
     """The client starts every round at the node behind the bad direction."""
-    leader = severable.leader()
+    leader = cluster.leader()
     follower, third = (node for node in NODES if node != leader)
     # An attempt at the follower takes its whole time budget before the next node is asked: more than half of TTL_S.
-    leases = Living(severable, service, (follower, third, leader), 2 * TTL_S)
+    leases = Living(cluster, service, (follower, third, leader), 2 * TTL_S)
     await leases.register(calls)
     async with leases.beating():
-        severable.links.cut(*((leader, follower) if blocked == "from the leader" else (follower, leader)))
+        cluster.links.cut(*((leader, follower) if blocked == "from the leader" else (follower, leader)))
         await leases.outlive(calls, (third, leader), 3 * TTL_S)
-        await asyncio.to_thread(severable.heal)
+        await asyncio.to_thread(cluster.heal)
         assert await calls.eventual_ids(follower, service) == set(leases.ids)
 
 
 async def test_c28_a_node_without_contact_to_a_leader_is_not_ready(
-    calls: Calls, severable: SeverableCluster, service: str
+    calls: Calls, cluster: SeverableCluster, service: str
 ) -> None:
-    node = node_of(severable, "follower")
-    severable.links.isolate(node)
-    await until_not_ready(severable, node)
+    node = node_of(cluster, "follower")
+    cluster.links.isolate(node)
+    await until_not_ready(cluster, node)
     report = await calls.request(node, "GET", "/readyz?verbose")
     assert b"[-]leader known" in report.body
     assert (await calls.request(node, "GET", "/health")).body == b"OK"
-    assert all(severable.is_ready(other) for other in NODES if other != node)
-    await asyncio.to_thread(severable.heal)
-    assert severable.is_ready(node)
+    assert all(cluster.is_ready(other) for other in NODES if other != node)
+    await asyncio.to_thread(cluster.heal)
+    assert cluster.is_ready(node)

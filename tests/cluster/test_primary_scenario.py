@@ -17,8 +17,8 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from tests.cluster.calls import checked
-from tests.cluster.test_programs import fetch
 from tests.support import exclusive_server, programs
+from tests.support.backends import fetch
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

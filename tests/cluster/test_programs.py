@@ -3,77 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
-import urllib.request
-from collections.abc import Callable, Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import orjson
 import pytest
 
 from artemis.client import ArtemisClient, Instance
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from tests.cluster.calls import checked
+from tests.support.backends import METADATA, Look, backend, fetch, through
 from tests.support.hostile import hostile_instances
 from tests.support.programs import COMMANDS, Place, eventually, require_programs, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-REQUESTS = 6
-"""Enough for each of two servers, in turn."""
 OUTAGE_S = 8.0
 """Longer than the lease of a living instance, and than the longest interval at which a program asks."""
 LEASE_MS = 3_000
-Look = Callable[[], set[int]]
-"""The ports of the instances that a program uses now."""
-
-
-def fetch(url: str, body: object = None, **headers: str) -> Any:
-    """The JSON at ``url``. Raises ``OSError`` for any status but 200."""
-    data = None if body is None else orjson.dumps(body)
-    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
-    with urllib.request.urlopen(request, timeout=5) as answer:
-        return orjson.loads(answer.read())
-
-
-class Backend(BaseHTTPRequestHandler):
-    """Answers with its port."""
-
-    server: ThreadingHTTPServer
-
-    def do_GET(self) -> None:
-        body = b"%d" % self.server.server_port
-        self.send_response(200)
-        self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_: object) -> None:
-        pass
-
-
-@contextlib.contextmanager
-def backend() -> Iterator[int]:
-    """A web server, by its port."""
-    (port,) = free_ports(1)
-    with ThreadingHTTPServer((HOST, port), Backend) as server:
-        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
-        try:
-            yield port
-        finally:
-            server.shutdown()
-
-
-def through(port: int) -> Look:
-    """Who answers the requests to a load balancer."""
-
-    def look() -> set[int]:
-        return {fetch(f"http://{HOST}:{port}/", host="orders.example") for _ in range(REQUESTS)}
-
-    return look
 
 
 def scraped(port: int) -> Look:
@@ -131,13 +79,6 @@ class Story:
             for name, look in self._programs.items():
                 assert look() == ports, name
             time.sleep(0.2)
-
-
-METADATA = {
-    "prometheus.scrape": "true",
-    "traefik.enable": "true",
-    "traefik.http.routers.orders.rule": "Host(`orders.example`)",
-}
 
 
 @contextlib.contextmanager

@@ -8,7 +8,7 @@ import pytest
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
 from tests.cluster.calls import checked
-from tests.cluster.test_programs import METADATA, backend, through
+from tests.support.backends import METADATA, backend, through
 from tests.support.programs import Place, _traefik, eventually, require_programs, running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -20,9 +20,8 @@ from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
 from tests.cluster.calls import checked
-from tests.cluster.test_failover import checked_backend
-from tests.cluster.test_programs import METADATA, fetch
 from tests.support import programs
+from tests.support.backends import METADATA, checked_backend, fetch
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -9,8 +9,8 @@ from artemis.api.protocols.consul.canary import with_share
 from artemis.api.protocols.eureka import routes as eureka_routes
 from artemis.api.service.consul.model import Service
 from artemis.api.service.discovery.routing import Share
-from tests.contract.test_dns import name_server
 from tests.support.linked_node import LinkedNode, at, put
+from tests.support.name_server import name_server
 
 STABLE_1, STABLE_2, NEXT = "10.1.0.1", "10.1.0.2", "10.1.0.3"
 WEIGHT_TAG = "traefik.http.services.orders.loadbalancer.server.weight="

@@ -12,11 +12,11 @@ from artemis.api.service.consul import keys
 from artemis.coordination.commands import SetCoordinationQuota
 from artemis.coordination.model import CoordinationQuota
 from artemis.keys import tombstones
-from tests.contract.test_http_coordination_access import Secured
 from tests.support.consul_keys import Consul, kv
 from tests.support.coordination import Caller, encoded, until
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
+from tests.support.secured_api import Secured
 
 SETTINGS = HttpSettings(consul=True)
 

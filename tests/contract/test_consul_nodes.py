@@ -14,13 +14,26 @@ from artemis.health.definitions import CheckDefinition
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
 from artemis.nodes.model import SetMemberMeta
-from tests.contract.test_consul_writes import CRITICAL, DB, populated, put, view_of
-from tests.contract.test_dns import name_server
-from tests.contract.test_http_consul_agent import SETTINGS, WEB, A, B, C, Host, addresses, listed
 from tests.support.access import Site, bearer
+from tests.support.consul_agent import (
+    CRITICAL,
+    DB,
+    SETTINGS,
+    WEB,
+    A,
+    B,
+    C,
+    Host,
+    addresses,
+    listed,
+    populated,
+    put,
+    view_of,
+)
 from tests.support.http import Api, snake_instance
 from tests.support.linked_regions import World
 from tests.support.loopback import LoopbackCluster
+from tests.support.name_server import name_server
 from tests.support.replica import instance
 from tests.support.sockets import until
 

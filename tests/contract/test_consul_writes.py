@@ -9,16 +9,28 @@ from artemis.catalog.commands import Quota, SetQuota
 from artemis.errors import Unavailable
 from artemis.nodes import index
 from artemis.part import StateLimits
-from tests.contract.test_http_audit import audited, lines
-from tests.contract.test_http_consul_agent import SETTINGS, WEB, A, B, C, Host, addresses
 from tests.support.access import Site, bearer
-from tests.support.http import Api, snake_instance
+from tests.support.audit import audited, lines
+from tests.support.consul_agent import (
+    CRITICAL,
+    DB,
+    SETTINGS,
+    WEB,
+    A,
+    B,
+    C,
+    Host,
+    addresses,
+    leased,
+    populated,
+    put,
+    view_of,
+)
+from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import contents
 
 TTL = {"TTL": "15s", "Status": "warning"}
-DB = {"Node": "ext", "Address": C, "Service": {"Service": "db", "Port": 5432}}
-CRITICAL = {"CheckID": "c", "Name": "c", "Status": "critical"}
 WRITES = {
     "new service": ("agent/service/register", {"Name": "new", "Check": TTL}),
     "renamed service": ("agent/service/register", {**WEB, "Name": "renamed"}),
@@ -41,42 +53,8 @@ WRITES = {
 }
 
 
-def put(host, path, body=None):
-    return asyncio.run(host.sending("PUT", path, body))
-
-
-def leased(name, **fields):
-    """A service as version 0.2.0 stored it."""
-    fields = {"ip": A, "machine_name": None, "status": "up", "lease_ttl_ms": 15_000, **fields}
-    return snake_instance("old", name, metadata={"consul.agent": ""}, **fields)
-
-
-def populated(log_format=7):
-    cluster = LoopbackCluster("n1", "n2", log_format=log_format)
-    api = Api(cluster["n1"], SETTINGS)
-    host = Host(api, A)
-    for path, body in (
-        ("agent/service/register", WEB),
-        ("agent/service/register", {**WEB, "ID": "web-2"}),
-        ("agent/service/maintenance/web-1?enable=true", None),
-        ("agent/check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"}),
-        ("catalog/register", {**DB, "Check": {**CRITICAL, "ServiceID": "db"}}),
-    ):
-        assert put(host, path, body).status_code == 200
-    api.post("/api/registry/register", {"instances": [leased("old")]})
-    return cluster, host
-
-
 def state_of(cluster):
     return {**contents(cluster["n1"].registry, "sessions", "request_count"), "sessions": None}
-
-
-def view_of(host):
-    """What Consul's clients and the others see, without revisions."""
-    checks = {(each["Node"], each["CheckID"], each["Status"]) for each in host.get("health/state/any")}
-    services = host.api.get("/api/discovery/services").json()["services"]
-    listed = {(each["instance_id"], each["ip"]) for service in services for each in service["instances"]}
-    return checks, sorted(host.get("catalog/services")), listed
 
 
 def failing(node, number):

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import subprocess
-from collections.abc import AsyncIterator
 from subprocess import Popen
 from typing import Any
 
@@ -21,14 +19,12 @@ import dns.rdatatype
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from artemis.api.config.settings import DnsSettings, HttpSettings
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.messages import QueryBatch
 from artemis.api.protocols.dns.node_client import NodeClient
-from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
-from artemis.api.protocols.dns.server import serve
+from artemis.api.protocols.dns.process import DnsProcess
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.catalog.commands import Register, Registration
@@ -38,51 +34,7 @@ from artemis.members import Announce
 from artemis.model import Instance, Member
 from tests.support.linked_node import at, in_failover
 from tests.support.loopback import LoopbackCluster
-
-HOST = "127.0.0.1"
-
-
-class Server:
-    """A name server on loopback."""
-
-    def __init__(self, port: int) -> None:
-        self.port = port
-
-    async def ask(self, name: str, rdtype: str = "A", *, tcp: bool = False, **options: Any) -> dns.message.Message:
-        question = dns.message.make_query(name, rdtype, **options)
-        query = dns.asyncquery.tcp if tcp else dns.asyncquery.udp
-        return await query(question, HOST, timeout=5, port=self.port)
-
-
-def bound() -> DnsSockets:
-    tcp = socket.create_server((HOST, 0))
-    udp = socket.socket(type=socket.SOCK_DGRAM)
-    udp.bind(tcp.getsockname())
-    return DnsSockets(udp, tcp)
-
-
-@contextlib.asynccontextmanager
-async def name_server(
-    node: ReplicatedRegistry, filters: DiscoveryFilters | None = None, ttl_s: int = 0
-) -> AsyncIterator[Server]:
-    """Both sides in this process. Only ``test_a_new_process_takes_over`` starts a real one."""
-    sockets, settings = bound(), DnsSettings(ttl_s=ttl_s)
-    process = DnsProcess(node, SkippedInstances(), sockets, settings, HttpSettings(region_id="lab"), filters)
-    near, far = socket.socketpair()
-    setup = process.setup(far.detach())
-    setup = replace(setup, udp_fd=os.dup(setup.udp_fd), tcp_fd=os.dup(setup.tcp_fd))
-    server = asyncio.ensure_future(serve(setup))
-    reader, writer = await asyncio.open_unix_connection(sock=near)
-    node_side = asyncio.ensure_future(process.answer(reader, writer))
-    try:
-        yield Server(sockets.udp.getsockname()[1])
-    finally:
-        for task in (node_side, server):
-            task.cancel()
-        await asyncio.gather(node_side, server, return_exceptions=True)
-        writer.close()
-        for each in sockets:
-            each.close()
+from tests.support.name_server import HOST, Server, bound, name_server
 
 
 async def register(node: ReplicatedRegistry, *instances: Instance) -> None:

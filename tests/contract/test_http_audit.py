@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from artemis.api.config.settings import AuditSettings
 from artemis.api.service.access import audit as audit_log
-from artemis.api.service.access.audit import AuditLog
 from artemis.errors import Unavailable
 from tests.support import waiting
 from tests.support.access import REGISTER, SERVICES, STRANGER, WRITES, Site, bearer
-from tests.support.http import NOW_MS, camel_instance
+from tests.support.audit import audited, lines
+from tests.support.http import camel_instance
 from tests.support.sockets import play, until
-
-
-def audited(tmp_path: Path, **settings: Any) -> AuditLog:
-    return AuditLog(AuditSettings(file=tmp_path / "audit", **settings), "n1", lambda: NOW_MS)
-
-
-def lines(tmp_path: Path, name: str = "audit") -> list[dict[str, Any]]:
-    return [json.loads(line) for line in (tmp_path / name).read_text().splitlines()]
 
 
 def test_the_audit_log_has_each_change_and_refusal_and_no_secret(tmp_path: Path) -> None:

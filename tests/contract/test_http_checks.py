@@ -11,10 +11,10 @@ from artemis.api.service.checks.results import ProbeResult
 from artemis.health.commands import CheckResult, Report
 from artemis.leases.part import SetProtection
 from artemis.leases.protection import ProtectionSettings
-from tests.contract.test_http_traffic import ANN, done, listed
 from tests.support.checked_api import checked_api
 from tests.support.http import snake_instance
 from tests.support.loopback import LoopbackCluster
+from tests.support.traffic import ANN, done, listed
 
 TCP = {"type": "tcp", "initial": "passing"}
 TTL = {"type": "ttl", "name": "beat", "ttl_ms": 10_000}

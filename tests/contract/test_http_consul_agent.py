@@ -6,47 +6,15 @@
 import asyncio
 import logging
 
-import httpx
 import pytest
 
-from artemis.api.config.addresses import IpNetwork
-from artemis.api.config.settings import CheckSettings, HttpSettings
+from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import reading
 from tests.support.access import Site
+from tests.support.consul_agent import PROXY, SETTINGS, WEB, A, B, C, Host, addresses, listed
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import until
-
-A, B, C, PROXY = "10.0.0.1", "10.0.0.2", "10.0.0.3", "10.9.9.9"
-SETTINGS = HttpSettings(
-    consul=True,
-    region_id="local",
-    consul_trusted_proxies=(IpNetwork(PROXY),),
-    checks=CheckSettings(networks=(IpNetwork("10.0.0.0/8"),)),
-)
-WEB = {"Name": "web", "ID": "web-1", "Port": 8080, "Check": {"TTL": "15s", "Status": "passing"}}
-
-
-class Host:
-    """A machine that calls one member."""
-
-    def __init__(self, api, address, **headers):
-        self.api, self.address = api, address
-        self.headers = {name.replace("_", "-"): value for name, value in headers.items()}
-
-    async def sending(self, method, path, body=None):
-        transport = httpx.ASGITransport(app=self.api.app, client=(self.address, 5))
-        async with httpx.AsyncClient(transport=transport, base_url="http://node.test") as client:
-            return await client.request(method, f"/v1/{path}", json=body, headers=self.headers)
-
-    def put(self, path, body=None):
-        return asyncio.run(self.sending("PUT", f"agent/{path}", body))
-
-    def get(self, path):
-        return asyncio.run(self.sending("GET", path)).json()
-
-    def register(self, **fields):
-        return self.put("service/register", {**WEB, **fields})
 
 
 @pytest.fixture
@@ -67,18 +35,6 @@ def a(api):
 @pytest.fixture
 def b(api):
     return Host(api, B)
-
-
-def listed(api):
-    """The instances that lookups show."""
-    return api.get("/api/discovery/service?service_id=web").json().get("service", {}).get("instances", [])
-
-
-def addresses(api):
-    found = [each["ip"] for each in listed(api)]
-    passing = api.get("/v1/health/service/web?passing").json()
-    assert [each["Service"]["Address"] or each["Node"]["Address"] for each in passing] == found
-    return found
 
 
 def test_a_late_report_brings_the_instance_back(api, a, cluster):

@@ -8,31 +8,9 @@ import orjson
 import pytest
 
 from artemis import snapshot
-from tests.support.access import Site
 from tests.support.coordination import Caller, encoded, until
 from tests.support.replica import frozen_bytes
-
-
-class Lines(list):
-    """An audit log in memory."""
-
-    dropped = 0
-
-    def check(self):
-        pass
-
-    def write(self, operation, outcome, fields):
-        self.append({"operation": operation, "outcome": outcome, **fields})
-
-
-class Secured:
-    def __init__(self, mode="enforce", **settings):
-        self.audit = Lines()
-        self.site = Site(mode, audit=self.audit, **settings)
-        self.admin = Caller(self.site.app, self.site.token("admin"))
-
-    def caller(self, name, right="none", **prefixes):
-        return Caller(self.site.app, self.admin.post("tokens/create", id=name, right=right, **prefixes)["token"])
+from tests.support.secured_api import Secured
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import copy
 from typing import Any
 from xml.etree import ElementTree
 
-import httpx
 import orjson
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -20,45 +19,10 @@ from artemis.catalog.commands import Renew
 from artemis.members import Announce
 from artemis.model import Member
 from artemis.part import StateLimits
+from tests.support.eureka import ID, INSTANCE, ORDERS, listed, register
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
-
-ORDERS = "/eureka/apps/ORDERS"
-INSTANCE: dict[str, Any] = {
-    "instanceId": "10.0.0.9:orders:8080",
-    "hostName": "h1.test",
-    "app": "ORDERS",
-    "ipAddr": "10.0.0.9",
-    "status": "UP",
-    "overriddenstatus": "UNKNOWN",
-    "port": {"$": 8080, "@enabled": "true"},
-    "securePort": {"$": 443, "@enabled": "false"},
-    "countryId": 1,
-    "dataCenterInfo": {"@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "name": "MyOwn"},
-    "leaseInfo": {"renewalIntervalInSecs": 5, "durationInSecs": 60, "registrationTimestamp": 0},
-    "metadata": {"@class": "java.util.Collections$EmptyMap", "zone": "z1", "a_b $1ü😀": "<&>\n"},
-    "homePageUrl": "http://h1.test:8080/",
-    "statusPageUrl": "http://h1.test:8080/info",
-    "healthCheckUrl": None,
-    "vipAddress": "orders,shop",
-    "isCoordinatingDiscoveryServer": "false",
-    "lastUpdatedTimestamp": "1700000000000",
-    "lastDirtyTimestamp": "1700000000001",
-}
-ID = INSTANCE["instanceId"]
-
-
-def register(api: Api, **fields: Any) -> httpx.Response:
-    instance = {**INSTANCE, **fields}
-    return api.post(f"/eureka/apps/{instance['app']}", {"instance": instance})
-
-
-def listed(api: Api, path: str = "/eureka/apps") -> dict[str, Any]:
-    answer = api.get(path, accept="application/json")
-    assert answer.status_code == 200, answer.text
-    found: dict[str, Any] = answer.json()["applications"]
-    return found
 
 
 def test_an_instance_registers_renews_and_unregisters() -> None:

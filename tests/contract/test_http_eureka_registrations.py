@@ -9,7 +9,7 @@ from artemis import snapshot
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.api.service.slicing import INSTANCE_BYTES, weight
 from artemis.health.commands import CheckResult, Report
-from tests.contract.test_http_eureka import ID, INSTANCE, ORDERS, listed, register
+from tests.support.eureka import ID, INSTANCE, ORDERS, listed, register
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -15,8 +15,8 @@ from artemis.management import sweep
 from artemis.part import StateLimits
 from tests.support.http import NOW_MS, Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
+from tests.support.traffic import ANN, done, listed
 
-ANN = {"by": "ann", "reason": "its disk fails"}
 SETTINGS = HttpSettings(region_id="lab")
 
 
@@ -30,16 +30,6 @@ def cluster_of(*instances: dict[str, Any]) -> tuple[LoopbackCluster, Api]:
     for instance in instances:
         done(api.post("/api/registry/register", {"instances": [instance]}).json())
     return cluster, api
-
-
-def done(answer: dict[str, Any]) -> dict[str, Any]:
-    assert answer.pop("response_status")["status"] == "success", answer
-    return answer
-
-
-def listed(api: Api, service_id: str = "orders") -> list[str]:
-    found = api.post("/api/discovery/lookup", {"discovery_configs": [{"service_id": service_id}]}).json()
-    return [instance["instance_id"] for service in found["services"] for instance in service["instances"]]
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.contract.test_http_consul_agent import SETTINGS, WEB, A, Host, listed
-from tests.contract.test_http_eureka import ID, INSTANCE, ORDERS, register
-from tests.contract.test_http_eureka import listed as applications
+from tests.support.consul_agent import SETTINGS, WEB, A, Host, listed
+from tests.support.eureka import ID, INSTANCE, ORDERS, register
+from tests.support.eureka import listed as applications
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 

@@ -10,7 +10,7 @@ import pytest
 
 from artemis import snapshot
 from artemis.api.config.settings import AccessSettings, HttpSettings
-from tests.contract.test_declared_writes import ALL_WRITES, Node, is_acknowledged
+from tests.support.declared_writes import ALL_WRITES, Node, is_acknowledged
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.sample_writes import (

@@ -7,8 +7,8 @@ from artemis.commands import LOG_FORMAT
 from artemis.consensus.members import initial_configuration
 from artemis.errors import Unavailable
 from artemis.registry import Registry
-from tests.contract.test_http_consul_agent import SETTINGS, WEB, A
-from tests.contract.test_http_eureka import INSTANCE, ORDERS
+from tests.support.consul_agent import SETTINGS, WEB, A
+from tests.support.eureka import INSTANCE, ORDERS
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from artemis.api.config.settings import HttpSettings
-from tests.contract.test_dns import name_server
 from tests.support.coordination import Caller, until
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
+from tests.support.name_server import name_server
 
 IPS = ONE, TWO = "10.1.0.1", "10.1.0.2"
 """Also the ids of the instances."""

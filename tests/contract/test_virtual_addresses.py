@@ -7,7 +7,7 @@ import pytest
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.service.endpoints import endpoint_of
 from artemis.model import Instance
-from tests.contract.test_http_eureka import INSTANCE, listed, register
+from tests.support.eureka import INSTANCE, listed, register
 from tests.support.http import ADMIN, Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 

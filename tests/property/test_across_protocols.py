@@ -21,10 +21,10 @@ from hypothesis import strategies as st
 
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.settings import HttpSettings
-from tests.contract.test_dns import name_server
 from tests.differential.eureka.registrations import MY_CLASS, encode
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
+from tests.support.name_server import name_server
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "::1")
 PLACE = {"region_id": "lab", "zone_id": "z1"}

@@ -15,8 +15,8 @@ from packaging.version import Version
 from jepsen_lite.cluster import Cluster
 from tests.releases import reads
 from tests.releases.installation import Installation
-from tests.releases.test_programs import JAVA_PROPERTIES, TWO_WORKERS
 from tests.releases.writes import Writer, instance, wait_for
+from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
 from tools.local_cluster import free_ports
 from tools.releases import ROOT, uv
 

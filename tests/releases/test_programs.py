@@ -14,6 +14,7 @@ import pytest
 from tests.releases import reads, surface
 from tests.releases.installation import TIMEOUT_S
 from tests.releases.writes import Writer, instance, wait_for
+from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
 from tools.local_cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -113,23 +114,6 @@ def node(current, tmp_path_factory):
         yield node
 
 
-TWO_WORKERS = """
-import sys, time
-from artemis.client import ArtemisClient, Instance
-
-worker = Instance(service_id="workers", instance_id="web", url="http://127.0.0.1:9000/")
-with ArtemisClient([sys.argv[1]]) as first:
-    first.register(worker, ttl_ms=3000)
-    with ArtemisClient([sys.argv[1]]) as second:
-        second.register(worker, ttl_ms=3000)
-        time.sleep(3)  # a whole TTL, so the first worker's renewals meet the second one's registration
-    deadline = time.monotonic() + 30
-    while not first.lookup("workers").instances:
-        assert time.monotonic() < deadline, "the instance is gone while its first worker runs"
-        time.sleep(0.05)
-"""
-
-
 def test_an_instance_of_two_workers_outlives_the_second(current, node):
     """0.1.0 had no ``shared=True``."""
     done = current.run("python", "-c", TWO_WORKERS, node.url)
@@ -184,16 +168,6 @@ def test_a_member_starts_with_its_old_configuration_and_data(comparison, tmp_pat
     flags = [f"--raft-listen=127.0.0.1:{free_ports(1)[0]}"] if comparison.release.version == "0.1.0" else []
     for installation in (comparison.old, comparison.new):
         start_and_stop(installation, tmp_path / "log", port, f"--config={config}", *flags)
-
-
-JAVA_PROPERTIES = """\
-region.id=local
-zone.id=z1
-artemis.service.registry.allow-from-other-zone=TRUE
-artemis.service.discovery.allow-from-other-zone=TRUE
-artemis.service.registry.instance.lease-manager.lease.ttl=30000
-some.unknown.key=1
-"""
 
 
 def test_convert_config_keeps_its_results(comparison, tmp_path):

@@ -9,7 +9,6 @@ import pytest
 from artemis.consensus.credentials import Credentials
 from artemis.consensus.messages import Introduction
 from artemis.errors import InvalidInput
-from tests.simulation.cluster import Machine
 from tests.simulation.directed import (
     converge,
     engine_of,
@@ -23,8 +22,8 @@ from tests.simulation.directed import (
     write,
 )
 from tests.simulation.foreign import ForeignNodes
-from tests.simulation.test_members import changed, cluster_of, join, leave, voters_on
 from tests.simulation.world import Violation
+from tests.support.membership import changed, cluster_of, join, leave, start_unobserved, voters_on
 
 
 def status_of(cluster, name):
@@ -49,14 +48,6 @@ def disk_of_a_former_cluster(name, *, has_id=True):
     former.world.run_for(3)
     former.kill(name)
     return former.machines[name].disk
-
-
-def start_unobserved(cluster, name, disk):
-    """Start a node of another cluster. Its log must not be compared with those of the members."""
-    machine = cluster.machines[name] = Machine(cluster, name)
-    machine.disk, machine.peers, machine.is_foreign = disk, ("n1", "n2", "n3"), True
-    cluster.start(name)
-    return machine
 
 
 # Cluster ids

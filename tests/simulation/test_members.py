@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
-from artemis.consensus.members import Address, ChangeVerb, ConfigChange
+from artemis.consensus.members import ChangeVerb, ConfigChange
 from artemis.consensus.messages import MembersReply, StateDigest, TimeoutNow, VoteGranted
 from artemis.consensus.settings import Limits
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
@@ -19,23 +18,14 @@ from tests.simulation.directed import (
     leader_of,
     legacy_cluster,
     names_on,
-    new_cluster,
     settle,
     settled_cluster,
     write,
 )
 from tests.simulation.world import Violation
+from tests.support.membership import changed, cluster_of, join, leave, voters_on
 
 SMALL_LOG = Limits(snapshot_log_entries=10, snapshot_trailing_entries=1)
-
-
-def cluster_of(seed: str, members: int = 3, limits: Limits | None = None) -> Cluster:
-    """A settled cluster that gives a vote after half a second."""
-    cluster = new_cluster(seed, members, limits)
-    cluster.settings.timing = replace(cluster.settings.timing, promotion_ms=500)
-    cluster.start_all()
-    settle(cluster)
-    return cluster
 
 
 def decided(cluster: Cluster, leader: str, change: ConfigChange) -> str:
@@ -45,38 +35,6 @@ def decided(cluster: Cluster, leader: str, change: ConfigChange) -> str:
     assert process is not None
     process.run(lambda: replies.append(engine.changes.handle_request(1, change)))
     return f"{replies[0].result}: {replies[0].reason}"
-
-
-def changed(cluster: Cluster, via: str, verb: ChangeVerb, node: str, timeout_ms: int = 5_000) -> ArtemisError | None:
-    """Ask ``via`` for the change; its answer."""
-    answers: list[ArtemisError | None] = []
-    address: Address | None = (node, 1) if verb == "add" else None
-    engine, process = engine_of(cluster, via), cluster.machines[via].process
-    assert process is not None
-    process.run(partial(engine.changes.submit, ConfigChange(verb, node, address), timeout_ms, answers.append))
-    assert cluster.world.run_until_true(lambda: bool(answers), within=timeout_ms / 1000 + 1)
-    return answers[0]
-
-
-def voters_on(cluster: Cluster, node: str) -> set[str]:
-    return set(engine_of(cluster, node).core.voters)
-
-
-def join(cluster: Cluster, node: str) -> None:
-    """Add and start a member, and wait for its vote."""
-    assert changed(cluster, cluster.members[0], "add", node) is None
-    cluster.add_machine(node)
-    cluster.start(node)
-    assert cluster.world.run_until_true(lambda: voters_on(cluster, leader_of(cluster)) >= {node}, within=30)
-    settle(cluster)
-
-
-def leave(cluster: Cluster, node: str) -> None:
-    """Remove a running member, and wait until it has stopped."""
-    via = next(name for name in cluster.members if name != node)
-    assert changed(cluster, via, "remove", node) is None
-    assert cluster.world.run_until_true(lambda: node not in cluster.members, within=10)
-    settle(cluster)
 
 
 def test_a_new_member_takes_the_state_and_gets_a_vote_when_it_has_kept_up() -> None:

@@ -13,9 +13,8 @@ from artemis.consensus.storage.restore import read_survivor, restore
 from tests.simulation.cluster import CLUSTER_NAME, Cluster
 from tests.simulation.directed import converge, engine_of, names_on, new_cluster, settle, settled_cluster, write
 from tests.simulation.run import drawn
-from tests.simulation.test_identities import start_unobserved
-from tests.simulation.test_members import changed, join, leave
 from tests.simulation.world import Violation
+from tests.support.membership import changed, join, leave, start_unobserved
 
 
 def saved(cluster: Cluster, name: str = "n1") -> bytes:

@@ -167,3 +167,20 @@ async def until(condition: Callable[[], bool], what: str, deadline_s: float) -> 
     while not condition():
         assert asyncio.get_running_loop().time() < end, f"not within {deadline_s:g} s: {what}"
         await asyncio.sleep(0.02)
+
+
+HURRIED = {
+    "instance-registry.heartbeat-interval": 1_000,
+    "instance-registry.instance-ttl": 6_000,
+    "websocket-session.health-check.dynamic-scheduled-thread.run-interval": 250,
+    # It picks any node again, the dead one too: five tries, its default, all go there once in 243 times.
+    "websocket-session.reconnect-times.rate-limiter.default-rate-limit": 60,
+}
+"""As often as the SDK lets itself be set; its defaults are 5 s, 20 s, 1 s and 5 in 20 s."""
+EXPECTED_ALARMS = (
+    "org.mydotey.scf.source.stringproperty.propertiesfile.PropertiesFileConfigurationSource - file not found",
+    # Its watchdog begins as if it had never beaten.
+    "org.mydotey.artemis.client.registry.InstanceRegistry - heartbeat interval time is more than",
+    # Where the machine is slow: it asks for the connection that it is just making.
+    "org.mydotey.artemis.client.websocket.WebSocketSessionContext - WebSocketSession is not available now",
+)

@@ -15,7 +15,7 @@ from artemis.api.cli import tools
 from artemis.api.config.settings import BackupSettings
 from artemis.api.jobs.backups import RETRY_SECONDS, BackupSchedule
 from artemis.auth.tokens import PutToken, Token
-from artemis.backup import JUMP, Backup, Label
+from artemis.backup import JUMP, Backup
 from artemis.catalog.commands import Renew
 from artemis.changes import Change, Compacted
 from artemis.consensus.storage.restore import restore
@@ -25,26 +25,10 @@ from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.registry import Registry
 from tests.simulation.disk import SimDisk
+from tests.support.backups import LABEL, busy, saved
 from tests.support.http import ADMIN, NOW_MS, Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import TTL_MS, Replica, instance
-
-LABEL = Label("artemis", "n1", "0.2.0", NOW_MS)
-ORDERS = Target("instance", "lab", "orders", name="i1")
-
-
-def busy(instances: int = 2) -> Replica:
-    """Something of each kind that a restore must bring back."""
-    replica = Replica()
-    replica.register(*(instance(instance_id=f"i{number}") for number in range(instances)))
-    replica.propose(Manage((Begin(ORDERS, "pull-out"),), Author("ann")))
-    replica.propose(PutToken(Token("ci", bytes(32), "register")))
-    replica.step(15_000)
-    return replica
-
-
-def saved(registry: Registry, label: Label = LABEL) -> bytes:
-    return b"".join(backup.encode(label, registry.freeze()))
 
 
 def begun(found: Backup) -> Registry:

@@ -17,7 +17,7 @@ from artemis.management.model import Author
 from artemis.parts import PARTS
 from tests.support.paths import ROOT
 from tests.support.replica import Replica, frozen_bytes, instance
-from tests.unit.artemis.test_snapshot import busy, resealed
+from tests.support.snapshots import busy, resealed
 
 
 def test_a_new_part_needs_one_module_and_one_entry_in_the_list() -> None:

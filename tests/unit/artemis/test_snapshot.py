@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import struct
 import threading
-from hashlib import blake2b
 from unittest.mock import ANY
 
 import msgspec
@@ -22,29 +21,8 @@ from artemis.model import Member
 from artemis.outcomes import Refused
 from artemis.part import LOG_FORMAT_0_1, StateLimits
 from artemis.registry import FrozenState, Registry
-from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
-
-X = RequestId("x", b"12345678")
-
-
-def busy(limits: StateLimits | None = None, log_format: int = LOG_FORMAT) -> Replica:
-    """A replica with something in every part of its state."""
-    replica = Replica(limits, log_format)
-    replica.step(1_000)
-    replica.propose(Announce(Member(node_id="n2", url="http://n2", region_id="lab", zone_id="z")), origin="n2", seq=4)
-    replica.propose(Announce(Member(node_id="n1", url="http://n1", region_id="lab", zone_id="z")))
-    replica.register(*(instance("Zeta", str(number)) for number in range(3)))
-    replica.register(instance("alpha", metadata={"b": "ü", "a": None}), ttl_ms=90_000)
-    replica.propose(register(instance("Zeta", "0", port=9)), request=X)
-    replica.propose(unregister(instance("Zeta", "1")), request=RequestId("y", b""))
-    replica.step(3_000)
-    replica.propose(Renew(lease_ids=(3,)))
-    return replica
-
-
-def resealed(data: bytes) -> bytes:
-    """The bytes with a checksum that is right again: what a faulty writer would leave."""
-    return data[:-16] + blake2b(data[:-16], digest_size=16).digest()
+from tests.support.replica import Replica, frozen_bytes, instance, unregister
+from tests.support.snapshots import X, busy, resealed
 
 
 def test_every_part_comes_back() -> None:

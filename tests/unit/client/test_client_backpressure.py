@@ -13,7 +13,7 @@ from artemis.client.policy import RetryBudget, RetryPolicy
 from artemis.client.responses import make_parser
 from artemis.client.wire import UNCONDITIONAL, BaseResponse
 from artemis.model import Instance
-from tests.unit.client.test_client_call import NODES, answer
+from tests.support.client_responses import NODES, answer
 
 
 class Client:

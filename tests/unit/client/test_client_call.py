@@ -24,14 +24,7 @@ from artemis.client.responses import make_parser
 from artemis.client.wire import UNCONDITIONAL, BaseResponse
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 from artemis.model import Instance
-
-NODES = ["http://a:1", "http://b:1", "http://c:1"]
-SUCCESS = {"status": "success", "errorCode": "success", "message": ""}
-
-
-def answer(status: dict[str, str] | None = None, *, http: int = 200, **headers: str) -> HttpResponse:
-    names = {f"x-artemis-{name.replace('_', '-')}": value for name, value in headers.items()}
-    return HttpResponse(status=http, headers=names, body=json.dumps({"responseStatus": status or SUCCESS}).encode())
+from tests.support.client_responses import NODES, SUCCESS, answer
 
 
 def failed(code: str, message: str = "", **headers: str) -> HttpResponse:

@@ -12,8 +12,8 @@ from artemis.client.leases import HeartbeatScheduler, Lease
 from artemis.client.responses import FailedInstance
 from artemis.client.wire import UNCONDITIONAL, Precondition
 from artemis.model import Instance, key_of
+from tests.support.client_on_nodes import ORDERS, ByHost, play
 from tests.support.loopback import LoopbackCluster
-from tests.unit.client.test_client_on_nodes import ORDERS, ByHost, play
 
 OTHER = Instance(service_id="orders", instance_id="orders-1", region_id="lab", url="http://other:1/")
 

@@ -10,8 +10,8 @@ from artemis.catalog.commands import Register, Registration, Renew, Unregister
 from artemis.client import AsyncArtemisClient, Instance, InvalidInput
 from artemis.client.aio import AsyncRegistration
 from artemis.model import key_of
+from tests.support.client_on_nodes import ORDERS, ByHost, play
 from tests.support.loopback import LoopbackCluster
-from tests.unit.client.test_client_on_nodes import ORDERS, ByHost, play
 
 SHORT_TTL_MS = 1_000
 """The client renews at a third of it. The lease clock of the loopback cluster moves only when told to."""

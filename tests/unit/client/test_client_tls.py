@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ssl
 from collections.abc import Callable
 from pathlib import Path
@@ -11,46 +10,21 @@ import httpx
 import pytest
 import trustme
 
-from artemis.client import ArtemisClient, AsyncArtemisClient, Instance, RetryPolicy, Unavailable
+from artemis.client import Unavailable
+from tests.support.client_tls import (
+    both_clients,
+    server_side,
+    trusting,
+)
 from tests.support.fake_cluster import FakeCluster
 from tests.support.socket_cluster import serving
 
-ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
-POLICY = RetryPolicy(attempts_max=2, backoff_base_s=0.001)
-
-
-def register_blocking(address: str, **options: object) -> None:
-    with ArtemisClient([address], policy=POLICY, **options) as client:  # type: ignore[arg-type]
-        client.register(ORDERS)
-
-
-def register_awaiting(address: str, **options: object) -> None:
-    async def run() -> None:
-        async with AsyncArtemisClient([address], policy=POLICY, **options) as client:  # type: ignore[arg-type]
-            await client.register(ORDERS)
-
-    asyncio.run(run())
-
-
 Register = Callable[..., None]
-both_clients = pytest.mark.parametrize("register", [register_blocking, register_awaiting])
 
 
 @pytest.fixture(scope="module")
 def authority() -> trustme.CA:
     return trustme.CA()
-
-
-def server_side(authority: trustme.CA, name: str = "127.0.0.1") -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    authority.issue_cert(name).configure_cert(context)
-    return context
-
-
-def trusting(authority: trustme.CA) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    authority.configure_trust(context)
-    return context
 
 
 @both_clients

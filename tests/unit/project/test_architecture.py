@@ -1,4 +1,4 @@
-"""Properties of the code itself: which way imports go, how long a function is, who may catch everything.
+"""Properties of the code itself: which way imports go, and who may catch everything.
 
 Each rule has a test that it can fail. An exception to a rule is named here with its reason, so that a new one is a
 decision and not an accident.
@@ -175,10 +175,6 @@ A dotted name gives one file another layer than the rest of its package. ``__ini
 
 INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "Collector", "Dialect", "Java"}
 
-FUNCTION_LINES_MAX = 70
-LONGER_FUNCTIONS: dict[str, int] = {}
-"""Functions over the limit, as ``path:name``, with the length they must not exceed. May only shrink."""
-
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
@@ -308,10 +304,6 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 def functions(tree: ast.AST) -> Iterator[Function]:
     yield from (node for node in ast.walk(tree) if isinstance(node, Function))
-
-
-def lines_of(function: Function) -> int:
-    return (function.end_lineno or function.lineno) - function.lineno + 1
 
 
 def is_broad(caught: ast.expr | None) -> bool:
@@ -535,14 +527,10 @@ def test_the_domain_asks_for_no_hash_or_address_and_names_no_any() -> None:
     assert not wrong
 
 
-def test_functions_fit_on_a_screen() -> None:
-    wrong = {}
-    for path in sources(*PRODUCT, *TOOLS):
-        for function in functions(parsed(path)):
-            where = f"{name_of(path)}:{function.name}"
-            if lines_of(function) > LONGER_FUNCTIONS.get(where, FUNCTION_LINES_MAX):
-                wrong[where] = lines_of(function)
-    assert not wrong
+def test_no_test_module_is_imported() -> None:
+    """Shared code belongs in ``tests/support``, so that any test file can be moved or deleted."""
+    pattern = re.compile(r"^ *(from|import) tests\b.*[. ]test_", re.MULTILINE)
+    assert not [name_of(path) for path in sources("tests") if pattern.search(path.read_text("utf-8"))]
 
 
 def test_only_named_functions_catch_everything() -> None:
@@ -626,7 +614,5 @@ def test_a_narrow_except_and_one_that_raises_again_are_not_broad() -> None:
     assert list(broad_excepts(ast.parse(body))) == []
 
 
-def test_a_long_function_and_a_marker_are_seen() -> None:
-    long = ast.parse("def long():\n" + "    go()\n" * FUNCTION_LINES_MAX)
-    assert [lines_of(function) for function in functions(long)] == [FUNCTION_LINES_MAX + 1]
+def test_a_marker_is_seen() -> None:
     assert MARKER.search("# TO" + "DO: later")

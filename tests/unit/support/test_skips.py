@@ -15,18 +15,15 @@ FILES = {
     "test_marker.py": "@pytest.mark.skipif(True, reason='needs a program')\ndef test(): pass",
     "test_fixture.py": "@pytest.fixture\ndef program(): pytest.skip('missing')\ndef test(program): pass",
     "test_xfail.py": "@pytest.mark.xfail\ndef test(): assert False",
-    "tests/cluster/test_partitions.py": (
-        "def test_listed(): pytest.skip('runs in network namespaces here')\ndef test_other(): pytest.skip('other')"
-    ),
+    "test_body.py": "def test(): pytest.skip('missing')",
 }
 
 
 @pytest.mark.parametrize(
     ("options", "exit_code", "summary"),
-    [((), 0, "5 skipped, 1 xfailed"), (("--strict-skips",), 1, "1 failed, 1 skipped, 1 xfailed, 3 errors")],
+    [((), 0, "4 skipped, 1 xfailed"), (("--strict-skips",), 1, "1 failed, 1 xfailed, 3 errors")],
 )
-def test_only_listed_skips_pass(options, exit_code, summary, tmp_path):
-    (tmp_path / "tests" / "cluster").mkdir(parents=True)
+def test_every_skip_fails(options, exit_code, summary, tmp_path):
     (tmp_path / "pytest.ini").touch()
     shutil.copy(ROOT / "tests" / "support" / "skips.py", tmp_path / "strict_skips.py")
     for name, text in FILES.items():

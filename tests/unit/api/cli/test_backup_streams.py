@@ -21,10 +21,10 @@ from artemis.api.jobs.backups import SUMMARY_HEADER
 from artemis.byte_source import ByteSource
 from artemis.consensus.storage.disk import FileDisk
 from artemis.consensus.storage.snapshot_store import SnapshotStore
+from tests.support.backups import LABEL, busy, saved
 from tests.support.http import ADMIN, Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import frozen_bytes
-from tests.unit.artemis.test_backup import LABEL, busy, saved
 
 ARTEMIS = str(Path(sys.executable).with_name("artemis"))
 MEGABYTE = bytes(1024 * 1024)

@@ -16,6 +16,7 @@ from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.settings import Config
 from artemis.api.config.sources import load
 from tests.support.paths import ROOT
+from tests.support.sample_programs import RUST
 
 SHIPPED_JAVA = """\
 # as shipped
@@ -34,25 +35,6 @@ artemis.service.discovery.versioned-cache.cache-count=3
 APPLICATION = "region.id=lab\nzone.id=zone1\napp.id=10001\napp.port=8080\napp.protocol=http\napp.path=\n"
 NODES = "artemis.service.cluster.nodes="
 THREE = f"{NODES}zone1:http://10.0.0.1:8080/ctx,http://10.0.0.2:8080/ctx/,http://10.0.0.3:8080/ctx\n"
-RUST = """\
-[server]
-node_id = "node1"
-listen_addr = "127.0.0.1:8080"
-peer_port = 9090
-region = "local"
-zone = "zone1"
-[cluster]
-enabled = true
-peers = ["127.0.0.1:8081", "http://127.0.0.1:8082"]
-[replication]
-enabled = true
-[lease]
-ttl_secs = 120
-cleanup_interval_secs = 60
-[logging]
-level = "warn"
-format = "pretty"
-"""
 
 
 @dataclass

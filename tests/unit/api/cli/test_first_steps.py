@@ -27,12 +27,12 @@ from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput, Refu
 from artemis.client.mirror.connections import artemis_client
 from artemis.consensus.tls.connection import TlsConnection
 from tests.support.access import SERVICES, Site
+from tests.support.client_tls import both_clients, server_side, trusting
 from tests.support.fake_cluster import FakeCluster
 from tests.support.paths import ROOT
+from tests.support.sample_programs import RUST
 from tests.support.socket_cluster import serving
 from tests.support.waiting import until
-from tests.unit.api.cli.test_convert_config import RUST
-from tests.unit.client.test_client_tls import both_clients, server_side, trusting
 
 CONFIGS = ROOT / "configs"
 

@@ -19,15 +19,9 @@ from artemis.api.http.json_bounds import VALUES_BESIDE_ITEMS, VALUES_PER_ITEM, b
 from artemis.api.server.socket_protocol import MESSAGE_BYTES_MAX
 from artemis.api.service import json_depth
 from tests.support.http import ADMIN, Api
+from tests.support.json_values import VALUES
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import HEARTBEAT, play, serving
-
-TEXT = st.text(st.sampled_from('",[{}]:\\a\n\u00e9'), max_size=12)
-VALUES = st.recursive(
-    st.one_of(st.none(), st.integers(0, 9), TEXT),
-    lambda inner: st.one_of(st.lists(inner, max_size=4), st.dictionaries(TEXT, inner, max_size=4)),
-    max_leaves=30,
-)
 
 MANY = 600_000
 COSTLY = {

@@ -12,8 +12,8 @@ from starlette.exceptions import HTTPException
 from artemis.api.protocols.eureka import xml
 from artemis.api.service import json_depth
 from tests.support.http import Api
+from tests.support.json_values import VALUES
 from tests.support.loopback import LoopbackCluster
-from tests.unit.api.http.test_bounds import VALUES
 
 INSTANCE = b'{"serviceId":"s","instanceId":"i","url":"u"}'
 

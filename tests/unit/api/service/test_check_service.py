@@ -20,7 +20,7 @@ from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance, NativeRegistration
 from tests.support.checks import TCP, TTL
 from tests.support.loopback import LoopbackCluster
-from tests.unit.api.service.test_service_layer import KEY, POLICY, call, layer_of, listed, spec
+from tests.support.service_layer import KEY, POLICY, call, layer_of, listed, spec
 
 pytestmark = pytest.mark.anyio
 

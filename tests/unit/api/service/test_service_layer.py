@@ -7,14 +7,12 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.config.settings import AccessSettings
 from artemis.api.service import slicing
 from artemis.api.service.access.auth import ClientCredentials
 from artemis.api.service.context import CallContext, Deadline
-from artemis.api.service.discovery.consistency import ReadOptions
 from artemis.api.service.errors import NotFound, PermissionDenied, StateConflict, Unauthenticated
-from artemis.api.service.layer import ServiceLayer
-from artemis.api.service.registration.validation import EUREKA_FIELDS, InstanceSpec, WritePolicy
+from artemis.api.service.registration.validation import EUREKA_FIELDS, WritePolicy
 from artemis.api.service.reports.history import HistoryQuery, read_history
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.catalog.commands import Renew
@@ -22,34 +20,14 @@ from artemis.errors import RequestIdReused, Unavailable
 from artemis.management.model import Target
 from artemis.model import Instance, identity, is_available
 from tests.support.loopback import LoopbackCluster
+from tests.support.service_layer import KEY, POLICY, call, layer_of, listed, spec
 
 pytestmark = pytest.mark.anyio
-
-POLICY = WritePolicy()
-LINEARIZABLE = ReadOptions("linearizable", 0, None, 1_000)
-KEY = identity("lab", "orders", "i1")
 
 
 @pytest.fixture
 def anyio_backend():
     return "asyncio"
-
-
-def layer_of(node, **settings):
-    return ServiceLayer(node, HttpSettings(**settings), lambda: 1_700_000_000_000)
-
-
-def call(**fields):
-    return CallContext(Deadline(1_000), **fields)
-
-
-def spec(instance_id="i1", **fields):
-    return InstanceSpec(**{"region_id": "lab", "service_id": "orders", "instance_id": instance_id, **fields})
-
-
-async def listed(layer):
-    _, services = await layer.discovery.lookup(LINEARIZABLE, ["orders"], None, None)
-    return [record.instance_id for service in services.values() for record in service.records]
 
 
 async def test_a_write_on_one_node_is_visible_on_another_until_it_is_unregistered():

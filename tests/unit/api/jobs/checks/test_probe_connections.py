@@ -10,10 +10,7 @@ import uvicorn
 from OpenSSL import SSL
 from OpenSSL._util import lib
 
-from artemis.api.jobs.checks.closer import Closer
 from artemis.api.jobs.checks.connections import Connector
-from artemis.api.jobs.checks.prober import Prober
-from artemis.api.jobs.checks.resolver import Resolver
 from artemis.api.jobs.checks.tls import TlsConnection, TlsContext
 from artemis.api.service.checks.networks import CheckNetworks
 from artemis.api.service.checks.results import PASS
@@ -23,21 +20,11 @@ from artemis.health.definitions import CheckDefinition
 from artemis.model import Instance
 from tests.support.check_servers import OK, grpc_health_server, scripted_server
 from tests.support.check_tls import authorities, python_server
-from tests.unit.api.jobs.checks.test_probes import NoLag, anyio_backend, redirect  # noqa: F401
+from tests.support.probes import VERSIONS, redirect
 
 pytestmark = pytest.mark.anyio
 
 INSTANCE = Instance(service_id="s", instance_id="i", ip="127.0.0.1", port=1)
-VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=["1.2", "1.3"])
-
-
-@pytest.fixture
-async def prober():
-    connector = Connector(CheckNetworks(["127.0.0.0/8"]), authorities().issuing.cert_pem.bytes().decode())
-    prober = Prober(connector, Resolver(lambda name: pytest.fail(f"{name} was looked up")), NoLag(), Closer(4))
-    yield prober
-    prober.closer.abort_all()
-    await asyncio.sleep(0)
 
 
 async def check(prober, type="http", **fields):

@@ -21,8 +21,7 @@ from artemis.api.service.checks.results import PASS, ProbeResult, TlsCause
 from artemis.api.service.checks.targets import CheckTarget
 from tests.support.check_servers import OK, grpc_health_server
 from tests.support.check_tls import authorities
-from tests.unit.api.jobs.checks.test_probe_connections import VERSIONS, prober  # noqa: F401
-from tests.unit.api.jobs.checks.test_probes import anyio_backend  # noqa: F401
+from tests.support.probes import VERSIONS
 
 pytestmark = pytest.mark.anyio
 
@@ -57,14 +56,14 @@ async def server(version):
 
 
 @pytest.fixture
-def clock(prober):  # noqa: F811
+def clock(prober):
     now = SimpleNamespace(monotonic=0.0, wall=time.time())
     prober.connector.sessions = SessionCache(8, lambda: now.monotonic, lambda: now.wall)
     return now
 
 
 @pytest.fixture
-def probe(prober, clock):  # noqa: F811
+def probe(prober, clock):
     return prober.probe
 
 
@@ -110,7 +109,7 @@ async def test_a_failure_ends_the_session_and_a_closed_listener_is_seen(probe, s
     assert await probe(server.target, 0) == ProbeResult("fail", "refused")
 
 
-async def test_a_session_is_not_offered_to_another_address(prober, probe, server):  # noqa: F811
+async def test_a_session_is_not_offered_to_another_address(prober, probe, server):
     addresses = iter(["127.0.0.1", "127.0.0.1", "127.0.0.2"])
     prober._resolver = Resolver(lambda _: [next(addresses)])
     target = replace(server.target, host="localhost", is_name=True)
@@ -125,7 +124,7 @@ async def test_a_tcp_check_always_verifies_the_certificate(probe, server):
     assert await probe(target, 0) == EXPIRED
 
 
-async def test_grpc_resumes(prober, probe):  # noqa: F811
+async def test_grpc_resumes(prober, probe):
     with grpc_health_server(authorities().certificates["good"]) as (port, _):
         target = CheckTarget(type="grpc", host="127.0.0.1", is_name=False, port=port, tls=True, timeout_ms=20_000)
         assert await probe(target, 0) == PASS
@@ -158,7 +157,7 @@ async def test_a_server_that_aborts_resumed_handshakes_passes_and_is_not_asked_a
     assert [size > offers[0] for size in offers] == [False, True, False, False, False]
 
 
-async def test_the_cache_is_bounded(prober, probe, server, monkeypatch):  # noqa: F811
+async def test_the_cache_is_bounded(prober, probe, server, monkeypatch):
     for check_id in (*range(10), *range(10)):
         await probe(server.target, check_id)
     assert server.resumed[10:] == [True] * 8 + [False] * 2

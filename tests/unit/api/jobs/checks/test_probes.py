@@ -31,20 +31,9 @@ from tests.support.check_servers import (
     grpc_health_server,
     scripted_server,
 )
+from tests.support.probes import NoLag, redirect
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio", {"use_uvloop": True}
-
-
-class NoLag:
-    """Keeps a busy test machine from turning timeouts into missing results."""
-
-    def read(self):
-        return 0.0
 
 
 async def probe(
@@ -64,10 +53,6 @@ async def probe(
 
 def failed(reason, code=0):
     return ProbeResult("fail", reason, code)
-
-
-def redirect(location, status=302):
-    return f"HTTP/1.1 {status} Found\r\nLocation: {location}\r\n\r\n".encode()
 
 
 @pytest.fixture

@@ -1,0 +1,92 @@
+"""Web servers that stand for instances, and requests to them through a load balancer."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import urllib.request
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import orjson
+
+from jepsen_lite.cluster import HOST, free_ports
+
+REQUESTS = 6
+"""Enough for each of two servers, in turn."""
+Look = Callable[[], set[int]]
+"""The ports of the instances that a program uses now."""
+
+
+def fetch(url: str, body: object = None, **headers: str) -> Any:
+    """The JSON at ``url``. Raises ``OSError`` for any status but 200."""
+    data = None if body is None else orjson.dumps(body)
+    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
+    with urllib.request.urlopen(request, timeout=5) as answer:
+        return orjson.loads(answer.read())
+
+
+class Backend(BaseHTTPRequestHandler):
+    """Answers with its port."""
+
+    server: ThreadingHTTPServer
+
+    def do_GET(self) -> None:
+        body = b"%d" % self.server.server_port
+        self.send_response(200)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def backend() -> Iterator[int]:
+    """A web server, by its port."""
+    (port,) = free_ports(1)
+    with ThreadingHTTPServer((HOST, port), Backend) as server:
+        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
+        try:
+            yield port
+        finally:
+            server.shutdown()
+
+
+def through(port: int) -> Look:
+    """Who answers the requests to a load balancer."""
+
+    def look() -> set[int]:
+        return {fetch(f"http://{HOST}:{port}/", host="orders.example") for _ in range(REQUESTS)}
+
+    return look
+
+
+METADATA = {
+    "prometheus.scrape": "true",
+    "traefik.enable": "true",
+    "traefik.http.routers.orders.rule": "Host(`orders.example`)",
+}
+
+
+class CheckedBackend(Backend):
+    """Fails its health check on demand, but keeps serving: only the registry can then move requests elsewhere."""
+
+    def do_GET(self):
+        if self.path == "/health" and not self.server.healthy:
+            self.send_error(503)
+        else:
+            super().do_GET()
+
+
+@contextlib.contextmanager
+def checked_backend():
+    with ThreadingHTTPServer((HOST, *free_ports(1)), CheckedBackend) as server:
+        server.healthy = True
+        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
