@@ -139,6 +139,8 @@ class SocketProtocol(WebSocketsSansIOProtocol):
     @property
     def _is_handshake_pending(self) -> bool:
         """Whether the handshake lacks its response. Frames wait: until then the parser can neither reply nor close."""
+        if self.initial_response is not None:
+            return True  # a rejection: uvicorn sets handshake_complete before the response is written
         return self.handshake_initiated and not self.handshake_complete
 
     def _parse_some(self) -> None:
@@ -272,9 +274,6 @@ class SocketProtocol(WebSocketsSansIOProtocol):
             self.response.headers.clear()
         if self._unparsed or message["type"] == "websocket.accept":
             self._continue_reading()  # a close has made uvicorn read again, or reading was paused for the handshake
-        if message["type"] == "websocket.http.response.body" and self.close_sent:
-            # Otherwise uvicorn logs an error for each rejected handshake.
-            self.handshake_complete = True
 
     def _abort_later(self) -> None:
         if self._abort_timer is None and not self.disconnected:

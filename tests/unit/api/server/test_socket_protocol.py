@@ -130,6 +130,34 @@ def test_the_parser_of_a_socket_that_failed_is_freed_at_once(sent: bytes) -> Non
     play(story)
 
 
+def test_frames_are_not_parsed_while_a_handshake_is_being_rejected(caplog: pytest.LogCaptureFixture) -> None:
+    class Rejecting(Scene):
+        async def _app(self, scope: Scope, receive: Receive, send: Send) -> None:
+            await send({"type": "websocket.http.response.start", "status": 401})
+            self.protocol.data_received(PING + CLOSE)
+            await send({"type": "websocket.http.response.body", "body": b"no token"})
+
+    async def story() -> None:
+        scene = Rejecting()
+        await asyncio.gather(*scene.protocol.tasks)
+        assert scene.transport.written.startswith(b"HTTP/1.1 401")
+        assert scene.transport.written.endswith(b"no token")
+        scene.protocol.connection_lost(None)
+
+    sockets.play(story)
+    assert "ERROR" not in caplog.text
+
+
+def test_a_malformed_handshake_gets_400() -> None:
+    async def story() -> None:
+        scene = Scene(HANDSHAKE.replace(b"host: x", b"host: x\r\ncontent-length: 1"))
+        assert scene.transport.written.startswith(b"HTTP/1.1 400")
+        assert scene.transport.closing
+        scene.protocol.connection_lost(None)
+
+    sockets.play(story)
+
+
 def test_a_client_may_leave_before_its_handshake_is_parsed() -> None:
     async def story(scene: Scene) -> None:
         early = SocketProtocol(config=scene.protocol.config, server_state=ServerState(), app_state={})
