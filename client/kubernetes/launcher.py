@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-_REQUIRED = ("lightkube", "click", "orjson", "prometheus_client")
+_REQUIRED = ("lightkube", "click", "httpx2", "orjson", "prometheus_client", "yaml")
 
 
 def main() -> None:

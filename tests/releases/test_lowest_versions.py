@@ -25,14 +25,17 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 PYPROJECT = ROOT / "pyproject.toml"
 
 
-@pytest.fixture(scope="module")
-def lowest(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("lowest")
+def install_lowest(directory, extra):
     uv("venv", "--python", sys.executable, directory)
     install = ("pip", "install", "--python", directory)
-    uv(*install, "--resolution=lowest-direct", "--extra=server", "--requirement", PYPROJECT)
+    uv(*install, "--resolution=lowest-direct", f"--extra={extra}", "--requirement", PYPROJECT)
     uv(*install, "--no-deps", ROOT)
     return Installation(directory / "bin")
+
+
+@pytest.fixture(scope="module")
+def lowest(tmp_path_factory):
+    return install_lowest(tmp_path_factory.mktemp("lowest"), "server")
 
 
 @pytest.fixture(scope="module")
@@ -60,6 +63,12 @@ def test_each_lower_bound_can_be_installed(lowest):
     code = "import sys, importlib.metadata as m; print(*map(m.version, sys.argv[1:]))"
     versions = lowest.run("python", "-c", code, *bounds).stdout.split()
     assert dict(zip(bounds, map(Version, versions), strict=True)) == bounds
+
+
+def test_the_kubernetes_sync_loads_with_only_its_extra(tmp_path):
+    """It imports a few modules of the server, which deptry checks only against the server's extra."""
+    done = install_lowest(tmp_path, "kubernetes").run("artemis-kubernetes", "--help")
+    assert done.returncode == 0, done.stderr
 
 
 def test_every_read_works(node):
