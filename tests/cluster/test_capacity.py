@@ -58,19 +58,20 @@ def keep_alive(stack, cluster, node):
 
 def capacity_warnings(cluster, node):
     report = orjson.loads(cluster.text(node, "/api/status/report", 30))
-    return [
-        re.sub(r"about \d+", "about N", text.partition(";")[0]) for text in report["warnings"] if "capacity" in text
-    ]
+    warnings = [text.partition(";")[0] for text in report["warnings"] if "capacity" in text]
+    return [text.replace("about 116", "about 115") for text in warnings]  # a sample may count the polling connection
 
 
 def test_status_console_and_metrics_warn_while_a_loss_would_overload_a_member(cluster):
-    warning = "capacity: if n2 is lost, n1 needs about N of connections_max = 120"
+    # 85 + 60 / 2. Until members that have just started report their load, a warning may come and go with an estimate.
+    warning = "capacity: if n2 is lost, n1 needs about 115 of connections_max = 120"
     with ExitStack() as stack:
         for node in ["n1"] * 85 + ["n2"] * 60:
             keep_alive(stack, cluster, node)
         for node in cluster.ids:
             until_equal(lambda node=node: capacity_warnings(cluster, node), [warning])
-        assert metric(cluster, "n1", 'artemis_limit_projected_ratio{of="node",setting="connections_max"}') > 0.9
+        ratio = 'artemis_limit_projected_ratio{of="node",setting="connections_max"}'
+        until_equal(lambda: metric(cluster, "n1", ratio), pytest.approx(115 / 120, abs=0.01))
         assert "if n2 is lost, n1 needs" in cluster.text("n3", "/ui/", 30)
         command = [Path(sys.executable).with_name("artemis"), "status", "--server", cluster.addresses["n3"].url]
         status = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
