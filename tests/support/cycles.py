@@ -9,7 +9,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def freed_at_once(*kinds: type) -> Iterator[None]:
-    """Fail if the block leaves an object of these kinds to the collector."""
+    """Fail if the block leaves an object of these kinds to the collector.
+
+    Use it outside of any deadline: its two full collections walk everything that earlier tests have left in memory.
+    """
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:

@@ -116,16 +116,19 @@ def test_the_address_of_a_client_is_parsed_once_for_each_connection(monkeypatch:
 
 @pytest.mark.parametrize("requests", [0, 1, 5])
 def test_a_connection_that_ends_before_its_answers_is_freed_at_once(requests: int) -> None:
-    async def story(scene: Scene) -> None:
-        with freed_at_once(HttpProtocol):
-            scene.sent((b"GET / HTTP/1.1" + END) * requests, PIECE)
-            scene.transport.close()
-            scene.protocol.connection_lost(None)
-            await asyncio.gather(*scene.protocol.tasks)
-            scene.connect()
-            await asyncio.sleep(0)
+    alive = []
 
-    play(story)
+    async def story(scene: Scene) -> None:
+        alive.append(scene)  # the scene itself is a reference cycle
+        scene.sent((b"GET / HTTP/1.1" + END) * requests, PIECE)
+        scene.transport.close()
+        scene.protocol.connection_lost(None)
+        await asyncio.gather(*scene.protocol.tasks)
+        scene.connect()
+        await asyncio.sleep(0)
+
+    with freed_at_once(HttpProtocol):
+        play(story)
 
 
 @pytest.mark.parametrize("piece", [PIECE, 10 * HEAD_BYTES_MAX])

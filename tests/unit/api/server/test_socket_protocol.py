@@ -118,16 +118,18 @@ def test_a_bad_frame_before_the_answer_to_the_handshake_waits_for_it(early: byte
 
 @pytest.mark.parametrize("sent", [HANDSHAKE + frame(0x83, b""), b"GET\r\n"])
 def test_the_parser_of_a_socket_that_failed_is_freed_at_once(sent: bytes) -> None:
-    async def story(scene: Scene) -> None:
-        with freed_at_once(ServerProtocol):
-            other = SocketProtocol(config=scene.protocol.config, server_state=ServerState(), app_state={})
-            other.connection_made(Transport())
-            other.data_received(sent)
-            other.connection_lost(None)
-            await asyncio.gather(*other.tasks)
-            del other
+    alive = []
 
-    play(story)
+    async def story(scene: Scene) -> None:
+        alive.append(scene)  # the scene itself is a reference cycle
+        other = SocketProtocol(config=scene.protocol.config, server_state=ServerState(), app_state={})
+        other.connection_made(Transport())
+        other.data_received(sent)
+        other.connection_lost(None)
+        await asyncio.gather(*other.tasks)
+
+    with freed_at_once(ServerProtocol):
+        play(story)
 
 
 def test_frames_are_not_parsed_while_a_handshake_is_being_rejected(caplog: pytest.LogCaptureFixture) -> None:
