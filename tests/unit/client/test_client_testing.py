@@ -11,6 +11,7 @@ from msgspec import structs
 
 from artemis.client import Instance, RetryPolicy, Unavailable
 from artemis.client.testing import MemoryRegistry, registry
+from tests.support.waiting import until
 
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
 
@@ -40,7 +41,7 @@ def test_leases_end_only_when_time_is_advanced(running: MemoryRegistry) -> None:
 
 
 def test_an_outage_ends_when_the_registry_is_available_again(running: MemoryRegistry) -> None:
-    with running.client(policy=RetryPolicy(budget_s=0.1)) as client:
+    with running.client(policy=RetryPolicy(attempts_max=1)) as client:
         running.available = False
         with pytest.raises(Unavailable):
             client.lookup("orders")
@@ -50,8 +51,10 @@ def test_an_outage_ends_when_the_registry_is_available_again(running: MemoryRegi
 
 def test_views_follow_it(running: MemoryRegistry) -> None:
     with running.client() as client:
-        client.register(ORDERS)
         orders = client.follow("orders")
+        assert orders.instances == ()
+        client.register(ORDERS)
+        until(lambda: orders.instances == (ORDERS,), "the view shows the registration", 20)
         running.available = False
         assert orders.pick() == ORDERS
 
@@ -67,7 +70,7 @@ def test_it_works_with_asyncio_in_several_event_loops(running: MemoryRegistry) -
 
 def test_requests_that_wait_end_with_the_registry() -> None:
     running = registry()
-    client = running.client(policy=RetryPolicy(budget_s=0.1))
+    client = running.client(policy=RetryPolicy(attempts_max=1))
     client.follow("orders")  # polls in the background
     running.close()
     client.close()

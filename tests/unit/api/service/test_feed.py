@@ -11,7 +11,7 @@ import pytest
 from artemis.api.http.cache import EncodedChanges
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.discovery import feed as feed_module
-from artemis.api.service.discovery.feed import WAKE_BATCH_SIZE, Behind, ChangeBatch, ChangeFeed, Subscription
+from artemis.api.service.discovery.feed import Behind, ChangeBatch, ChangeFeed, Subscription
 from artemis.api.service.limits import LimitReached, ResourceLimit
 from artemis.changes import LOCAL, Change
 from artemis.model import canonical
@@ -405,7 +405,7 @@ def test_thousands_of_readers_are_called_in_slices() -> None:
         await scene.register("a")
         await watching
         await asyncio.gather(*reading)
-        assert most <= WAKE_BATCH_SIZE
+        assert 0 < most <= 500, "readers woken in one event-loop iteration"
 
     play(story)
 
