@@ -76,13 +76,12 @@ def test_all_views_of_a_client_share_one_watch(app: App, cluster: PollingCluster
 
 def test_a_long_poll_does_not_delay_the_changes_of_a_new_service(app: App, cluster: PollingCluster) -> None:
     app.follow("orders")
-    app.client._services._wait_s = 10.0
-    app.until(lambda: app.client._services.poll_deadline > time.monotonic() + 5.0)
+    with app.client._lock:
+        app.client._services._wait_s = 3_600.0  # the next poll outlasts the test
+    app.until(lambda: app.client._services.poll_deadline > time.monotonic() + 3_000.0)
     stock = app.follow("stock")
-    began = time.monotonic()
     cluster.register("stock", "s")
     app.until(lambda: ids(stock) == {"s"})
-    assert time.monotonic() - began < 2.0
     cluster.register("orders", "a")
     app.until(lambda: cluster.polls == ["orders,stock"])
 
@@ -117,9 +116,12 @@ def test_an_application_starts_before_the_registry(app: App, cluster: PollingClu
         orders.pick()
     assert caught.value.definite
     assert (orders.instances, orders.age_s, orders.revision) == ((), float("inf"), None)
-    began = time.monotonic()
     app.follow("stock")
-    assert time.monotonic() - began < 1.5, "nobody waits long for a registry that is known to be away"
+    # A registry that is known to be down gets only the stale read, whose timeout is short. Reads of the background
+    # watch name both services.
+    reads = [request for request in cluster.sent("lookup.json") if b"orders" not in request.content]
+    assert {request.headers.get("x-artemis-consistency") for request in reads} == {"stale"}
+    assert all(request.extensions["timeout"]["read"] <= 1.0 for request in reads)
     cluster.register("orders", "a")
     cluster.up()
     app.until(lambda: ids(orders) == {"a"})

@@ -90,9 +90,9 @@ def test_calls_interrupted_anywhere_cost_later_calls_nothing() -> None:
                     client.lookup("orders")
             except Interrupted:
                 interrupted += 1
-        began = time.monotonic()
+        # With a single attempt, a connection that was left in the middle of a request fails the call.
+        client._core.policy = RetryPolicy(attempts_max=1, budget_s=2 * DEADLINE_S, read_timeout_s=DEADLINE_S)
         assert client.lookup("orders").instances == (ORDERS,)
-        assert time.monotonic() - began < 1.0
         assert interrupted > 50
         renewed = registration.last_renewed
         until(lambda: registration.last_renewed > renewed)
@@ -167,10 +167,12 @@ class Dns:
         self.answers = threading.Event()
         self.answers.set()
         self.asked = 0
+        self.has_timed_out = False
 
     def resolve(self, host: str) -> Sequence[str]:
         self.asked += 1
         if not self.answers.wait(DEADLINE_S):
+            self.has_timed_out = True
             raise socket.gaierror("Temporary failure in name resolution")
         if host == "gone.test":
             raise socket.gaierror("Name or service not known")
@@ -226,15 +228,16 @@ def test_dns_that_hangs_costs_no_call_more_than_its_budget(dns: Dns, monkeypatch
         port = address.rpartition(":")[2]
         with ArtemisClient([f"http://n1.test:{port}"], policy=policy) as client:
             dns.answers.clear()
-            began = time.monotonic()
             with pytest.raises(Unavailable, match="no address of n1"):
                 client.lookup("orders")
-            assert time.monotonic() - began < 1.0
+            assert not dns.has_timed_out, "the call ended while the name lookup still hung"
+            client._core.policy = RetryPolicy(budget_s=DEADLINE_S, connect_timeout_s=0.1)
             dns.answers.set()
             client.lookup("orders")
             dns.answers.clear()
             client._idle.popleft()[1].close()  # so that the next call connects again
             client.lookup("orders")
+            assert not dns.has_timed_out, "the call used the last known address"
 
 
 # --- nodes
@@ -374,7 +377,7 @@ SECRETS = "http://user:sec%40ret@127.0.0.1:1"
 def test_a_password_in_a_url_is_sent_and_shown_nowhere(caplog: pytest.LogCaptureFixture) -> None:
     cluster = FakeCluster()
     caplog.set_level(logging.DEBUG)
-    policy = RetryPolicy(budget_s=0.1)
+    policy = RetryPolicy(attempts_max=4, backoff_max_s=0.001)
     with ArtemisClient([SECRETS], transport=httpx.MockTransport(cluster.handle), policy=policy) as client:
         client.lookup("orders")
         assert cluster.requests[0].headers["authorization"] == httpx.BasicAuth("user", "sec@ret")._auth_header

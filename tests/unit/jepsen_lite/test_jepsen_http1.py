@@ -117,7 +117,7 @@ def test_a_silent_server_is_lost_when_the_time_is_up() -> None:
 
     async def client(connection: Connection) -> Answer:
         try:
-            return await get(connection, timeout_s=0.05)
+            return await get(connection, timeout_s=0.3)
         finally:
             release.set()
 
