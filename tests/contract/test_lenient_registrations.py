@@ -157,3 +157,24 @@ def test_a_consul_read_warns_of_a_parameter_that_has_no_effect(api, host, path, 
     host.register()
     assert f"{parameter.partition('=')[0]}: has no effect" in warnings_of(api.get(f"/v1/{path}?{parameter}"))
     assert warnings_of(api.get(f"/v1/{path}")) == ""
+
+
+@pytest.mark.parametrize(
+    "sidecar",
+    [
+        {"Connect": {"SidecarService": {}}},
+        {"connect": {"native": False, "sidecar_service": {"port": 0}}},
+        {"Connect": {"SidecarService": {"Port": 21000, "Proxy": {"Upstreams": [{"DestinationName": "db"}]}}}},
+    ],
+)
+def test_a_consul_service_with_a_sidecar_is_registered_without_a_proxy(host, sidecar):
+    writes = [
+        ("agent/service/register", {"Name": "plain", **sidecar}),
+        ("agent/service/register", {"Name": "ttl", "Check": TTL, **sidecar}),
+        ("agent/service/register", {"Name": "http", "Check": HTTP, **sidecar}),
+        ("catalog/register", {"Node": "ext", "Address": A, "Service": {"Service": "catalog", **sidecar}}),
+        ("txn", [{"Service": {"Verb": "set", "Node": "ext", "Service": {"Service": "txn", **sidecar}}}]),
+    ]
+    for path, body in writes:
+        assert "The service has no proxy" in warnings_of(asyncio.run(host.sending("PUT", path, body)))
+    assert set(host.get("catalog/services")) == {"consul", "plain", "ttl", "http", "catalog", "txn"}

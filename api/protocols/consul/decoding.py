@@ -279,10 +279,8 @@ def _ip_version(text: str) -> int | None:
 
 def _service(fields: Fields, name_field: str) -> Service:
     warnings = fields.warnings
-    # Even an empty sidecar asks for a proxy, and without it the service would be unprotected or unreachable.
-    if isinstance(connect := fields.peek("Connect"), dict) and Fields(connect).peek("SidecarService") is not None:
-        raise bad_request(f"{fields.path('Connect')}.SidecarService: {NO_CONNECT}")
-    fields.refuse(NO_CONNECT, "Proxy", "Connect", "ProxyDestination")
+    _ignore_sidecar(fields)
+    fields.refuse(NO_CONNECT, "Proxy", "ProxyDestination")
     fields.refuse("only services with one address and one port are supported", "SocketPath", "Ports")
     if fields.tolerated(fields.text, "Kind", "") not in ("", "typical"):
         warnings.reject(f"{fields.path('Kind')}: {NO_CONNECT}")
@@ -310,6 +308,20 @@ def _service(fields: Fields, name_field: str) -> Service:
         enable_tag_override=enable_tag_override,
         locality=fields.tolerated(lambda name: _locality(fields.child(name)), "Locality", None),
     )
+
+
+def _ignore_sidecar(fields: Fields) -> None:
+    """Warn about a sidecar, because even an empty one asks for a proxy. Any other use of ``Connect`` is rejected."""
+    connect = fields.take("Connect")
+    if isinstance(connect, dict):
+        options = Fields(connect, fields.path("Connect"))
+        if options.take("SidecarService") is not None:
+            fields.warnings.add(f"{options.path('SidecarService')}: {NO_CONNECT}. The service has no proxy.")
+        is_used = any(options.has(name) for name in connect)
+    else:
+        is_used = not is_empty(connect)
+    if is_used:
+        fields.warnings.reject(f"{fields.path('Connect')}: {NO_CONNECT}")
 
 
 def _tagged_address(value: object, path: str) -> tuple[str, int]:
