@@ -63,7 +63,11 @@ class Backup(NamedTuple):
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """Describes a backup. A node sends it along, so that the receiver need not hold the state in memory."""
+    """Describes a backup. A node sends it along, so that the receiver need not hold the state in memory.
+
+    Released commands save backups of any log format by reading only this summary and the file's checksum. So fields may
+    be added here, but the existing ones, ``Label`` and the checksum must not change.
+    """
 
     label: Label
     revision: int

@@ -4,8 +4,11 @@ import shutil
 
 import pytest
 
+from artemis.commands import LOG_FORMAT
 from tests.releases import reads
-from tests.releases.writes import Writer, instance
+from tests.releases.writes import Writer, instance, wait_for
+from tools.local_cluster import free_ports
+from tools.releases import releases
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -106,3 +109,27 @@ def test_backups_can_be_inspected_and_restored(comparisons, tmp_path):
             assert_same_registry(comparison.backed_up, reads.read_registry(node))
             responses = reads.read_status(node) | reads.read_console(node)[0]
         assert not [label for label, response in responses.items() if response.is_server_error]
+
+
+@pytest.mark.parametrize(
+    "release",
+    # 0.1.0 has no backups. The next two decode the whole backup to verify it, which fails for a newer log format.
+    [each for each in releases() if each.version not in ("0.1.0", "0.2.0", "0.3.0")],
+    ids=lambda release: release.version,
+)
+def test_the_command_of_the_release_saves_a_backup_of_this_version(release, comparisons, current, tmp_path):
+    old = comparisons[release].old
+    ports = free_ports(2)
+    with current.node(tmp_path / "source", ports) as node:
+        Writer(node).register(instance("stock", "saved"))
+        wait_for(lambda: f"log format {LOG_FORMAT}" in node.http.get("/readyz?verbose").text, "the newest format")
+        script = "artemis snapshot save file.backup && artemis snapshot save - > piped.backup"
+        saved = old.run("sh", "-c", script, cwd=tmp_path, **node.cli_environment)
+        assert saved.returncode == 0, saved.stderr
+
+    settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{ports[1]}", f"--data-dir={tmp_path / 'n1'}")
+    for command in (("inspect", "piped.backup"), ("restore", "file.backup", *settings)):
+        done = current.run("artemis", "snapshot", *command, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+    with current.node(tmp_path, ports) as node:
+        assert Writer(node).listed("stock") == {"saved"}
