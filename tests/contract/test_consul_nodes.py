@@ -195,6 +195,10 @@ class Shared:
     def get(self, path):
         return self.site.ask(f"/v1/{path}", method="GET", **bearer(self.admin)).json()
 
+    def upgrade(self):
+        self.site.node.cluster.log_format = 7
+        self.site.node.cluster.advance(0)
+
     def seen(self, service):
         """The address and metadata of the node of each passing instance, which other protocols must agree on."""
         rows = self.get(f"health/service/{service}?passing")
@@ -329,6 +333,51 @@ def test_a_token_cannot_move_or_fail_the_service_of_the_members():
     assert shared.put(shared.shop, "catalog/register", body) == 200
     (after,) = shared.get("health/service/consul?passing")
     assert after["Node"]["Address"] == before["Node"]["Address"]
+
+
+def views_of_the_member(shared):
+    """The id, addresses and metadata of the node ``n1`` in every response that has them."""
+    read = [{"Node": {"Verb": "get", "Node": {"Node": "n1"}}}]
+    rows = [
+        *shared.site.ask("/v1/txn", read, method="PUT", **bearer(shared.admin)).json()["Results"],
+        *shared.get("health/service/consul"),
+        *shared.get("health/service/shop"),
+        shared.get("catalog/node/n1"),
+        shared.get("catalog/node-services/n1"),
+    ]
+    nodes = [*shared.get("catalog/nodes"), *shared.get("catalog/service/consul"), *(row["Node"] for row in rows)]
+    return {str([node[name] for name in ("ID", "Node", "Address", "TaggedAddresses", "Meta")]) for node in nodes}
+
+
+@pytest.mark.parametrize(("path", "log_format"), [("catalog/register", 6), ("catalog/register", 7), ("txn", 7)])
+def test_a_token_that_writes_the_node_of_a_member_moves_only_its_own_service(path, log_format):
+    shared = Shared(log_format)
+    token = shared.site.token("register", "shop", "consul", "_consul-nodes", token_id="wide")
+    before = views_of_the_member(shared)
+    bodies = {
+        "catalog/register": {"Node": "N1", "Address": C, "NodeMeta": {"by": "shop"}, "Service": {"Service": "shop"}},
+        "txn": [
+            {"Node": {"Verb": "set", "Node": {"Node": "N1", "Address": C, "Meta": {"by": "shop"}}}},
+            {"Service": {"Verb": "set", "Node": "N1", "Service": {"Service": "shop"}}},
+        ],
+    }
+    assert shared.put(token, path, bodies[path]) == 200
+    shared.upgrade()
+    assert views_of_the_member(shared) == before
+    assert [row["Service"]["Address"] for row in shared.get("health/service/shop")] == [C]
+    assert [record.instance.ip for record in shared.site.node.registry.service("shop")] == [C]
+
+
+@pytest.mark.parametrize(("log_format", "removal"), [(6, 403), (7, 200)])
+def test_a_member_keeps_the_description_that_an_admin_wrote(log_format, removal):
+    shared = Shared(log_format)
+    shared.put(shared.admin, "catalog/register", {"Node": "n1", "Address": B})
+    shared.upgrade()
+    (before,) = views_of_the_member(shared)
+    assert B in before
+    assert shared.put(shared.shop, "catalog/register", {"Node": "n1", "Address": C}) == 200
+    assert shared.put(shared.shop, "catalog/deregister", {"Node": "n1"}) == removal
+    assert views_of_the_member(shared) == {before}
 
 
 # Large nodes

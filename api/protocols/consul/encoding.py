@@ -7,6 +7,8 @@ from importlib.metadata import version
 from typing import Any, NamedTuple
 from uuid import NAMESPACE_DNS, uuid5
 
+from msgspec.structs import replace
+
 from artemis.api.config.addresses import Url
 from artemis.api.protocols.common.targets import without_region
 from artemis.api.protocols.consul.canary import share_check, with_share
@@ -23,7 +25,7 @@ from artemis.api.service.consul.model import (
     consul_id,
     decode,
 )
-from artemis.api.service.consul.nodes import NodeReads, member_node
+from artemis.api.service.consul.nodes import NodeReads, member_entry, member_node
 from artemis.api.service.discovery.routing import EMPTY_TABLE, RoutingTable, State
 from artemis.catalog.alarms import Scope
 from artemis.model import CheckStatus, Member, Record, canonical, is_available
@@ -111,6 +113,7 @@ class Encoder:
         """``members``: whether each is alive. ``nodes``: None for another datacenter."""
         self.datacenter = datacenter
         self.members = members
+        self._member_nodes = {canonical(each.node_id): member_node(each) for each in members}
         self._nodes = nodes
 
     def entry(self, record: Record, table: RoutingTable) -> Entry | None:
@@ -120,8 +123,12 @@ class Encoder:
         registration = (stored or describe(record)) if region is None else self._describe_import(record)
         if registration is None or registration.service is None:
             return None
-        node, node_checks = self.node(registration.node, region=region, service_id=record.service_id)
+        member = None if stored is None else self._member_nodes.get(canonical(stored.node.name))
+        node, node_checks = self.node(member or registration.node, region=region, service_id=record.service_id)
         service, instance = registration.service, record.instance
+        if member is not None and not service.address and registration.node.address != node["Address"]:
+            # A member's node does not show the address that a scoped token gave it, so the service has to.
+            service = replace(service, address=registration.node.address)
         if stored is not None:
             service = with_role(service, instance)
         checks = list(_checks(record, registration, CHECK_PREFIX + service.id))
@@ -194,7 +201,10 @@ class Encoder:
         return scopes[-1] if scopes and all(scopes) else ()
 
     def _entry_of(self, name: str) -> NodeEntry | None:
-        return None if self._nodes is None else self._nodes.get(name)
+        entry = None if self._nodes is None else self._nodes.get(name)
+        if entry is not None and entry.name in self._member_nodes:
+            return member_entry(entry, self._member_nodes[entry.name])
+        return entry
 
     def gossip_member(self, member: Member) -> Json:
         """An element of ``agent/members``. There is no gossip, but the command line needs the protocol versions."""

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from artemis.api.service.consul.agents import merged
 from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.model import url_host_of
-from artemis.api.service.consul.nodes import member_node
 from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.store import RegistrationStore
+from artemis.api.service.consul.upgrade import stores_nodes_as_instances
 from artemis.api.service.endpoints import endpoint_of
 from artemis.api.service.errors import NotFound, PermissionDenied
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -98,7 +98,12 @@ class CatalogService:
             # Nothing changes, so a token that may not write nodes can register a service here.
             applicable = entry.description_for(canonical(content.service.name) if content.service else scope[0])
             describes = covers(scope, NODES_SERVICE) and (applicable is None or applicable.node != content.node)
-        takes_over = bool(describes and scope and entry.has_unowned_description) and await self._covers_all(draft, name)
+        if describes and scope and stores_nodes_as_instances(self._node.registry) and (member := draft.member(name)):
+            # Format 6 cannot store a scope, so the description would apply to the member itself.
+            draft.authorize(NODES_SERVICE)
+            existing = member
+            describes = False
+        takes_over = bool(describes and scope and entry.has_unowned_description) and await draft.covers_node(name)
         step = EditNode(
             name,
             scope,
@@ -116,11 +121,6 @@ class CatalogService:
             return content.node if describes else None
         return None
 
-    async def _covers_all(self, draft: Draft, name: str) -> bool:
-        """Whether the caller's scope covers every instance on a node."""
-        records, scope = await instances_on(self._node.registry, name), draft.scope
-        return all(covers(scope, service_id) for service_id in {record.service_id for record in records})
-
     def existing(self, draft: Draft, name: str) -> Node | None:
         """A node as the catalog lists it, if it has an entry or a service of the Consul API."""
         if not (entry := draft.node(name)).is_empty:
@@ -129,11 +129,6 @@ class CatalogService:
         record = next(map(registry.find, registry.nodes.index.find(("node", name))), None)
         found = None if record is None else draft.entry(record)
         return None if found is None else found.registration.node
-
-    def member(self, name: str) -> Node | None:
-        """The node of the member with this name. The catalog lists it without any registration."""
-        members = self._node.registry.members.values()
-        return next((member_node(each) for each in members if canonical(each.node_id) == canonical(name)), None)
 
     def node_for(
         self, draft: Draft, content: CatalogWrite, described: Node | None, service: Service, former: Entry | None
@@ -149,7 +144,9 @@ class CatalogService:
             return former.registration.node
         # The description of another scope must not give this service its address, unless the request has none.
         entry, existing = draft.node(content.node.name), self.existing(draft, content.node.name)
-        return content.node if existing is None or (entry.descriptions and content.node.address) else existing
+        if existing is None or (entry.descriptions and content.node.address):
+            return content.node
+        return draft.member(content.node.name) or existing
 
     async def deregister(self, write: Write, node: str, service_id: str, check_id: str) -> int:
         """Remove a service, or else a check, or else the node with all its instances. What is missing is no error."""
@@ -201,6 +198,8 @@ class CatalogService:
             async for some in slices(records):
                 for service_name in dict.fromkeys([record.service_id for record in some]):
                     draft.authorize(service_name)
+            if draft.node(node).has_unowned_description and draft.member(node) is not None:
+                raise PermissionDenied(f"node {shown(node)}: the token may not remove the description of a member")
         draft.steps.append(DeleteNode(node, draft.scope))
 
 

@@ -128,7 +128,9 @@ class _NodeCopy:
         if self.node is None:
             return None
         if isinstance(subject, Node):
-            return CatalogResult(self.node.name, self.node, self._revision(("node", ""), self.revision))
+            # What a scoped token has written, even in this transaction, does not describe a member.
+            member = self._draft.member(self.name) if self._draft.scope else None
+            return CatalogResult(self.node.name, member or self.node, self._revision(("node", ""), self.revision))
         name = canonical(subject.id)
         copy = self.service(name) if isinstance(subject, Service) else self.owner_of(name)
         if copy is None:
@@ -208,7 +210,7 @@ class CatalogEvaluation:
         if verb.verb not in VERBS:
             raise VerbFailed(f'unknown {verb.kind.capitalize()} verb "{verb.verb[:64]}"')
         if canonical(verb.node) not in self._nodes:
-            existing = self._catalog.existing(self._draft, verb.node) or self._catalog.member(verb.node)
+            existing = self._draft.member(verb.node) or self._catalog.existing(self._draft, verb.node)
             self._nodes[canonical(verb.node)] = _NodeCopy(self._draft, verb.node, existing)
         node = self._nodes[canonical(verb.node)]
         found = node.find(verb.subject)

@@ -10,14 +10,15 @@ from msgspec.structs import asdict, replace
 from artemis.api.config.settings import HttpSettings
 from artemis.api.service.consul import upgrade
 from artemis.api.service.consul.model import CheckRequest, instance_of
-from artemis.api.service.consul.reading import Describe, Entry, Reading
+from artemis.api.service.consul.nodes import member_entry, member_node
+from artemis.api.service.consul.reading import Describe, Entry, Reading, instances_on
 from artemis.api.service.context import CallContext
 from artemis.api.service.errors import PermissionDenied, PreconditionFailed, Rejected, StateConflict
 from artemis.api.service.layer import ServiceLayer
 from artemis.api.service.registration.validation import Extras, InstanceRef, InstanceSpec, ItemFailure, WritePolicy
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown
-from artemis.catalog.alarms import Scope
+from artemis.catalog.alarms import Scope, covers
 from artemis.catalog.commands import Unregister
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
@@ -27,7 +28,7 @@ from artemis.management.edits import Begin, End, Manage
 from artemis.model import Instance, InstanceKey, Record, canonical
 from artemis.nodes.migration import NODE_MAINTENANCE, NODES_SERVICE
 from artemis.nodes.model import EditNode, NodeEntry, NodeIs
-from artemis.nodes.registrations import Registration, Status, decode
+from artemis.nodes.registrations import Node, Registration, Status, decode
 from artemis.nodes.sweep import SERVICE_MAINTENANCE, instance_target
 from artemis.outcomes import Transacted
 from artemis.part import Command
@@ -111,6 +112,23 @@ class Draft(Reading):
     def scope(self) -> Scope:
         """The services that the caller's writes to a node apply to."""
         return self._layer.authorizer.scope_of(self.call.principal)
+
+    def member(self, name: str) -> Node | None:
+        """The node of the member with this name. The catalog lists it even without a registration."""
+        for member in self._node.registry.members.values():
+            if canonical(member.node_id) == canonical(name):
+                return member_entry(self.node(name), member_node(member)).listed
+        return None
+
+    async def covers_node(self, name: str) -> bool:
+        """Whether the caller's scope covers every instance on a node. No scoped token covers a member."""
+        scope = self.scope
+        if not scope:
+            return True
+        if self.member(name) is not None:
+            return False
+        records = await instances_on(self._node.registry, name)
+        return all(covers(scope, service_id) for service_id in {record.service_id for record in records})
 
     def authorize(self, service_id: str) -> None:
         """Raise ``PermissionDenied`` unless the caller may write this service."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from artemis.api.config.addresses import Url
 from artemis.api.service.discovery.feed import NodeTopic, node_revision
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -12,6 +14,11 @@ from artemis.nodes.registrations import Node
 
 def member_node(member: Member) -> Node:
     return Node(member.node_id, Url(member.url).address.host, is_agent=True)
+
+
+def member_entry(entry: NodeEntry, member: Node) -> NodeEntry:
+    """The entry of a member's node as reads show it: without the descriptions that scoped tokens have written."""
+    return replace(entry, agent=member, descriptions=tuple([each for each in entry.descriptions if not each.scope]))
 
 
 class NodeReads:
