@@ -42,7 +42,7 @@ class NodeCheck(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
     check: Check
     scope: Scope | None = ()
-    """None for a check from format 6, whose writer is unknown. It applies to all services until it is written again."""
+    """None for a check from format 6, whose writer is unknown. It applies to all services."""
     definition: CheckDefinition | None = None
     initial: Literal["passing", "warning", "critical"] = "critical"
     """The status with which a new check with a definition begins."""
@@ -59,7 +59,7 @@ class NodeCheck(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
         return covers(self.scope or (), service_id)
 
     def is_writable(self, scope: Scope) -> bool:
-        """Whether a token with this scope may change or remove the check."""
+        """Whether a step with this scope changes or removes the check."""
         return self.scope is None or includes(scope, self.scope)
 
 

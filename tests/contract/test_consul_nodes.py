@@ -279,7 +279,7 @@ def test_a_token_without_the_name_for_nodes_registers_only_on_unchanged_nodes():
     assert shared.seen("db") == [(C, None)]
 
 
-def test_a_check_from_format_6_takes_the_scope_of_the_token_that_reports_to_it():
+def test_a_check_from_format_6_keeps_its_scope_when_a_token_reports_to_it():
     shared = Shared(log_format=6)
     shared.put(shared.shop, "agent/service/register", {"Name": "shop"})
     assert shared.put(shared.shop, "agent/check/register", {"Name": "disk", "TTL": "1m", "Status": "passing"}) == 200
@@ -288,7 +288,62 @@ def test_a_check_from_format_6_takes_the_scope_of_the_token_that_reports_to_it()
     shared.site.node.cluster.log_format = 7
     shared.site.node.cluster.advance(0)
     assert shared.put(shared.shop, "agent/check/fail/disk") == 200
+    assert (shared.seen("shop"), shared.seen("billing")) == ([], [])
+
+
+def upgraded_with_check(*services):
+    """A cluster in which an admin gave the node ``A`` the critical check ``disk`` while the log had format 6."""
+    shared = Shared(log_format=6)
+    for service in services:
+        shared.put(shared.admin, "agent/service/register", {"Name": service})
+    shared.put(shared.admin, "agent/check/register", {"Name": "disk", "TTL": "1m"})
+    shared.upgrade()
+    return shared
+
+
+def test_a_check_from_format_6_keeps_its_scope_when_a_token_updates_it():
+    shared = upgraded_with_check("shop", "billing")
+    disk = {"Node": A, "CheckID": "disk"}
+    for path, body, status in (
+        ("agent/check/register", {"Name": "disk", "TTL": "1m"}, "critical"),
+        ("agent/check/register", {"Name": "DISK", "TTL": "2m"}, "critical"),
+        ("agent/check/pass/disk", None, "passing"),
+        ("catalog/register", {"Node": A, "Address": C, "Checks": [{**disk, "Status": "warning"}, CRITICAL]}, "warning"),
+        ("txn", [{"Check": {"Verb": "set", "Check": {**disk, "Status": "passing"}}}], "passing"),
+    ):
+        assert shared.put(shared.shop, path, body) == 200
+        (row,) = shared.get("health/service/billing")
+        assert [each["Status"] for each in row["Checks"] if each["CheckID"] != "serfHealth"] == [status]
     assert (shared.seen("shop"), shared.seen("billing")) == ([], [(A, None)])
+    assert shared.put(shared.admin, "agent/check/register", {"Name": "disk", "TTL": "1m"}) == 200
+    assert shared.put(shared.shop, "agent/check/pass/disk") == 403
+
+
+SHOP_DISK = {"Node": A, "CheckID": "disk", "ServiceID": "shop"}
+
+
+@pytest.mark.parametrize("is_updated", [False, True])
+@pytest.mark.parametrize(
+    ("path", "body", "status"),
+    [
+        ("agent/check/deregister/disk", None, 403),
+        ("catalog/deregister", {"Node": A, "CheckID": "disk"}, 403),
+        ("catalog/deregister", {"Node": A}, 403),
+        ("catalog/register", {"Node": A, "SkipNodeUpdate": True, "Check": SHOP_DISK}, 200),
+        ("txn", [{"Check": {"Verb": "set", "Check": SHOP_DISK}}], 403),
+        ("txn", [{"Check": {"Verb": "delete", "Check": {"Node": A, "CheckID": "disk"}}}], 403),
+        ("txn", [{"Node": {"Verb": "delete", "Node": {"Node": A}}}], 403),
+    ],
+)
+def test_a_token_removes_a_check_from_format_6_only_if_it_covers_the_node(path, body, status, is_updated):
+    shared = upgraded_with_check("shop", "billing")
+    if is_updated:
+        assert shared.put(shared.shop, "agent/check/register", {"Name": "disk", "TTL": "2m"}) == 200
+    assert shared.put(shared.shop, path, body) == status
+    assert shared.seen("billing") == []
+    shared.put(shared.admin, "agent/service/deregister/billing")
+    assert shared.put(shared.shop, path, body) == 200
+    assert shared.site.node.registry.nodes.get(A) is None
 
 
 def upgraded_with(*services):

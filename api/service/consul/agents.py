@@ -13,6 +13,7 @@ from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.model import CheckRequest
 from artemis.api.service.consul.reading import Entry, Reading
 from artemis.api.service.consul.store import RegistrationStore
+from artemis.api.service.consul.unowned import is_unowned
 from artemis.api.service.consul.upgrade import leased_status, stores_nodes_as_instances
 from artemis.api.service.errors import NotFound, PermissionDenied, Rejected, StateConflict
 from artemis.api.service.replicated_registry import ReplicatedRegistry
@@ -125,7 +126,7 @@ class AgentService:
             # The node has the name of its address while no member runs there.
             for name in dict.fromkeys((self.node_of(Host(address)).name, address)) if wanted else ():
                 found = draft.node_checks(name, [wanted]) if draft.node(name).agent is not None else []
-                writable = [each for each in found if each.is_writable(draft.scope)]
+                writable = [each for each in found if is_unowned(each) or each.is_writable(draft.scope)]
                 if writable:
                     return NodeMatch(name, writable[-1])
                 if found:
@@ -200,6 +201,7 @@ class AgentService:
         async def plan(draft: Draft) -> None:
             if _own(draft, host, "check", check_id) is None and (found := self._node_check(draft, host, check_id)):
                 draft.about_node(found.node)
+                await draft.authorize_check_removal(found.node, [found.check.check.id])
                 draft.edit_node(EditNode(found.node, dropped=(found.check.check.id,)))
                 return
             entry, bare_id = self._require(draft, host, "check", check_id)
@@ -400,8 +402,6 @@ def _plan_node_report(draft: Draft, found: NodeMatch, status: Status, note: str)
         raise NotFound(f"check {shown(check.check.id)}: is not a TTL check")
     draft.is_renewal = True
     draft.conditions[CheckExists(check.status.id)] = None
-    if check.scope is None:  # from now on, it applies to the services of the token that reports
-        draft.edit_node(EditNode(found.node, checks=(check,)))
     output = _output([check.check], check.check.id, note)
     draft.steps.append(ReportChecks((CheckReport(check.status.id, _VERDICTS[status], output),)))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from artemis.api.service.consul.draft import Draft, Write
 from artemis.api.service.consul.model import url_host_of
 from artemis.api.service.consul.reading import Entry, instances_on
 from artemis.api.service.consul.store import RegistrationStore
+from artemis.api.service.consul.unowned import UNOWNED, is_unowned
 from artemis.api.service.consul.upgrade import stores_nodes_as_instances
 from artemis.api.service.endpoints import endpoint_of
 from artemis.api.service.errors import NotFound, PermissionDenied
@@ -110,10 +112,10 @@ class CatalogService:
             Description(content.node, url_host_of(content.node.address)) if describes else None,
             existing if existing is not None and existing.is_agent and not describes else None,
             tuple(map(NodeCheck, checks)),
-            tuple([each.check.id for each in draft.node_checks(name, dropped)]),
+            tuple(sorted(await draft.removable_checks(name, dropped))),
             takes_over=takes_over,
         )
-        after = edited(entry, step)
+        after = reduce(edited, draft.node_steps(step), entry)
         is_changed = after != entry and not (after.is_empty and entry.is_empty)
         # An unchanged description still goes with a service, because another write may change it in between.
         if is_changed or (describes and content.service is not None and not scope):
@@ -170,7 +172,7 @@ class CatalogService:
             for entry in entries:
                 kept = [each for each in entry.registration.checks if canonical(each.id) != canonical(check_id)]
                 draft.put(entry, replace(entry.registration, checks=tuple(kept)))
-            if self.authorize_node_checks(draft, node, [check_id]):
+            if await draft.authorize_check_removal(node, [check_id]):
                 draft.edit_node(EditNode(node, dropped=(check_id,)))
 
         async def whole_node(draft: Draft) -> None:
@@ -178,16 +180,6 @@ class CatalogService:
             await self.plan_node_removal(draft, node)
 
         return await self._store.commit(write, service if service_id else check if check_id else whole_node)
-
-    def authorize_node_checks(self, draft: Draft, node: str, check_ids: Sequence[str]) -> bool:
-        """Raise ``PermissionDenied`` unless the caller may remove these checks of a node. False if it has none."""
-        has_any = False
-        for check_id in check_ids:
-            found = draft.node_checks(node, [check_id])
-            if found and not any(each.is_writable(draft.scope) for each in found):
-                raise PermissionDenied(f"check {shown(check_id)}: applies to services that the token does not cover")
-            has_any = has_any or bool(found)
-        return has_any
 
     async def plan_node_removal(self, draft: Draft, node: str) -> None:
         """Add the step that removes a node with all its instances."""
@@ -200,6 +192,11 @@ class CatalogService:
                     draft.authorize(service_name)
             if draft.node(node).has_unowned_description and draft.member(node) is not None:
                 raise PermissionDenied(f"node {shown(node)}: the token may not remove the description of a member")
+            checks = draft.node(node).checks
+            await draft.authorize_check_removal(node, [each.check.id for each in checks if is_unowned(each)])
+            # A scoped ``DeleteNode`` removes an unowned check only if that was never updated.
+            if updated := [each.check.id for each in checks if each.scope == UNOWNED]:
+                draft.edit_node(EditNode(node, dropped=tuple(updated)))
         draft.steps.append(DeleteNode(node, draft.scope))
 
 

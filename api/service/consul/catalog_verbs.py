@@ -241,7 +241,7 @@ class CatalogEvaluation:
         content = CatalogWrite(node, ("node", "") not in copy.written, None, ())
         check_ids = sorted(name for kind, name in copy.written if kind == "check")
         dropped = [name for name in check_ids if name not in copy.checks]
-        catalog.authorize_node_checks(draft, node.name, dropped)
+        await draft.authorize_check_removal(node.name, dropped)
         checks = [copy.checks[name] for name in check_ids if name in copy.checks]
         described = await catalog.plan_node(draft, content, checks, dropped)
         for each in services:

@@ -12,6 +12,7 @@ from artemis.api.service.consul import upgrade
 from artemis.api.service.consul.model import CheckRequest, instance_of
 from artemis.api.service.consul.nodes import member_entry, member_node
 from artemis.api.service.consul.reading import Describe, Entry, Reading, instances_on
+from artemis.api.service.consul.unowned import is_unowned, split_edit
 from artemis.api.service.context import CallContext
 from artemis.api.service.errors import PermissionDenied, PreconditionFailed, Rejected, StateConflict
 from artemis.api.service.layer import ServiceLayer
@@ -308,10 +309,40 @@ class Draft(Reading):
     # Nodes
 
     def edit_node(self, step: EditNode) -> None:
-        """Add a step that changes a node within the caller's scope."""
+        """Change a node within the caller's scope. ``step`` may drop only ``removable_checks``."""
         self.authorize(NODES_SERVICE)
         self._node_name = step.name
-        self.steps.append(replace(step, scope=self.scope))
+        self.steps += self.node_steps(step)
+
+    def node_steps(self, step: EditNode) -> list[EditNode]:
+        """The steps that ``edit_node`` adds for ``step``."""
+        step = replace(step, scope=self.scope)
+        if not step.scope or upgrade.stores_nodes_as_instances(self._node.registry):
+            return [step]
+        entry = self.node(step.name)
+        steps = split_edit(entry, step)
+        if steps != [step]:  # another write may remove an unowned check in between, or become its owner
+            self.conditions[NodeIs(step.name, entry.revision)] = None
+        return steps
+
+    async def removable_checks(self, name: str, check_ids: Sequence[str]) -> set[str]:
+        """The canonical ids among ``check_ids`` of the node's checks that the caller may remove."""
+        found = self.node_checks(name, check_ids)
+        writable = {canonical(each.check.id) for each in found if each.is_writable(self.scope)}
+        unowned = {canonical(each.check.id) for each in found if is_unowned(each)}
+        if unowned and await self.covers_node(name):
+            return writable | unowned
+        return writable - unowned
+
+    async def authorize_check_removal(self, name: str, check_ids: Sequence[str]) -> bool:
+        """Raise ``PermissionDenied`` unless the caller may remove these checks of a node. False if it has none."""
+        found = self.node_checks(name, check_ids)
+        removable = await self.removable_checks(name, check_ids)
+        for each in found:
+            if canonical(each.check.id) not in removable:
+                reason = "applies to services that the token does not cover"
+                raise PermissionDenied(f"check {shown(each.check.id)}: {reason}")
+        return bool(found)
 
     def validated_node_check(self, node: NodeEntry, address: str, request: CheckRequest) -> CheckDefinition:
         """The definition to store for a check of a node, which is validated together with the node's other checks."""
