@@ -152,6 +152,29 @@ def test_audit_lines_name_the_instance_or_node(tmp_path):
     assert subjects == [subject for _, subject in expected]
 
 
+@pytest.mark.parametrize(
+    ("path", "body", "counts"),
+    [
+        ("catalog/deregister", {"Node": "large"}, {"large": 101}),
+        (
+            "txn",
+            [{"Node": {"Verb": "delete", "Node": {"Node": name}}} for name in ("small", "large")],
+            {"small": 2, "large": 101},
+        ),
+    ],
+)
+def test_the_audit_line_of_a_removed_node_counts_its_instances_and_names_some(tmp_path, path, body, counts):
+    site = Site("off", audit=(audit := audited(tmp_path)), http=HttpSettings(region_id="lab", consul=True))
+    instances = [snake_instance(name, str(n), machine_name=name) for name in counts for n in range(counts[name])]
+    site.ask("/api/registry/register", {"instances": instances})
+    assert site.ask(f"/v1/{path}", body, method="PUT").status_code == 200
+    audit.close()
+    registered, removed = lines(tmp_path)
+    assert (removed["removed_nodes"], removed["consul_node"]) == (counts, "large")
+    assert len(removed["instances"]) == 100
+    assert set(removed["instances"]) < set(registered["instances"])
+
+
 # The state decides whose service a call reaches
 
 

@@ -185,8 +185,8 @@ class CatalogService:
         """Add the step that removes a node with all its instances."""
         if not draft.node(node).is_empty or not draft.scope:
             draft.authorize(NODES_SERVICE)
+        records = await instances_on(self._node.registry, node)
         if draft.scope:
-            records = await instances_on(self._node.registry, node)
             async for some in slices(records):
                 for service_name in dict.fromkeys([record.service_id for record in some]):
                     draft.authorize(service_name)
@@ -197,6 +197,7 @@ class CatalogService:
             # A scoped ``DeleteNode`` removes an unowned check only if that was never updated.
             if updated := [each.check.id for each in checks if each.scope == UNOWNED]:
                 draft.edit_node(EditNode(node, dropped=tuple(updated)))
+        draft.audit_node_removal(node, records)
         draft.steps.append(DeleteNode(node, draft.scope))
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from artemis.api.config.settings import HttpSettings
+from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.consul import upgrade
 from artemis.api.service.consul.model import CheckRequest, instance_of
 from artemis.api.service.consul.nodes import member_entry, member_node
@@ -37,6 +38,9 @@ from artemis.transactions import Transaction
 
 POLICY = WritePolicy(placement="zone-if-given", clamp_ttl=True, unchecked_permanent="register")
 """Consul clients name no region, and register services without a check every day."""
+
+AUDITED_INSTANCES_MAX = 100
+"""The audit line of one request names this many instances of the nodes that it removes. It counts all of them."""
 
 
 class Write(NamedTuple):
@@ -75,6 +79,7 @@ class Draft(Reading):
         self._placed: set[InstanceKey] = set()
         self._instances: dict[str, None] = {}
         self._node_name: str | None = None
+        self._removed_nodes: dict[str, int] = {}
 
     def transaction(self) -> Transaction:
         return Transaction(
@@ -82,7 +87,19 @@ class Draft(Reading):
         )
 
     def audit_details(self) -> dict[str, object]:
-        return {"instances": list(self._instances), "consul_node": self._node_name}
+        return {
+            "instances": list(self._instances),
+            "consul_node": self._node_name,
+            "removed_nodes": self._removed_nodes or None,
+        }
+
+    def audit_node_removal(self, name: str, records: Sequence[Record]) -> None:
+        """Add a removed node and its instances to the audit line."""
+        room = max(AUDITED_INSTANCES_MAX - sum(self._removed_nodes.values()), 0)
+        for record in records[:room]:
+            self._note(record.key)
+        self._node_name = name[:RESOURCE_CHARACTERS_MAX]
+        self._removed_nodes[self._node_name] = len(records)
 
     # The subject of the request
 
