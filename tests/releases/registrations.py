@@ -108,6 +108,7 @@ def consul_templates(port):
     fields = [
         *below("", "ID Address Port Tags Meta Weights TaggedAddresses EnableTagOverride Kind Proxy Connect Namespace"),
         *below("", "Locality SocketPath Token UnheardOf Weights/Passing Weights/Warning TaggedAddresses/lan_ipv4"),
+        "Connect/SidecarService",
         *below("Meta", "a weight lease_ttl_ms eureka.instance consul.agent"),
     ]
     options = below("Check", "Status Name Notes Interval Timeout Method Header DeregisterCriticalServiceAfter")
@@ -117,9 +118,10 @@ def consul_templates(port):
     yield Template("consul", "PUT", path, with_ttl, ["Name", "Check", "Checks", *fields, *options, *others])
     # Not the addresses: members must probe nothing but ``port``.
     probed = agent | {"Check": {"HTTP": f"http://127.0.0.1:{port}/", "Interval": "1h"}}
-    yield Template("consul-probed", "PUT", path, probed, [*options, "Check/TTL"])
+    yield Template("consul-probed", "PUT", path, probed, [*options, "Check/TTL", "Connect/SidecarService"])
     catalog = {"Node": "{id}", "Address": "127.0.0.1", "Service": service | {"Service": "consul-catalog"}}
     in_catalog = below("", "Node Address NodeMeta/a Service/ID Service/Weights Service/Meta/a Check/Name Check/Status")
+    in_catalog.append("Service/Connect/SidecarService")
     yield Template("consul-catalog", "PUT", "/v1/catalog/register", catalog | {"Check": {"Name": "c"}}, in_catalog)
 
 
