@@ -178,3 +178,10 @@ def test_a_consul_service_with_a_sidecar_is_registered_without_a_proxy(host, sid
     for path, body in writes:
         assert "The service has no proxy" in warnings_of(asyncio.run(host.sending("PUT", path, body)))
     assert set(host.get("catalog/services")) == {"consul", "plain", "ttl", "http", "catalog", "txn"}
+
+
+def test_a_check_is_found_by_a_long_id_that_was_never_shortened(host):
+    check_id = "c" * 255
+    host.register(Check=TTL | {"CheckID": check_id})
+    for action in ("pass", "deregister"):
+        assert host.put(f"check/{action}/{check_id}@{A}").status_code == 200

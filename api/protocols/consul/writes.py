@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.json_bounds import bounded
 from artemis.api.http.options import call_context
@@ -21,6 +25,7 @@ from artemis.api.service.consul.agents import AgentService, Host
 from artemis.api.service.consul.catalog import CatalogService
 from artemis.api.service.consul.draft import Write
 from artemis.api.service.consul.model import CHECK_PREFIX, Status
+from artemis.api.service.errors import NotFound
 from artemis.api.service.proposals import idempotency_key
 
 _PARAMETERS = ("dc", "enable", "note", "reason", "replace-existing-checks")
@@ -62,14 +67,16 @@ class WriteRoutes:
         )
 
     async def deregister_check(self, request: ApiRequest) -> ApiResponse:
-        check_id = check_name(path_name(request, "a check id"))
-        return written(self._deps, await self._agents.remove_check(*self._caller(request), check_id))
+        check_id = path_name(request, "a check id")
+        remove = partial(self._agents.remove_check, *self._caller(request))
+        return written(self._deps, await _write_check(remove, check_id, check_name(check_id)))
 
     async def report(self, status: Status | None, request: ApiRequest) -> ApiResponse:
         """Report to a TTL check. Without a ``status`` from the path, the body has it."""
         check_id, note = path_name(request, "a check id"), dict(request.query).get("note", "")
+        shortened = check_id
         if check_name(check_id) != check_id:  # only a default id is shortened, and its prefix may be left out
-            check_id = check_name(CHECK_PREFIX + check_id.removeprefix(CHECK_PREFIX))
+            shortened = check_name(CHECK_PREFIX + check_id.removeprefix(CHECK_PREFIX))
         warnings = WarningCollector(lenient=True)
         body = b""
         if status is None:
@@ -77,8 +84,8 @@ class WriteRoutes:
             status, note = decoding.check_update(_parsed(body), warnings)
         if truncated_note(note) != note:
             warnings.add(f"The output was cut to {NOTE_BYTES_MAX} bytes.")
-        revision = await self._agents.report(*self._caller(request, warnings, body), check_id, status, note)
-        return self._written(revision, warnings)
+        report = partial(self._agents.report, *self._caller(request, warnings, body), status=status, note=note)
+        return self._written(await _write_check(report, check_id, shortened), warnings)
 
     async def service_maintenance(self, request: ApiRequest) -> ApiResponse:
         service_id, reason = path_name(request, "a service id"), _maintenance_reason(request)
@@ -135,6 +142,14 @@ class WriteRoutes:
 
     async def _body(self, request: ApiRequest) -> bytes:
         return await request.read_body(self._deps.settings.body_bytes_max)
+
+
+async def _write_check(write: Callable[[str], Awaitable[int]], check_id: str, shortened: str) -> int:
+    """Call ``write`` with the shortened id, or else with the full one: ``ID@HOST`` and catalog ids can be long too."""
+    if shortened != check_id:
+        with suppress(NotFound):
+            return await write(shortened)
+    return await write(check_id)
 
 
 def _described(write: Write, node: str, named_id: str) -> Write:
