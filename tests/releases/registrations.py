@@ -132,6 +132,8 @@ def generate(port, *, seed, combinations):
     chance = random.Random(seed)
     for template in chance.choices(templates, [len(each.fields) for each in templates], k=combinations):
         fields = chance.sample(template.fields, chance.randint(2, 4))
+        # Two services of one host cannot share a check id, and the variants with one change use every value.
+        fields = [field for field in fields if field != "Check/CheckID"]
         variants.append((template, [(field, chance.choice(VALUES[:-1])) for field in fields]))
     return [_registration(number, template, changes) for number, (template, changes) in enumerate(variants)]
 
