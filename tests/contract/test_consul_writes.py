@@ -29,6 +29,7 @@ from tests.support.consul_agent import (
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import contents
+from tests.support.http import snake_instance
 
 TTL = {"TTL": "15s", "Status": "warning"}
 WRITES = {
