@@ -17,8 +17,9 @@ export PYTHONPYCACHEPREFIX := $(CACHE)/pycache
 # Without a bytecode cache each node compiles the whole project when it starts.
 unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(BIN)/pytest -o cache_dir=$(CACHE)/pytest
-# One worker more than processors: tests of real clusters often wait.
+# More workers than processors, because tests wait: the slow ones for about half of their time.
 WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
+SLOW_WORKERS = -n $$(($$(getconf _NPROCESSORS_ONLN) + 2))
 
 # pip of the interpreter, where it has one: installing another one into .venv takes longer than all the rest. Without
 # the prefix it need not be compiled again.
@@ -29,7 +30,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run run-regions demo screenshots test test-slow test-tools upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help .venv run run-regions demo screenshots test test-slow test-tools test-rest upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -60,14 +61,17 @@ demo: $(RUNTIME)  ## an automatic demonstration of leader failover, on its own p
 screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the Chromium of this machine
 	@$(BIN)/python -m tools.screenshots
 
-test: $(INSTALLED)  ## tests of the product, on all cores; choose with ARGS="-k name"
-	$(PYTEST) $(WORKERS) -m "not slow and not tools" $(ARGS)
+test: $(INSTALLED)  ## quick tests of every feature, on all cores; choose with ARGS="-k name"
+	$(PYTEST) $(WORKERS) -m "not slow and not tools" --hypothesis-profile=quick $(ARGS)
 
-test-slow: $(INSTALLED)  ## the product's other tests: runs under load, third-party programs, installations, earlier releases
-	$(PYTEST) $(WORKERS) -m "slow and not tools" $(ARGS)
+test-slow: $(INSTALLED)  ## the product's other tests: all seeds and examples, real faults, third-party programs, installations, earlier releases
+	$(PYTEST) $(SLOW_WORKERS) -m "(slow or hypothesis) and not tools" $(ARGS)
 
 test-tools: $(INSTALLED)  ## tests of the testing tools: planted bugs, checkers, harness, benchmarks
 	$(PYTEST) $(WORKERS) -m tools $(ARGS)
+
+test-rest: $(INSTALLED)  ## test-slow and test-tools in one run, which is faster than one after the other
+	$(PYTEST) $(SLOW_WORKERS) -m "slow or hypothesis or tools" $(ARGS)
 
 upgrade-test: $(INSTALLED)  ## a rolling upgrade from each release (tools/releases.txt) under load
 	@$(BIN)/python -m tools.upgrade
@@ -103,7 +107,7 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002
 	$(BIN)/mypy
 
-verify: lint test test-slow test-tools  ## all that CI checks, except upgrade-test
+verify: lint test test-rest  ## all that CI checks, except upgrade-test
 
 fix: $(INSTALLED)  ## fix format and import order, and regenerate the reference pages
 	$(BIN)/ruff check --fix .

@@ -1,22 +1,20 @@
-"""One way to run property tests: the same examples every time, judged by what they do and not by how long they take.
-And ``--golden-update``, which rewrites the golden files from what the application answers."""
+"""Settings of all tests: Hypothesis profiles, garbage collection, and caches that make applications cheap to build."""
 
 from __future__ import annotations
 
 import gc
 import os
-from collections import Counter
-from functools import cache
+from functools import cache, partial
 
+import jinja2
 import pytest
-from hypothesis import Phase, settings
-from xdist.remote import Producer
-from xdist.scheduler import LoadScopeScheduling
+from hypothesis import HealthCheck, Phase, settings
+from starlette import routing
 
 from artemis.api.server.interpreter import GC_THRESHOLDS
 from tools import releases
 
-pytest_plugins = ["tests.support.skips"]
+pytest_plugins = ["tests.support.skips", "tests.support.tiers"]
 
 # As in a node. With Python's own thresholds, collections take a tenth of the time of all tests.
 gc.set_threshold(*GC_THRESHOLDS)
@@ -24,7 +22,9 @@ gc.set_threshold(*GC_THRESHOLDS)
 # Nodes that tests start would compile the whole project each time: 1.5 s of processor time apiece.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-settings.register_profile("ci", derandomize=True, deadline=None)
+# The same examples every time, and no verdict that depends on the speed of the machine.
+settings.register_profile("ci", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("quick", settings.get_profile("ci"), max_examples=10)
 settings.register_profile("written", settings.get_profile("ci"), phases=[Phase.explicit])
 """Only the examples that a test lists (``@example``). Those drawn change with each release of Hypothesis, and with each
 number in the program, so planted bugs must be found without them (``tests/simulation/mutant.py``)."""
@@ -43,76 +43,25 @@ def package_index() -> dict[str, str]:
     return releases.package_index()
 
 
-CLUSTERS = "tests/cluster/"
-RELEASES = "tests/releases/"
-KUBERNETES = "tests/kubernetes/"
-UNHURRIED = (
-    "backups",
-    "command_line",
-    "console_browser",
-    "consul_clients",
-    "consul_key_clients",
-    "eureka_clients",
-    "follow",
-    "hopping",
-    "java_client",
-    "java_sdk",
-    "jepsen_run",
-    "members",
-    "patroni",
-    "strangers",
-    "tools",
-    "ws_caches",
-)
-"""Files with real clusters that have no tight deadlines. One of them may run beside another cluster."""
-
-
-class Scheduling(LoadScopeScheduling):
-    """Tests that stay together on one worker: real clusters with deadlines, so that one runs at a time; the other real
-    clusters; else those of a file. Simulations are long and go one by one, but for the planted bugs: their tests read
-    the results of one run."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        path = nodeid.partition("::")[0]
-        if path.startswith(RELEASES):
-            return RELEASES  # they share session fixtures
-        if path.startswith(KUBERNETES):
-            return KUBERNETES  # they share one control plane
-        if path.startswith(CLUSTERS):
-            name = path.removeprefix(f"{CLUSTERS}test_").removesuffix(".py")
-            return "unhurried" if name in UNHURRIED else CLUSTERS
-        alone = path.startswith("tests/simulation/") and not path.endswith("/test_mutants.py")
-        return nodeid if alone else path
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of several tests with one id the scheduler would run the first, and say nothing."""
-    repeated = [nodeid for nodeid, count in Counter(item.nodeid for item in items).items() if count > 1]
-    if repeated:
-        raise pytest.UsageError(f"tests share an id: {', '.join(repeated)}")
+@pytest.fixture(scope="session", autouse=True)
+def compile_once(tmp_path_factory):
+    """Cache the compiled route paths and console templates, which thousands of applications have in common."""
+    templates = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(jinja2, "Environment", partial(jinja2.Environment, bytecode_cache=templates))
+        patch.setattr(routing, "compile_path", cache(routing.compile_path))
+        yield
 
 
 def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduling:
-    # In the order of their names: clusters, which take longest, begin first.
-    config.option.loadscopereorder = False
-    return Scheduling(config, log)
-
-
-@cache
-def make_way() -> None:
-    """Leave the processors to the real clusters of the other worker, which have deadlines to keep."""
-    os.nice(10)
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if "PYTEST_XDIST_WORKER" in os.environ and not item.nodeid.startswith((CLUSTERS, KUBERNETES)):
-        make_way()
-
-
-def pytest_runtest_teardown() -> None:
-    """An unclosed socket warns when it is collected: in the test that left it, and not in any later one."""
+@pytest.hookimpl(trylast=True)  # after the teardown of fixtures
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    # An unclosed socket warns when it is collected: in the test that left it, and not in any later one.
     gc.collect(1)
+    if nextitem is None or nextitem.path != item.path:
+        # Tests of reference cycles run full collections, which should not walk what other files have left.
+        gc.collect()
+        gc.freeze()

@@ -35,9 +35,6 @@ ADDRESSES = {
 """Of pages that show nothing without a question."""
 
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
-
 def test_the_first_page_says_who_leads_and_what_is_registered() -> None:
     console = Console()
     assert console.api.get("/").headers["location"] == console.api.get("/ui").headers["location"] == "ui/"

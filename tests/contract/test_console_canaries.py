@@ -6,8 +6,6 @@ from artemis.api.config.settings import AccessSettings
 from tests.support.console import HOSTILE, Console, assert_command_exists
 from tests.support.http import ADMIN, snake_instance
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
 
 @pytest.fixture
 def console():

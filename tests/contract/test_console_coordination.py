@@ -17,8 +17,6 @@ from artemis.api.service.coordination.limits import KEY_VALUE_BYTES_MAX
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
 
 def call(console, path, **body):
     response = console.api.post(f"/api/{path}", body, **ADMIN)

@@ -8,8 +8,6 @@ from tests.support.console import Console
 from tests.support.http import Api, snake_instance
 from tests.support.operating import member
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
 AUTHOR = {"by": "ann", "reason": "testing"}
 V1 = {"service": "vault", "instance": "v1", "region": "lab"}
 

@@ -5,8 +5,6 @@ import pytest
 from tests.support.console import HOSTILE, Console
 from tests.support.http import ADMIN, snake_instance
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
 TTL = {"type": "ttl", "name": "ready", "ttl_ms": 60_000}
 
 

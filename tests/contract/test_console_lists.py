@@ -5,8 +5,6 @@ import pytest
 from tests.support.console import HOSTILE, Console
 from tests.support.http import snake_instance
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
 
 @pytest.fixture
 def shop():

@@ -13,8 +13,6 @@ from artemis.auth.tokens import PutToken, Token, UseTokens
 from tests.support.console import HOSTILE, Console, Elements, assert_command_exists
 from tests.support.http import ADMIN
 
-pytestmark = pytest.mark.usefixtures("templates_compiled_once")
-
 HOUR_MS = 3_600_000
 
 

@@ -26,10 +26,9 @@ from tests.support.consul_agent import (
     put,
     view_of,
 )
-from tests.support.http import Api
+from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import contents
-from tests.support.http import snake_instance
 
 TTL = {"TTL": "15s", "Status": "warning"}
 WRITES = {

@@ -32,6 +32,7 @@ from artemis.management.edits import Begin, Manage
 from artemis.management.model import Author, Target
 from artemis.members import Announce
 from artemis.model import Instance, Member
+from tests.support.examples import examples
 from tests.support.linked_node import at, in_failover
 from tests.support.loopback import LoopbackCluster
 from tests.support.name_server import HOST, Server, bound, name_server
@@ -227,7 +228,7 @@ QUESTION = dns.message.make_query("orders.service.artemis.", "SRV", use_edns=0).
 CHANGES = st.lists(st.tuples(st.integers(2, len(QUESTION) - 1), st.integers(0, 255)), max_size=4)
 
 
-@settings(max_examples=20, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(20), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.one_of(st.binary(max_size=80), CHANGES), min_size=5, max_size=20))
 def test_no_datagram_stops_the_server(sent: list[bytes | list[tuple[int, int]]]) -> None:
     async def run() -> None:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.protocols.common import list_cache
+from tests.support.examples import examples
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -235,7 +236,7 @@ def test_a_wait_is_bounded() -> None:
     assert api.get("/v1/catalog/services?index=1&wait=10m").json() == {"consul": []}
 
 
-@settings(max_examples=15, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(15), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 @pytest.mark.slow
 def test_no_instance_spoils_the_answers(hostile: list[dict[str, Any]]) -> None:

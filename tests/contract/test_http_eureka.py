@@ -20,6 +20,7 @@ from artemis.members import Announce
 from artemis.model import Member
 from artemis.part import StateLimits
 from tests.support.eureka import ID, INSTANCE, ORDERS, listed, register
+from tests.support.examples import examples
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -329,7 +330,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(STEPS)
 def test_a_copy_made_of_changes_is_the_full_list(steps: list[tuple[str, int, int]]) -> None:
     cluster = LoopbackCluster()
@@ -377,7 +378,7 @@ def test_a_large_application_takes_several_turns(monkeypatch: pytest.MonkeyPatch
     assert "<apps__hashcode>DOWN_2_UNKNOWN_2_UP_3_<" in api.get("/eureka/apps").text
 
 
-@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 def test_no_instance_spoils_the_answers(hostile: list[dict[str, Any]]) -> None:
     api = Api(LoopbackCluster()["n1"])

@@ -16,6 +16,7 @@ from artemis.api.http import cache
 from artemis.api.protocols.common import list_cache, selection
 from artemis.api.protocols.views import envoy
 from artemis.api.service.endpoints import _NAME
+from tests.support.examples import examples
 from tests.support.hostile import HOSTILE
 from tests.support.http import Api, pull_out, snake_instance
 from tests.support.loopback import LoopbackCluster
@@ -146,7 +147,7 @@ def test_traefik_gets_services_with_their_servers() -> None:
     assert registered()[1].get("/api/discovery/traefik").json() == {}
 
 
-@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 def test_traefik_can_read_the_answer_as_yaml(hostile: list[dict[str, Any]]) -> None:
     names = ("a\x7fb", "a\x80\x85b", "a\u2028b", "\ufeff", "\ufffe", "a\0", "a" * 2_000, "<<", "\U0001f600")
@@ -258,7 +259,7 @@ def test_a_large_service_is_encoded_in_turns(monkeypatch: pytest.MonkeyPatch) ->
     assert answers() == whole
 
 
-@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(HOSTILE, min_size=4, max_size=8))
 def test_no_instance_spoils_the_answer_for_prometheus(hostile: list[dict[str, Any]]) -> None:
     _, api = registered(*hostile, GOOD)

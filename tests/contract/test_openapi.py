@@ -21,6 +21,7 @@ from starlette.routing import Route
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import walk
 from tests.support.checked_api import checked_api
+from tests.support.examples import examples
 from tests.support.http import ADMIN, Api, snake_instance
 from tests.support.linked_regions import World
 from tests.support.loopback import LoopbackCluster
@@ -106,7 +107,7 @@ CHECKS: list[Any] = [
 @pytest.mark.parametrize(("method", "path"), [row[:2] for row in OPERATIONS.values()])
 @given(data=st.data())
 @settings(
-    max_examples=8,
+    max_examples=examples(8),
     deadline=None,
     derandomize=True,
     phases=(Phase.explicit, Phase.generate),

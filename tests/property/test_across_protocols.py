@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from artemis.api.cli.authority import CertificateAuthority
 from artemis.api.config.settings import HttpSettings
 from tests.differential.eureka.registrations import MY_CLASS, encode
+from tests.support.examples import examples
 from tests.support.http import Api
 from tests.support.loopback import LoopbackCluster
 from tests.support.name_server import name_server
@@ -183,7 +184,7 @@ async def resolve(node, service):
 
 
 @pytest.mark.parametrize("register", [register_java, register_snake_case, register_eureka, register_consul])
-@settings(max_examples=15, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(15), suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data(), service=st.sampled_from(["orders", "Stock-2", "eu.shop"]))
 @pytest.mark.slow
 def test_every_view_leads_to_the_instance(endpoints, register, data, service):

@@ -33,6 +33,7 @@ from artemis.management.model import Author, Target
 from artemis.outcomes import Aborted, Refused, SessionOpened, Transacted
 from artemis.registry import Registry
 from artemis.transactions import Transaction
+from tests.support.examples import examples
 from tests.support.replica import NO_LIMIT_MS, frozen_bytes, instance, register, through_bytes, unregister
 
 LIMITS = {"one": 1, "two": 2, "primary/orders": 1}
@@ -353,7 +354,7 @@ class Run:
 
 
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=30, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(30), deadline=None, suppress_health_check=list(HealthCheck))
 def test_the_promises_hold_after_every_entry(rng):
     Run(rng).play(40)
 

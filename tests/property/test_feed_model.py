@@ -20,6 +20,7 @@ from artemis.commands import decode_entry
 from artemis.model import InstanceKey, key_of
 from artemis.part import Command, StateLimits
 from artemis.registry import Registry
+from tests.support.examples import examples
 from tests.support.histories import commands
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance, register
@@ -223,7 +224,7 @@ async def run(steps: list[Step], changes_max: int) -> World:
     return world
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.lists(_steps, max_size=40), st.sampled_from((0, 1, 3, 8, 1_000)))
 def test_a_watch_has_the_six_properties_whatever_happens(steps: list[Step], changes_max: int) -> None:
     asyncio.run(run(steps, changes_max))

@@ -17,6 +17,7 @@ from artemis.api.config.settings import HttpSettings
 from artemis.api.server.header_cache import CACHED_HEAD_BYTES_MAX, ParsedHeaderCache
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
+from tests.support.examples import examples
 from tests.support.http import NOW_MS, camel_instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.sockets import until
@@ -132,7 +133,7 @@ class Server:
         }
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(streams())
 def test_known_heads_change_no_answer(packets: list[Packet]) -> None:
     async def both() -> None:

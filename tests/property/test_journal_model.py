@@ -14,6 +14,7 @@ from artemis.consensus.members import MEMBERS
 from artemis.consensus.messages import LogEntry
 from artemis.consensus.storage.journal import Journal
 from tests.simulation.disk import Crashed, SimDisk, StepQueue
+from tests.support.examples import examples
 
 State = tuple[tuple[LogEntry, ...], int, str | None]
 
@@ -160,5 +161,5 @@ class JournalMachine(RuleBasedStateMachine):
 
 TestJournalMachine = JournalMachine.TestCase
 TestJournalMachine.settings = settings(
-    max_examples=150, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=examples(150), stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

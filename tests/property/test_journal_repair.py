@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from artemis.consensus.storage.journal import Journal
 from tests.simulation.disk import SimDisk
+from tests.support.examples import examples
 
 T = TypeVar("T")
 Step = tuple[str, int]
@@ -59,7 +60,7 @@ def reopened(disk: SimDisk, rng: Random) -> Journal:
     return Journal.open(disk, node_id="n1", cluster="c", rng=rng, wall_ms=0)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(before=STEPS, during=STEPS, fails=st.sampled_from(["sync", "write"]), seed=st.integers(0, 2**32))
 def test_a_repaired_journal_is_all_of_memory(before: list[Step], during: list[Step], fails: str, seed: int) -> None:
     rng, queue, disk = Random(seed), DirectQueue(), SimDisk()

@@ -24,6 +24,7 @@ from artemis.nodes.registrations import Check, Node, Registration, Service
 from artemis.outcomes import Aborted, Transacted
 from artemis.registry import Registry
 from artemis.transactions import Transaction
+from tests.support.examples import examples
 from tests.support.replica import NO_LIMIT_MS, frozen_bytes, instance, through_bytes
 
 KEYS = ("a", "a/1", "a/2", "b/1", "b/c/1")
@@ -191,7 +192,7 @@ class Run:
 
 
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(15), deadline=None, suppress_health_check=list(HealthCheck))
 def test_the_promises_hold_after_every_entry(rng):
     Run(rng).play(30)
 

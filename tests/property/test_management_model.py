@@ -13,6 +13,7 @@ from artemis.management.edits import Begin, DeleteGroup, End, Manage, PutGroup
 from artemis.management.model import Author, GroupKey, Target
 from artemis.model import Instance, key_of
 from artemis.part import Command
+from tests.support.examples import examples
 from tests.support.replica import Replica, frozen_bytes, instance, register, unregister
 from tests.support.visibility import Mirror, covers, looked_up
 
@@ -129,7 +130,7 @@ class Model:
         return {key: each for key, each in self.instances.items() if not any(covers(target, each) for target in out)}
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(st.lists(steps, max_size=25), st.integers(0, 20))
 @example(STORY, 6)
 def test_look_ups_and_changes_show_what_is_in_traffic(log: list[Step], restarts_at: int) -> None:
@@ -154,7 +155,7 @@ def test_look_ups_and_changes_show_what_is_in_traffic(log: list[Step], restarts_
     assert frozen_bytes(again.registry) == frozen_bytes(replica.registry), "a restart changes nothing"
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(st.lists(steps, max_size=25))
 @example(STORY[:6])
 @example(STORY[1:])

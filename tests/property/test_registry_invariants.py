@@ -28,6 +28,7 @@ from artemis.model import InstanceKey, encode_instance
 from artemis.outcomes import Refused
 from artemis.part import Command
 from artemis.registry import Registry
+from tests.support.examples import examples
 from tests.support.replica import Replica, instance, register, unregister
 
 
@@ -59,7 +60,7 @@ writes = st.one_of(
 LARGE, SMALL = padded("a", 600), padded("a", 0)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(quotas, st.lists(writes, max_size=8))
 @example(Quota(bytes=1_000), [register(LARGE), register(SMALL, SMALL, SMALL, padded("b", 600), padded("c", 600))])
 @example(Quota(bytes=1_000), [register(LARGE), register(SMALL, padded("b", 600), conditions=[Condition(0, 99)])])
@@ -107,7 +108,7 @@ edits = st.one_of(
 authors = st.builds(Author, reason=st.sampled_from(["", "r" * 500]))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(st.lists(st.builds(Manage, st.lists(edits, min_size=1, max_size=5).map(tuple), authors), max_size=10))
 @example([Manage(tuple(Begin(Target("server", "lab", name=name), "x") for name in "abcde"), Author(reason="r" * 500))])
 def test_the_management_plane_never_grows_past_its_limit(commands: list[Manage]) -> None:
@@ -118,7 +119,7 @@ def test_the_management_plane_never_grows_past_its_limit(commands: list[Manage])
             assert replica.registry.management.size_bytes <= 2_000
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(
     st.builds(
         ProtectionSettings,

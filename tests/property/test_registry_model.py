@@ -23,6 +23,7 @@ from artemis.outcomes import Refused, Registered, Renewed, Unregistered
 from artemis.part import Command, StateLimits
 from artemis.registry import Registry
 from jepsen_lite.linearizability.spec import Specification
+from tests.support.examples import examples
 from tests.support.histories import commands, logs
 from tests.support.replica import Replica, contents, frozen_bytes, instance, register, renew_keys, through_bytes
 
@@ -109,7 +110,7 @@ def test_random_logs_reach_every_situation_that_matters() -> None:
     assert seen == everything | conflicts | {"condition met"}
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs(), st.sampled_from([5_000, 5_000, 1, 2]), st.sampled_from([(100_000, 600_000), (3, 2_000)]))
 def test_the_registry_does_what_the_specification_says(
     log: Log, evictions_max: int, remembered: tuple[int, int]
@@ -147,7 +148,7 @@ def test_the_registry_does_what_the_specification_says(
         assert {key: row.because for key, row in real.tombstones.by_key.items()} == gone
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs(), small_limits, st.integers(0, 13))
 def test_two_replicas_of_one_log_are_byte_equal_also_when_one_was_restored(
     log: Log, limits: StateLimits, restart_after: int
@@ -163,7 +164,7 @@ def test_two_replicas_of_one_log_are_byte_equal_also_when_one_was_restored(
     assert steady == restarted
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs(), small_limits)
 def test_reading_a_snapshot_gives_the_state_and_writing_it_the_bytes(log: Log, limits: StateLimits) -> None:
     registry = applied(log, limits)
@@ -174,7 +175,7 @@ def test_reading_a_snapshot_gives_the_state_and_writing_it_the_bytes(log: Log, l
     assert frozen_bytes(again) == data
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs(), commands, st.sampled_from(["expired", "request-id-reused", "superseded"]))
 def test_a_refused_command_leaves_the_state_equal(log: Log, command: object, reason: str) -> None:
     replica = Replica()
@@ -197,7 +198,7 @@ def test_a_refused_command_leaves_the_state_equal(log: Log, command: object, rea
     assert contents(replica.registry, "sessions") == before
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs(), st.integers(0, 13))
 def test_a_reader_that_follows_the_changes_has_what_the_services_list(log: Log, from_entry: int) -> None:
     registry = Registry()
@@ -221,7 +222,7 @@ def test_a_reader_that_follows_the_changes_has_what_the_services_list(log: Log, 
         assert known == listed(registry)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs(), small_limits)
 def test_a_bounded_ring_answers_as_the_unbounded_one_or_compacted(log: Log, limits: StateLimits) -> None:
     ample = StateLimits(
@@ -239,7 +240,7 @@ def test_a_bounded_ring_answers_as_the_unbounded_one_or_compacted(log: Log, limi
             assert list(found) == list(unbounded.changes_since(revision))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(
     ttl_ms=st.integers(1, 5_000),
     steps_ms=st.lists(st.tuples(st.integers(1, 700), st.booleans()), max_size=25),
@@ -294,7 +295,7 @@ def test_bytes_do_not_depend_on_the_hash_seed() -> None:
     assert len(found) == 1
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(logs())
 def test_an_entry_that_comes_again_under_a_later_index_repeats_nothing(log: Log) -> None:
     registry = applied(log)

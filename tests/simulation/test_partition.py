@@ -26,6 +26,7 @@ from tests.simulation.mutants_of_raft import acknowledge_before_the_disk, trunca
 from tests.simulation.scenario import Run
 from tests.simulation.settings import Settings
 from tests.simulation.world import Violation
+from tests.support.examples import examples
 
 Target = str
 TARGETS = st.sampled_from(("leader", "follower0", "follower1"))
@@ -33,7 +34,7 @@ SECONDS = st.sampled_from((0.01, 0.3, 1.5))
 """How long after a rule the next one comes. Elections take between 0.5 and 1.5 s."""
 
 SEARCH = settings(
-    max_examples=15,
+    max_examples=examples(30),
     stateful_step_count=30,
     derandomize=True,
     deadline=None,
@@ -169,7 +170,7 @@ class Partitions(RuleBasedStateMachine):
             self.run.finish()
 
 
-@pytest.mark.slow
+@pytest.mark.hypothesis
 def test_no_sequence_of_partitions_and_crashes_breaks_a_promise() -> None:
     run_state_machine_as_test(Partitions, settings=SEARCH)
 
@@ -224,7 +225,7 @@ def test_a_failed_search_prints_its_program(monkeypatch: pytest.MonkeyPatch) -> 
     """Under a bug that every program meets, as each of them starts nodes."""
     monkeypatch.setattr(Invariants, "started", lambda watch, engine: watch.world.violate("planted"))
     with pytest.raises(Violation, match="planted") as found:
-        run_state_machine_as_test(Partitions, settings=settings(SEARCH, phases=[Phase.generate]))
+        run_state_machine_as_test(Partitions, settings=settings(SEARCH, max_examples=15, phases=[Phase.generate]))
     program = "\n".join(found.value.__notes__)
     assert "state.begin(" in program
     assert "seed=" in program

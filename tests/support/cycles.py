@@ -11,7 +11,7 @@ from contextlib import contextmanager
 def freed_at_once(*kinds: type) -> Iterator[None]:
     """Fail if the block leaves an object of these kinds to the collector.
 
-    Use it outside of any deadline: its two full collections walk everything that earlier tests have left in memory.
+    Use it outside of any deadline: its two full collections walk everything that earlier tests of the file have left.
     """
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)

@@ -34,6 +34,8 @@ from artemis.api.server.logs import RECENT_LINES, recent
 from artemis.api.service.cluster import healthy_peers
 from artemis.consensus.status import UNKNOWN_MS
 
+VERSION = version("artemis-registry")
+
 TASKS_MAX = 2_000
 """Maximum number of tasks that the debug report inspects, which takes a few milliseconds."""
 DEPTH_MAX = 20
@@ -46,7 +48,6 @@ class NodeRoutes:
     def __init__(self, deps: Dependencies, deployment: Deployment) -> None:
         self._deps = deps
         self._deployment = deployment
-        self._version = version("artemis-registry")
         self._reload_node = deps.processes.in_consensus("reload", self._reload, RELOAD_SECONDS)
         self._debug_all = deps.processes.in_all("debug", _log_and_stacks)
 
@@ -57,7 +58,7 @@ class NodeRoutes:
         report = Report(
             node_id=status.node_id,
             cluster_id=status.cluster_id or None,
-            version=self._version,
+            version=VERSION,
             ready=is_ready(status, self._deps.settings.request_timeout_ms),
             reasons=status.reasons,
             warnings=[*status.warnings, *state.quota_warnings, *self._deployment.warnings(), *insecure],

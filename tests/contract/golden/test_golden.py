@@ -132,10 +132,10 @@ def update(path: Path, case: Case, answers: list[httpx.Response]) -> None:
     write_case(path, case)
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_a_file_is_what_would_be_written_of_it(path: Path, tmp_path: Path) -> None:
-    write_case(tmp_path / path.name, read_case(path))
-    assert (tmp_path / path.name).read_bytes() == path.read_bytes()
+def test_each_file_is_what_would_be_written_of_it(tmp_path: Path) -> None:
+    for path in FILES:
+        write_case(tmp_path / path.name, read_case(path))
+        assert (tmp_path / path.name).read_bytes() == path.read_bytes(), path.name
 
 
 def test_an_update_changes_only_what_differs(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_there_are_cases_of_every_section() -> None:
     assert set(counts) == set(SECTIONS)
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_a_file_is_named_after_its_section(path: Path) -> None:
-    contract, _, section = read_case(path).comment[0].removeprefix("# ").partition(":")[0].partition(".md ")
-    assert path.stem.startswith(f"{contract}-{section}-")
+def test_each_file_is_named_after_its_section() -> None:
+    for path in FILES:
+        contract, _, section = read_case(path).comment[0].removeprefix("# ").partition(":")[0].partition(".md ")
+        assert path.stem.startswith(f"{contract}-{section}-"), path.name

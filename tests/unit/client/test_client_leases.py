@@ -14,6 +14,7 @@ from artemis.client.leases import BATCH_INSTANCES_MAX, HeartbeatBatch, Heartbeat
 from artemis.client.responses import FailedInstance
 from artemis.client.results import InstanceVersion
 from artemis.model import Instance, InstanceKey
+from tests.support.examples import examples
 
 UNKNOWN = "Instance is not exising! Need re-register."
 
@@ -76,7 +77,7 @@ ttls = st.lists(st.integers(1_000, 90_000), min_size=1, max_size=6)
 
 
 @given(ttls, st.integers(0, 2**32), st.floats(0, 1))
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 def test_each_lease_is_tried_at_least_every_third_of_its_ttl_whatever_fails(
     ttls_ms: list[int], seed: int, failing: float
 ) -> None:

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from artemis.consensus.lease_clock import IDLE_STEP_MS, STEP_MAX_MS, LeaseClock
 from artemis.consensus.settings import Timing
 from artemis.leases.table import LEASE_STAMP_ERROR_MS as STAMP_ERROR_MS
+from tests.support.examples import examples
 
 
 def test_it_follows_monotonic_time_from_the_applied_stamp() -> None:
@@ -64,7 +65,7 @@ def test_a_clock_that_steps_rarely_loses_no_time() -> None:
     assert timing.lease_step_ms <= IDLE_STEP_MS < STEP_MAX_MS - 2 * timing.timer_ms
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(
     steps=st.lists(
         st.tuples(st.floats(0.0, 3.0), st.floats(0.0, 3.0), st.integers(0, 3)),
@@ -97,7 +98,7 @@ and how much later the next leader applies what it committed."""
 _seconds = st.sampled_from([0.0, 0.001, 0.02, 0.1, 0.19, 0.3, 0.9, 3.0])
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 @given(
     terms=st.lists(
         st.tuples(

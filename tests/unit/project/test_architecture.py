@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -213,6 +214,7 @@ CACHES = {
 """Functions that remember their results, as ``path:function``, and why requests cannot fill the memory with them."""
 
 
+@cache
 def sources(*folders: str) -> list[Path]:
     """Python files under their real paths; the links inside ``artemis/`` are left out."""
     found: list[Path] = []
@@ -232,9 +234,22 @@ def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), str(path))
 
 
+@cache
+def nodes_by_type(tree: ast.AST) -> dict[type, list[ast.AST]]:
+    """Walk a tree once for all rules."""
+    found = defaultdict(list)
+    for node in ast.walk(tree):
+        found[type(node)].append(node)
+    return found
+
+
+def nodes(tree: ast.AST, *types: type) -> list[ast.AST]:
+    return [node for kind in types for node in nodes_by_type(tree)[kind]]
+
+
 def imports(tree: ast.AST) -> Iterator[str]:
     """Full names of imported modules. Of ``from a import b`` both ``a`` and ``a.b``, which may be a module."""
-    for node in ast.walk(tree):
+    for node in nodes(tree, ast.Import, ast.ImportFrom):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -277,7 +292,7 @@ def is_module(folder: str, name: str) -> bool:
 def entries(tree: ast.AST, folder: str) -> Iterator[str]:
     """The files and packages at the top of ``folder`` that ``tree`` imports."""
     prefix = DOMAIN if folder == DOMAIN else f"{DOMAIN}.{folder.replace('/', '.')}"
-    for node in ast.walk(tree):
+    for node in nodes(tree, ast.Import, ast.ImportFrom):
         if isinstance(node, ast.ImportFrom) and node.module == prefix:
             yield from (alias.name if is_module(folder, alias.name) else "__init__" for alias in node.names)
         elif isinstance(node, ast.Import):
@@ -303,7 +318,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def functions(tree: ast.AST) -> Iterator[Function]:
-    yield from (node for node in ast.walk(tree) if isinstance(node, Function))
+    yield from nodes(tree, ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 def is_broad(caught: ast.expr | None) -> bool:
@@ -502,7 +517,8 @@ def caches(tree: ast.Module) -> Iterator[str]:
 
 
 def test_each_cache_of_a_function_has_a_bound_in_bytes() -> None:
-    assert {f"{name_of(path)}:{name}" for path in sources(*PRODUCT) for name in caches(parsed(path))} == set(CACHES)
+    paths = [path for path in sources(*PRODUCT) if re.search("cache|intern", path.read_text("utf-8"))]
+    assert {f"{name_of(path)}:{name}" for path in paths for name in caches(parsed(path))} == set(CACHES)
     assert set(caches(ast.parse("@functools.lru_cache(9)\ndef f(text): ...\ng = cache(f)"))) == {"f", "g"}
 
 

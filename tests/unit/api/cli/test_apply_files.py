@@ -17,6 +17,7 @@ from artemis.api.cli.apply import formats
 from artemis.api.cli.apply.files import FileSet
 from artemis.api.cli.apply.locations import toml_lines
 from tests.support.applying import Site
+from tests.support.examples import examples
 from tests.support.paths import ROOT
 from tools import apply_reference
 
@@ -221,7 +222,7 @@ def test_the_command_prints_each_error_and_warns_of_a_file_that_it_ignores(monke
     ]
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(
     st.dictionaries(st.text(max_size=8), st.text("a'\"\\\n\r\t #:[]{}=,-~\x85\x7f\u2028é0.") | st.text(), max_size=3)
 )

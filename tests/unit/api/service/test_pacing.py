@@ -11,6 +11,7 @@ from artemis.api.service.pacing import PATIENCE_S_MAX
 from artemis.api.service.registration.renewals import RenewalBatcher
 from artemis.catalog.commands import Register, Registration
 from artemis.model import key_of
+from tests.support.examples import examples
 from tests.support.loopback import LoopbackCluster
 from tests.support.replica import instance
 from tests.support.virtual_time import run
@@ -91,7 +92,7 @@ def test_a_heartbeat_that_cannot_wait_is_not_delayed_by_a_fleet(idle_s, ttl_ms):
     assert max(run(story())) <= 2 * COMMIT_S + 1e-6
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(st.lists(st.tuples(st.floats(0, 1), st.floats(0, 8), st.integers(100, 5_000)), max_size=20))
 def test_the_delay_is_a_small_part_of_the_idle_time_and_of_the_timeout(heartbeats):
     async def story():

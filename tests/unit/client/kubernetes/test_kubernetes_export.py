@@ -17,6 +17,7 @@ from artemis.client.kubernetes.settings import ExportRule, Settings
 from artemis.client.kubernetes.slices import endpoints_of, plan_slices
 from artemis.client.kubernetes.status import Status
 from artemis.model import is_available
+from tests.support.examples import examples
 
 
 def exporting(*rules):
@@ -103,7 +104,7 @@ def test_instances_of_other_clusters_are_exported_and_our_own_are_not():
 PLACES = st.tuples(st.sampled_from([*(f"192.0.2.{n}" for n in range(1, 9)), "2001:db8::1"]), st.sampled_from([80, 81]))
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(st.lists(st.dictionaries(PLACES, st.booleans(), max_size=14), max_size=5))
 def test_slices_converge_and_no_endpoint_that_stays_is_ever_missing(history):
     service, stored, numbers = ours("db", "db"), {}, count()
