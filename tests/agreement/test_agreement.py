@@ -72,10 +72,10 @@ def test_all_views_agree_during_a_tour_of_the_features():
         assert all(f"kind={kind!r}" in "".join(scenario.steps) for kind in OWNERS)
 
 
-@pytest.mark.parametrize(("examples", "steps"), [(2, 5), pytest.param(4, 20, marks=pytest.mark.slow)])
-def test_all_views_agree_after_generated_steps(monkeypatch, examples, steps):
+@pytest.mark.slow
+def test_all_views_agree_after_generated_steps(monkeypatch):
     monkeypatch.setattr(AgreementMachine, "observed", ["us"])
-    limits = {"max_examples": examples, "stateful_step_count": steps, "suppress_health_check": list(HealthCheck)}
+    limits = {"max_examples": 4, "stateful_step_count": 20, "suppress_health_check": list(HealthCheck)}
     run_state_machine_as_test(AgreementMachine, settings=settings(**limits, phases=[Phase.generate], database=None))
 
 

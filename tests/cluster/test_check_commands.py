@@ -64,6 +64,7 @@ def test_invalid_options_register_nothing(artemis, service, options, code, messa
     assert artemis(f"instances {service}").code == 1
 
 
+@pytest.mark.slow
 def test_a_program_is_listed_once_its_check_passes(artemis, service, tmp_path):
     (port,) = free_ports(1)
     options = f"--ip 127.0.0.1 --port {port} --drain 1ms --check http=/ready --check-interval 1s".split()

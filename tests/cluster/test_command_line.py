@@ -281,6 +281,7 @@ def test_a_program_is_listed_while_it_runs_and_unlisted_before_it_is_told_to_sto
     assert watch.end(signal.SIGINT) == 130
 
 
+@pytest.mark.slow
 def test_a_program_runs_without_a_registry_and_gets_its_signals(start: Start) -> None:
     away = f"--server=http://127.0.0.1:{free_ports(1)[0]}"
     program = start(
@@ -293,6 +294,7 @@ def test_a_program_runs_without_a_registry_and_gets_its_signals(start: Start) ->
     assert start("run", "orders", "--port=1", away, "--", "/nowhere/program").end() == 127
 
 
+@pytest.mark.slow
 def test_exit_codes_are_those_of_real_processes(start: Start, tmp_path: Path) -> None:
     with Silent() as silent:
         away = f"--server=http://127.0.0.1:{free_ports(1)[0]}"
@@ -308,6 +310,7 @@ def test_exit_codes_are_those_of_real_processes(start: Start, tmp_path: Path) ->
         assert {code: process.end() for code, process in processes.items()} == {code: code for code in commands}
 
 
+@pytest.mark.slow
 def test_a_command_gets_each_batch_of_changes(artemis: Artemis, start: Start, service: str, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     start("watch", service, "--exec", f"cat >> {seen}")

@@ -12,7 +12,7 @@ from jepsen_lite.metrics import value_of
 from jepsen_lite.registry import evidence_of, outcome_of
 from tests.cluster.calls import NODES, Calls, eventually, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 ROUNDS = 40
 ABSENT = {"if-none-match": "*"}

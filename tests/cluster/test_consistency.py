@@ -14,7 +14,7 @@ import pytest
 from jepsen_lite.registry import Consistency, instances_in
 from tests.cluster.calls import Calls, revision, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 KEYS = 120
 """Of each ordered pair of nodes, 20."""

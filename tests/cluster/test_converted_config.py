@@ -17,7 +17,7 @@ from jepsen_lite.http1 import Answer, Connection, Lost, NotSent
 from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 READY_S = 30.0
 

@@ -74,6 +74,7 @@ def test_lock_passes_the_token_and_the_exit_code(start, client, tmp_path):
         assert start("lock", "job", "--wait", "0", "--", "true").wait(60) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
 def test_the_program_does_not_outlive_the_lock_of_its_wrapper(start, client, service, tmp_path, fault):
     wrapper = start("lock", service, "--ttl", "3s", "--", "sh", "-c", STUBBORN, tmp_path / "pid")
@@ -83,6 +84,7 @@ def test_the_program_does_not_outlive_the_lock_of_its_wrapper(start, client, ser
         assert not is_running(grandchild)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "typed"),
     [
@@ -116,6 +118,7 @@ def test_lock_shares_the_terminal_in_a_pipeline(client, service, line, typed):
         os.close(theirs)
 
 
+@pytest.mark.slow
 def test_a_program_under_nohup_ignores_a_hangup(client, service):
     command = ["nohup", ARTEMIS, "lock", service, "--", "sh", "-c", "kill -HUP $$; exit 7"]
     assert subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=60).returncode == 7

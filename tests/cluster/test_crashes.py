@@ -21,6 +21,7 @@ REFUSAL_S = 2.0 + 0.5
 NODES = ("n1", "n2", "n3")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("role", "count"), [("leader", 2000), ("follower", 500)])
 async def test_c6_acknowledged_writes_survive_the_node_that_acknowledged_them(
     calls: Calls, cluster: Cluster, service: str, role: str, count: int
@@ -41,6 +42,7 @@ async def test_c6_acknowledged_writes_survive_the_node_that_acknowledged_them(
             assert not missing, f"{node} lacks {len(missing)} of {count} acknowledged by {victim}"
 
 
+@pytest.mark.slow
 async def test_c10_every_acknowledged_write_survives_kill_9_of_all_nodes_under_load(
     calls: Calls, cluster: Cluster, service: str
 ) -> None:
@@ -74,6 +76,7 @@ async def test_c10_every_acknowledged_write_survives_kill_9_of_all_nodes_under_l
         assert len(found) <= next(numbers)
 
 
+@pytest.mark.slow
 async def test_an_instance_that_is_out_of_traffic_stays_out_after_kill_9_of_all_nodes(
     calls: Calls, cluster: Cluster, service: str
 ) -> None:
@@ -89,6 +92,7 @@ async def test_an_instance_that_is_out_of_traffic_stays_out_after_kill_9_of_all_
     assert await calls.ids("n1", service) == {"a", "b"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_c11_without_a_majority_nothing_is_acknowledged(
     calls: Calls, cluster: Cluster, service: str, role: str
@@ -136,6 +140,7 @@ async def eventually_registered(calls: Calls, node: str, service: str, one: str)
     return await eventually(register, f"{node} accepts a write")
 
 
+@pytest.mark.slow
 async def test_a_restarted_node_has_caught_up_before_it_is_ready(calls: Calls, cluster: Cluster, service: str) -> None:
     """Its own stale reads, the weakest there are, hold what was acknowledged while it was down."""
     (victim, *_) = cluster.followers()
@@ -153,6 +158,7 @@ async def test_a_restarted_node_has_caught_up_before_it_is_ready(calls: Calls, c
     assert not missing, f"{victim} was ready without {len(missing)} of {len(wanted)}"
 
 
+@pytest.mark.slow
 async def test_c27_sigterm_ends_a_node_cleanly_and_loses_nothing(calls: Calls, cluster: Cluster, service: str) -> None:
     leader = cluster.leader()
     wanted = {f"i{number}" for number in range(200)}

@@ -12,7 +12,7 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.registry import evidence_of
 from tests.cluster.calls import DELTA, NODES, Calls, eventually, revision, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 RING = 10_000
 """Changes that are kept (docs/reference/guarantees.md)."""

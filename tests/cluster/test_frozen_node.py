@@ -12,7 +12,7 @@ from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.registry import REGISTER, UNREGISTER, instance, instances_body
 from tests.cluster.calls import HOUR_MS, NODES, SETTLE_S, Calls, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 STOPPED_S = 4.5
 """Longer than the default time budget of a write, and of a heartbeat over WebSocket."""

@@ -11,7 +11,7 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.fsync_audit import fsync_audit
 from jepsen_lite.strace import Strace, TraceError
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 UNSYNCED_NODE = [sys.executable, "-P", str(Path(__file__).parents[1] / "support" / "unsynced_node.py")]
 

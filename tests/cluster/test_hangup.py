@@ -49,6 +49,7 @@ def test_a_storm_of_hangups_from_the_first_import_to_the_exit_harms_no_process(t
     assert not [line for line in log.splitlines() if "ERROR" in line or "Traceback" in line]
 
 
+@pytest.mark.slow
 def test_a_hangup_reopens_the_audit_log_even_if_the_settings_are_invalid(tmp_path):
     audit, settings = tmp_path / "audit", tmp_path / "node.toml"
     settings.write_text(f'audit_file = "{audit}"\naudit_full = "refuse"\n')

@@ -21,7 +21,7 @@ from tests.cluster.living import Living
 
 libfaketime = pytest.importorskip("libfaketime", reason="wall clocks are set with libfaketime")
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 TTL_S = 2.0
 HOUR_S = 3600.0
@@ -153,7 +153,6 @@ async def test_c17_c18_a_silent_instance_ends_in_time_everywhere_at_one_revision
         succeeded(await calls.heartbeat(node, service, ["i"]))
 
 
-@pytest.mark.slow
 async def test_c31_steps_of_wall_clocks_end_no_lease_and_prolong_none(
     calls: Calls, cluster: Cluster, clocks: WallClocks, service: str
 ) -> None:

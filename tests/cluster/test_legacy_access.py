@@ -8,7 +8,7 @@ import pytest
 from jepsen_lite.cluster import READY_S, Cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 WARNING = 'runs as with access = "warn"'
 

@@ -20,7 +20,7 @@ from jepsen_lite.registry import outcome_of
 from tests.cluster.calls import Calls, attempt, calls_on, eventually
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 WRITERS = 2
 PAUSE_S = 0.01
@@ -82,7 +82,6 @@ async def write(calls: Calls, number: int, acknowledged: set[str], done: asyncio
         await asyncio.sleep(PAUSE_S)
 
 
-@pytest.mark.slow
 async def test_members_come_and_go_under_load(calls: Calls) -> None:
     """From three to five, to three others. One of them dies and is replaced. At last a single one survives."""
     cluster, acknowledged, done = calls.cluster, set[str](), asyncio.Event()
@@ -130,7 +129,6 @@ def test_a_replacement_changes_nothing_or_says_what_it_changed(
         assert (tools.main(right), tools.main(right), set(members())) == (0, 0, {leader, other, "n4"})
 
 
-@pytest.mark.slow
 def test_with_tls_a_member_follows_a_leader_that_joined_while_it_was_away(tmp_path: Path) -> None:
     with Cluster(tmp_path, secure=True) as cluster:
         away = cluster.followers()[0]

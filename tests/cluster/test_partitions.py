@@ -19,7 +19,7 @@ from jepsen_lite.registry import (
 from tests.cluster.calls import Calls, checked, eventually, revision, succeeded
 from tests.cluster.living import Living
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 NODES = ("n1", "n2", "n3")
 REFUSAL_S = 2.0 + 0.5
@@ -129,7 +129,6 @@ async def test_c13_a_stopped_node_does_not_hold_up_the_others(
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.slow
 async def test_c14_a_stopped_node_ends_no_living_lease(calls: Calls, cluster: Cluster, service: str, role: str) -> None:
     stopped = node_of(cluster, role)
     others = tuple(node for node in NODES if node != stopped)

@@ -15,7 +15,7 @@ from jepsen_lite.http1 import Answer
 from jepsen_lite.registry import REGISTER, evidence_of, instance, instances_body, instances_in
 from tests.cluster.calls import HOUR_MS, NODES, Calls, eventually, in_parallel, revision, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 BATCH = 200
 

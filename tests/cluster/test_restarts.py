@@ -14,7 +14,7 @@ from jepsen_lite.http1 import Answer, Lost, NotSent
 from jepsen_lite.registry import REGION, REGISTER, ZONE, evidence_of, instance, instances_body
 from tests.cluster.calls import HOUR_MS, NODES, SERVICES, SETTLE_S, Calls, eventually, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 SERVICES_COUNT = 2000
 PAUSE_S = 0.01
@@ -137,7 +137,6 @@ class Load:
         await eventually(done, f"{count} more calls")
 
 
-@pytest.mark.slow
 async def test_c9_a_rolling_restart_fails_no_request_and_loses_no_lease(
     calls: Calls, cluster: Cluster, service: str
 ) -> None:

@@ -14,7 +14,7 @@ from jepsen_lite.cluster import HOST, Cluster
 from jepsen_lite.registry import REGISTER, instance, instances_body
 from tests.cluster.calls import calls_on, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 END_S = 15.0
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.calls import Calls, eventually, succeeded
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 NODES = "/artemis/api/cluster/up-discovery-nodes.json"
 CLUSTER = "/artemis/api/status/cluster.json"
@@ -29,7 +29,6 @@ async def states(calls: Calls, node: str) -> dict[str, str]:
     return {by_url[one["node"]["url"]]: one["status"] for one in answer["nodesStatus"]}
 
 
-@pytest.mark.slow
 async def test_a_stopped_member_is_named_to_nobody_until_it_goes_on(calls: Calls) -> None:
     """Its connections stay open: only that it says nothing tells."""
     everyone = set(calls.cluster.ids)

@@ -12,7 +12,7 @@ import pytest
 from jepsen_lite.cluster import HOST, READY_S, Cluster
 from jepsen_lite.registry import REGISTER, instance, instances_body
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_a_body_that_never_comes_leaves_no_traceback(tmp_path: Path) -> None:

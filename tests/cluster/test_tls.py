@@ -129,6 +129,7 @@ def test_no_certificate_is_written_outside_a_directory_of_its_own(tmp_path: Path
     assert len(list(tmp_path.rglob("cert.pem"))) == 1
 
 
+@pytest.mark.slow
 def test_a_secure_cluster_from_the_files_of_one_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ids, home = ("n1", "n2", "n3"), tmp_path / "cluster"
     addresses = {node_id: f"{HOST}:{port}" for node_id, port in zip(ids, free_ports(3), strict=True)}

@@ -138,6 +138,7 @@ def test_the_demo_ends_by_itself_and_succeeds(terminal: Callable[..., Terminal])
     assert demo.text.rstrip().endswith("The story went as promised.")
 
 
+@pytest.mark.slow
 def test_an_interrupted_demo_fails_and_leaves_no_process_and_no_file(terminal: Callable[..., Terminal]) -> None:
     demo = terminal("-m", "tools.demo")
     demo.wait_for("n1 is ready")

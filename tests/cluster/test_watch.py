@@ -13,7 +13,7 @@ from websockets.sync.client import connect
 from artemis.client import ArtemisClient, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
 from jepsen_lite.cluster import HOST, Cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 DEADLINE_S = 30.0
 STOPPED_S = 4.0
@@ -61,7 +61,6 @@ class Follower:
         assert not self._thread.is_alive()
 
 
-@pytest.mark.slow
 def test_a_clients_watch_goes_on_when_leaders_are_killed(cluster: Cluster, service: str) -> None:
     with client_of(cluster) as writer:
         watcher = client_of(cluster)

@@ -12,7 +12,7 @@ import pytest
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 TTL_MS = 4_000
 
@@ -32,7 +32,6 @@ def asyncio_worker(urls, instance):
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("worker", [blocking_worker, asyncio_worker])
-@pytest.mark.slow
 def test_the_instance_outlives_a_forked_worker_and_goes_with_the_last_one(cluster, service, worker):
     urls = [address.url for address in cluster.addresses.values()]
     instance = Instance(service_id=service, instance_id="a", url="http://127.0.0.1:9/")

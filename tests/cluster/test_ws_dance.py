@@ -20,7 +20,7 @@ from jepsen_lite.registry import REGISTER, UNREGISTER, instance, instances_body
 from tests.cluster.calls import Calls, checked, eventually, succeeded
 from tests.support.sockets import CHANGES, HEARTBEAT, Talk, talking
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 NODES = ("n1", "n2", "n3")
 TTL_MS = 5_000

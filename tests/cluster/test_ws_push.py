@@ -16,7 +16,7 @@ from jepsen_lite.registry import REGISTER, instance, instances_body
 from tests.cluster.calls import Calls, eventually, succeeded
 from tests.support.sockets import ALL_CHANGES, CHANGES, Talk, brief, talking
 
-pytestmark = [pytest.mark.cluster, pytest.mark.anyio]
+pytestmark = [pytest.mark.cluster, pytest.mark.anyio, pytest.mark.slow]
 
 NODES = ("n1", "n2", "n3")
 SHORT_TTL_MS = 1_500

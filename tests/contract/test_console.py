@@ -143,6 +143,7 @@ def test_the_commands_of_filtered_lists_and_actions_exist(page: str) -> None:
     assert_command_exists(Console().get(page))
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("name", ["--server=http://127.0.0.1:9", "-q", "a'b $(c)"])
 @pytest.mark.parametrize("page", ["history", "why", "checks", "traffic", "listeners", "unregister", "pull-out"])
 def test_an_id_stays_an_argument_of_the_command(page: str, name: str) -> None:

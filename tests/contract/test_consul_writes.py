@@ -71,6 +71,7 @@ def failing(node, number):
     return attempts
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("log_format", [6, 7])
 @pytest.mark.parametrize("name", WRITES)
 def test_the_reported_outcome_is_true_whichever_proposal_fails(name, log_format):

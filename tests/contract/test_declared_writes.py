@@ -106,6 +106,7 @@ def test_a_write_without_a_leader_is_audited_with_what_is_known_of_its_subject(n
             assert re.search(r'"\w', node.subject_in(line, write)) or "/management/group/" in write.path, (write, line)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cause", ["token", "option", "body"])
 def test_every_invalid_write_is_reported_as_not_applied(node, cause):
     writes, headers = ALL_WRITES, {}

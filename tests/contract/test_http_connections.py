@@ -98,6 +98,7 @@ OFFERS = {
 }
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("in_chunks", [False, True])
 @pytest.mark.parametrize("piece", [1, 40, 100_000])
 @pytest.mark.parametrize("offer", OFFERS.values(), ids=OFFERS)

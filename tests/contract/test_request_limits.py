@@ -22,6 +22,7 @@ def instances(count, metadata_entries):
     ]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", PLANES)
 @pytest.mark.parametrize(("count", "metadata_entries"), [(5_000, 20), (1_001, 100)])
 def test_a_large_write_is_applied_as_one_log_entry(path, count, metadata_entries):

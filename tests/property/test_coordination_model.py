@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -359,6 +360,7 @@ def test_the_promises_hold_after_every_entry(rng):
     Run(rng).play(40)
 
 
+@pytest.mark.slow
 def test_long_runs_reach_every_situation():
     seen = Counter()
     for number in range(12, 22):

@@ -96,6 +96,7 @@ def test_what_is_written_after_a_cut_is_all_that_is_read_later() -> None:
         assert state(again)[0] == (*tuple(journal[0 : len(journal) - 1]), (b"after", next_index, 5))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("segment_bytes", [260, 1 << 20])
 @pytest.mark.parametrize("closed", [True, False])
 def test_every_flipped_bit_is_refused_or_cuts_only_what_no_mark_covers(segment_bytes: int, closed: bool) -> None:
@@ -135,6 +136,7 @@ def _last_mark(disk: SimDisk, name: str) -> int:
     return last
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("segment_bytes", [260, 1 << 20])
 @pytest.mark.parametrize("torn_bytes", [None, 1, 20])
 def test_a_crash_at_every_disk_operation_keeps_all_that_was_acknowledged(

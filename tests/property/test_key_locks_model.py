@@ -7,6 +7,7 @@ import random
 from collections import Counter
 from unittest.mock import patch
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -197,6 +198,7 @@ def test_the_promises_hold_after_every_entry(rng):
     Run(rng).play(30)
 
 
+@pytest.mark.slow
 def test_long_runs_reach_every_situation():
     run = Run(random.Random(1))
     run.play(1_200)

@@ -408,6 +408,7 @@ def run_seeds(seeds, monkeypatch):
     return seen
 
 
+@pytest.mark.slow
 def test_the_promises_hold_after_every_entry(monkeypatch) -> None:
     seen = run_seeds(range(6), monkeypatch)
     situations = {"failover", "failback", "unlinked", "conflict", "quota", "reserved", "in-use", "unfinished"}

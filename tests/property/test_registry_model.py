@@ -279,6 +279,7 @@ print(hashlib.sha256(frozen_bytes(replica.registry)).hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_bytes_do_not_depend_on_the_hash_seed() -> None:
     root = Path(__file__).resolve().parents[2]
     found = {

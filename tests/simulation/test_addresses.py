@@ -20,6 +20,7 @@ def passes_probe(cluster, node):
     return serves_stale_reads(status_of(cluster, node))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("size", [3, 5])
 def test_one_survivor_brings_all_members_together(size, seed):

@@ -24,6 +24,7 @@ def settings_of(seed: int) -> Settings:
     return replace(drawn, clients=2, think=0.1)
 
 
+@pytest.mark.slow
 def test_conditional_writes_are_linearizable_under_faults() -> None:
     seen: Counter[str] = Counter()
     for seed in SEEDS:

@@ -127,6 +127,7 @@ def test_an_overloaded_prober_reports_nothing(start):
 # Promises 3 and 4: time bounds
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("result", [REFUSED, SILENT], ids=["refused", "silent"])
 @pytest.mark.parametrize("name", TIMINGS)
 def test_failures_and_recoveries_are_noticed_in_time(start, name, result):
@@ -142,6 +143,7 @@ def test_failures_and_recoveries_are_noticed_in_time(start, name, result):
     assert not any(job.overruled for job in scenario.jobs.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0.8, *(pytest.param(each, marks=pytest.mark.slow) for each in (0, 0.5, 0.9))])
 @pytest.mark.parametrize("name", ["default", "nearly-equal"])
 def test_a_failure_is_noticed_in_time_when_a_prober_dies(start, name, after):
@@ -156,6 +158,7 @@ def kill_follower(scenario):
     scenario.cluster.kill(followers_of(scenario.cluster)[0])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["restarts", "hangs", "is disabled"])
 def test_checks_are_probed_again_after_a_fault_of_a_probing_process(start, fault):
     scenario = start()
@@ -269,6 +272,7 @@ def test_a_report_that_was_lost_is_repeated_without_another_probe(start):
 # Promise 7: nothing fails without a quorum or without probers
 
 
+@pytest.mark.slow
 def test_an_outage_of_the_whole_network_hides_nothing_when_it_ends(start):
     timing = Timing(4_000, 1_000, failures=3)
     scenario = start(timing)
@@ -300,6 +304,7 @@ def test_with_one_prober_of_three_voters_checks_pass_but_never_fail(start):
     scenario.expect("failing", ALL, within=1)
 
 
+@pytest.mark.slow
 def test_only_a_failed_probe_removes_an_instance(start):
     scenario = start(Timing(), remove_after_ms=60_000)
     scenario.set_results(ALL, REFUSED)
@@ -318,6 +323,7 @@ def test_only_a_failed_probe_removes_an_instance(start):
 # Promise 8: mass silence
 
 
+@pytest.mark.slow
 def test_mass_silence_is_held_without_further_reports_until_an_answer(start):
     scenario, many = start(), range(1, 301)
     scenario.register(many, **QUICK._asdict())
@@ -338,6 +344,7 @@ def test_mass_silence_is_held_without_further_reports_until_an_answer(start):
 # Random faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))])
 def test_under_random_faults_healthy_instances_stay_listed_and_all_converge(start, seed):
     scenario = start(members=3 + 2 * (seed % 2))

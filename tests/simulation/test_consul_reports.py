@@ -106,6 +106,7 @@ def script():
     script.frontends.close()
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_stuck_in_fsync_acknowledges_no_renewal_in_vain_and_ends_no_live_session(script):
     """etcd-io/etcd#15247"""
     stuck, healthy = script.leader, script.followers[0]
@@ -159,6 +160,7 @@ def test_a_session_expires_although_elections_are_frequent(script):
     assert script.world.now >= began + LIFETIME_S
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("behavior", ["release", "delete"])
 def test_a_lock_key_and_its_session_may_end_in_either_order(script, behavior):
     """etcd-io/etcd#6093"""
@@ -184,6 +186,7 @@ def test_a_lock_key_and_its_session_may_end_in_either_order(script, behavior):
         ]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_holder_on_a_member_that_is_cut_off_stops_before_another_gets_the_lock(script, role):
     """hashicorp/consul#1843. The holder acts as ``consul lock``, which repeats a failed query three times."""

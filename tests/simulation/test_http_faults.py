@@ -33,6 +33,7 @@ def finished(seed: int) -> tuple[HttpRun, Report]:
     return run, run.run(SECONDS)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(1, 8))
 def test_every_promise_holds_over_http(seed: int) -> None:
     run, report = finished(seed)
@@ -48,6 +49,7 @@ def run_long_pauses(seeds: Iterable[int]) -> int:
     return sum(HttpRun(seed, paused).run(SECONDS).acknowledged for seed in seeds)
 
 
+@pytest.mark.slow
 def test_no_write_takes_effect_after_its_time_budget() -> None:
     assert run_long_pauses((4, 5)) > 100
 
@@ -92,6 +94,7 @@ def test_the_same_seed_is_the_same_run_under_any_hash_seed() -> None:
     assert printed_with("12345", "-c", REPLAY).strip() == here
 
 
+@pytest.mark.slow
 def test_a_run_without_faults_refuses_nothing() -> None:
     run = HttpRun(1, Settings())
     for rate in ("request_cut", "answer_lost", "answer_cut"):

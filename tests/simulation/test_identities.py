@@ -106,6 +106,7 @@ def test_a_member_that_was_removed_before_the_id_is_still_told():
     assert cluster.world.run_until_true(lambda: away not in cluster.members, within=5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_id", [True, False], ids=["with an id", "of an older version"])
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_former_member_neither_stops_nor_blocks_the_new_cluster(when, has_id):

@@ -132,6 +132,7 @@ def test_no_lease_ends_early_or_late_whatever_happens_to_leaders(
     assert max(each.leader_changes for each in ended) >= changes_at_least, "too little happened"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", [pause_all, cut_all, kill_all])
 def test_an_outage_longer_than_the_ttl_ends_no_lease_whose_holder_goes_on(
     fault: Callable[[Cluster, str], None],
@@ -152,6 +153,7 @@ def test_an_outage_longer_than_the_ttl_ends_no_lease_whose_holder_goes_on(
         assert tails.ended() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", ["resigns", "is killed"])
 def test_a_change_of_leader_costs_the_commit_of_one_stamp_and_no_step(down: str) -> None:
     """Leases outlive up to twenty leaders. A new leader counts the time since it applied the last stamp, so of a
@@ -174,6 +176,7 @@ def test_a_change_of_leader_costs_the_commit_of_one_stamp_and_no_step(down: str)
     assert max(each.leader_changes for each in ended) >= 10
 
 
+@pytest.mark.slow
 def test_a_dead_holder_goes_while_leaders_are_killed_every_half_ttl_for_ten_ttls() -> None:
     """Each lives through four elections within its TTL; live ones stay all the time."""
     ttl_ms = 4000
@@ -192,6 +195,7 @@ def test_a_dead_holder_goes_while_leaders_are_killed_every_half_ttl_for_ten_ttls
     assert max(each.leader_changes for each in ended) >= 2
 
 
+@pytest.mark.slow
 def test_a_leader_that_was_paused_for_five_ttls_ends_no_lease_that_was_renewed_elsewhere() -> None:
     cluster, tails = started("paused leader", canary=True)
     for number in range(6):
@@ -209,6 +213,7 @@ def test_a_leader_that_was_paused_for_five_ttls_ends_no_lease_that_was_renewed_e
     assert max(each.late for each in ended) <= LATE_SECONDS_MAX
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("back", [False, True], ids=["silent for good", "back in time"])
 def test_mass_silence_is_held_over_changes_of_leader_and_ends_by_itself(back: bool) -> None:
     """Sixty leases of a service of sixty come due at once. They are held on every node, whoever leads, and end when

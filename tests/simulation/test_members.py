@@ -377,6 +377,7 @@ def test_a_new_leader_does_not_guess_how_far_a_dead_member_is_behind() -> None:
     assert [member.node_id for member in members if member.behind is None] == [dead]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("lost", [("n5", "n1"), ("n1", "n5"), ("n4", "n5")], ids="-".join)
 @pytest.mark.parametrize("together", [False, True], ids=["one after the other", "together"])
 def test_members_with_different_settings_rejoin(lost: tuple[str, ...], together: bool) -> None:

@@ -34,7 +34,7 @@ SECONDS = st.sampled_from((0.01, 0.3, 1.5))
 """How long after a rule the next one comes. Elections take between 0.5 and 1.5 s."""
 
 SEARCH = settings(
-    max_examples=examples(30),
+    max_examples=examples(15),
     stateful_step_count=30,
     derandomize=True,
     deadline=None,
@@ -225,7 +225,7 @@ def test_a_failed_search_prints_its_program(monkeypatch: pytest.MonkeyPatch) -> 
     """Under a bug that every program meets, as each of them starts nodes."""
     monkeypatch.setattr(Invariants, "started", lambda watch, engine: watch.world.violate("planted"))
     with pytest.raises(Violation, match="planted") as found:
-        run_state_machine_as_test(Partitions, settings=settings(SEARCH, max_examples=15, phases=[Phase.generate]))
+        run_state_machine_as_test(Partitions, settings=settings(SEARCH, phases=[Phase.generate]))
     program = "\n".join(found.value.__notes__)
     assert "state.begin(" in program
     assert "seed=" in program

@@ -124,6 +124,7 @@ def test_what_a_killed_process_had_not_sent_yet_never_leaves(nodes: tuple[Node, 
     assert len(receiver.arrived) == 1
 
 
+@pytest.mark.slow
 def test_a_leader_that_applies_a_long_log_in_one_call_knows_how_old_its_state_is() -> None:
     """Also when it is cut off during that call: ``Invariants`` compares what it says with what it lacks. Who is elected
     is up to the seed."""

@@ -134,6 +134,7 @@ def test_a_cut_off_leader_says_so_within_an_election_timeout() -> None:
     assert "no leader" in engine.readiness.status().reasons
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_the_others_stay_ready_while_they_elect_a_leader(seed: int) -> None:
     """A balancer that drops nodes which are not ready would drop all of them."""
@@ -156,6 +157,7 @@ def test_the_others_stay_ready_while_they_elect_a_leader(seed: int) -> None:
     assert seen[-1].known_leader
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("cause", ["slow link", "slow disk", "cut off"])
 def test_a_follower_that_is_far_behind_refuses_writes_at_once(cause):
     """It would forward the write and never see the outcome, which leaves the client with ``unknown``."""

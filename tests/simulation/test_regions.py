@@ -18,6 +18,7 @@ print(drawn(3).run(8.0))
 """
 
 
+@pytest.mark.slow
 def test_the_copies_follow_their_exporters_through_cuts_kills_restores_and_compaction() -> None:
     settings = RegionSettings(node_faults=("kill", "isolate"), link_faults=LINK_FAULTS, fault_pause=2.0, changes_max=12)
     runs = [RegionsRun(seed, settings).run(15.0) for seed in (1, 2)]

@@ -58,16 +58,19 @@ def expired_after(outage: str, outage_s: float, interval_s: float, retry_s: floa
 OUTAGES = [("leader paused", 0.8), ("all killed", 0.3), ("all killed", 17.0)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("outage", "outage_s"), OUTAGES)
 def test_a_client_that_renews_twice_per_ttl_survives_an_outage(outage: str, outage_s: float) -> None:
     assert expired_after(outage, outage_s, interval_s=(TTL_S - 1) / 2) == set()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("outage", "outage_s"), OUTAGES)
 def test_a_client_that_retries_promptly_survives_an_outage(outage: str, outage_s: float) -> None:
     assert expired_after(outage, outage_s, interval_s=8, retry_s=1) == set()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("outage", "outage_s"), OUTAGES)
 def test_a_client_that_does_neither_can_lose_its_lease(outage: str, outage_s: float) -> None:
     assert expired_after(outage, outage_s, interval_s=8)

@@ -162,6 +162,7 @@ def test_a_restored_cluster_changes_its_members_and_is_saved_again() -> None:
     assert names_on(again, "n1") == {"saved", "new"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [4, 8, 12])
 def test_a_restored_cluster_keeps_the_promises_under_faults(seed: int) -> None:
     """Runs with operators, because of the others the log is checked from revision 0."""

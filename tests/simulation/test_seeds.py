@@ -33,6 +33,7 @@ def fresh_seeds(count: int) -> list[int]:
     return [rng.getrandbits(31) for _ in range(count)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", [*FIXED_SEEDS, *fresh_seeds(10)])
 def test_every_invariant_holds(seed: int) -> None:
     report = simulate(seed, SECONDS)

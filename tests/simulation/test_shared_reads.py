@@ -73,6 +73,7 @@ def messages_under(reads_per_second: int) -> int:
     return sum(sent.values())
 
 
+@pytest.mark.slow
 def test_under_load_what_is_sent_follows_round_trips_and_not_reads() -> None:
     light, heavy = messages_under(1_000), messages_under(12_000)
     assert heavy <= 1.2 * light

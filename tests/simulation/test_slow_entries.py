@@ -63,6 +63,7 @@ def pass_time(cluster, seconds):
     cluster.world.run_until_true(lambda: False, within=seconds)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("leader_s", "follower_s"), [(0.7, 0.7), (1.6, 0.7), (0.7, 1.6), (2.5, 2.5)])
 def test_slow_entries_cause_no_election(monkeypatch, leader_s, follower_s):
     cluster = slow_cluster(monkeypatch, "slow", leader_s, follower_s)

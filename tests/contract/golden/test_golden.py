@@ -71,6 +71,7 @@ def test_the_answer_is_the_one_in_the_file(path: Path, pytestconfig: pytest.Conf
         ), where
 
 
+@pytest.mark.sample(15)
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_an_import_changes_no_response_apart_from_revisions(path: Path) -> None:
     case = read_case(path)

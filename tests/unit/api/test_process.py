@@ -130,6 +130,7 @@ def test_a_node_finds_acknowledged_instances_after_its_end(start: Start, end: si
     assert instances(start()) == [INSTANCE]
 
 
+@pytest.mark.slow
 def test_only_the_owner_may_read_the_data(start: Start, tmp_path: Path) -> None:
     start()
     assert (tmp_path / ".artemis" / "n1").stat().st_mode & 0o777 == 0o700
@@ -141,6 +142,7 @@ def test_log_lines_are_json_and_say_where_the_node_serves(start: Start) -> None:
     assert any(node.url in line["message"] for line in lines)
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_node_at_once(start: Start) -> None:
     """A request whose body never comes holds up the first signal for ``shutdown_timeout_s``."""
     node = start()
@@ -156,6 +158,7 @@ def test_a_second_signal_ends_the_node_at_once(start: Start) -> None:
         assert node.process.wait(DEADLINE_S) == -signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_systemd_is_told_that_a_member_has_started_although_it_waits_for_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +184,7 @@ def test_systemd_is_told_that_a_member_has_started_although_it_waits_for_the_oth
             node.stop()
 
 
+@pytest.mark.slow
 def test_a_node_that_the_watchdog_aborts_logs_where_it_was(start: Start) -> None:
     node = start()
     node.process.send_signal(signal.SIGABRT)
@@ -193,6 +197,7 @@ def start_that_fails(directory: Path, *arguments: str) -> subprocess.CompletedPr
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
 
+@pytest.mark.slow
 def test_settings_do_not_change_the_members_that_the_data_names(start: Start) -> None:
     start().stop()
     node = start(
@@ -202,6 +207,7 @@ def test_settings_do_not_change_the_members_that_the_data_names(start: Start) ->
     assert node.logged("peers names n1, n2, but the members are n1: only artemis member can change them")
 
 
+@pytest.mark.slow
 def test_a_second_process_on_the_same_data_is_refused_with_the_owner_named(start: Start, tmp_path: Path) -> None:
     node = start()
     second = start_that_fails(tmp_path)
@@ -211,6 +217,7 @@ def test_a_second_process_on_the_same_data_is_refused_with_the_owner_named(start
     assert second.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_where_few_files_may_be_open_fewer_clients_connect_and_the_log_says_so(start: Start) -> None:
     """Refused with 503, not reset, and the journal can still open its files."""
 
@@ -226,6 +233,7 @@ def test_where_few_files_may_be_open_fewer_clients_connect_and_the_log_says_so(s
         assert (refused.status_code, "connections_max = 10" in refused.text) == (503, True)
 
 
+@pytest.mark.slow
 def test_connections_that_ask_for_nothing_leave_files_for_the_rest(start: Start) -> None:
     def limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (210, 210))
@@ -242,6 +250,7 @@ def test_connections_that_ask_for_nothing_leave_files_for_the_rest(start: Start)
         assert int(found[1]) < 180
 
 
+@pytest.mark.slow
 def test_the_log_says_what_was_found_and_what_was_cut_off(start: Start, tmp_path: Path) -> None:
     node = start()
     assert node.logged(".artemis/n1 holds no data yet")
@@ -254,6 +263,7 @@ def test_the_log_says_what_was_found_and_what_was_cut_off(start: Start, tmp_path
     assert node.logged("bytes off the end of the journal")
 
 
+@pytest.mark.slow
 def test_an_instance_larger_than_the_log_takes_is_refused_with_the_bound(start: Start) -> None:
     node = start()
     body = {"instances": [{**INSTANCE, "metadata": {"x": "y" * 1_900_000}}]}
@@ -264,6 +274,7 @@ def test_an_instance_larger_than_the_log_takes_is_refused_with_the_bound(start: 
     assert "at most 1048576 are allowed: send fewer instances per request, or less metadata" in status["error_message"]
 
 
+@pytest.mark.slow
 def test_a_number_that_is_slow_to_convert_is_refused(start: Start) -> None:
     node = start()
     for digits, status in ((640, 200), (641, 400)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import orjson
+import pytest
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.http.routing import walk
@@ -64,6 +65,7 @@ def test_the_node_accepts_the_examples_in_their_order():
     assert not refused, orjson.dumps(refused, option=orjson.OPT_INDENT_2).decode()
 
 
+@pytest.mark.tools
 def test_the_node_accepts_the_amplifying_writes():
     api = new_api()
     session = new_session(api)

@@ -83,6 +83,7 @@ def test_a_service_is_listed_after_its_port_opens_and_unlisted_before_it_closes(
     assert all(was_open)
 
 
+@pytest.mark.slow
 def test_each_worker_lists_itself_and_ends_after_the_time_for_callers(tmp_path: Path) -> None:
     cluster = FakeCluster()
     with serving(cluster) as registry:

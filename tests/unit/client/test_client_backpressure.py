@@ -100,6 +100,7 @@ def test_a_lease_survives_nodes_that_are_slower_than_the_timeouts(connect_s, rea
     client.keep_leases(until=120)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("nodes", [NODES[:1], NODES])
 @pytest.mark.parametrize("ttl_s", [1, 20, 300])
 @pytest.mark.parametrize("policy", [RetryPolicy(), RetryPolicy(budget_s=600, backoff_base_s=500, backoff_max_s=500)])

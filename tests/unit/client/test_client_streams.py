@@ -86,6 +86,7 @@ async def test_a_further_service_replaces_the_stream_at_the_same_node(client_typ
         assert b"services=a,b " in s.proxies[0].requests(WATCH)[-1].data
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("fault", ["dead", "frozen", "cut off", "stopping", "overloaded"])
 @played
 async def test_the_watch_continues_at_another_node_without_a_read(client_type, fault, monkeypatch):

@@ -74,6 +74,7 @@ def alarm_after(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.timeout(method="thread")  # the test uses SIGALRM itself
 @pytest.mark.filterwarnings(
     "ignore:unclosed <socket",
     "ignore:coroutine .* was never awaited",
@@ -99,6 +100,7 @@ def test_calls_interrupted_anywhere_cost_later_calls_nothing() -> None:
         assert registration.state == "active"
 
 
+@pytest.mark.timeout(method="thread")  # the test uses SIGALRM itself
 @pytest.mark.parametrize("use", [lambda client: client.lookup("orders"), lambda client: client.follow("orders")])
 def test_a_time_limit_by_alarm_is_for_the_caller(use: Callable[[ArtemisClient], object]) -> None:
     """It raises ``TimeoutError``, which sockets raise too."""

@@ -62,22 +62,26 @@ def in_wheel(path: Path) -> dict[str, bytes]:
         return {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name}
 
 
+@pytest.mark.slow
 def test_a_wheel_built_from_the_sdist_holds_every_module_under_artemis(built: Built) -> None:
     packed = {name: content for name, content in in_wheel(built.wheel).items() if name.endswith(SUFFIXES)}
     assert packed == sources()
 
 
+@pytest.mark.slow
 def test_the_wheel_has_one_top_level_name(built: Built) -> None:
     """``import client`` must load the user's own folder, never ours."""
     assert {name.split("/")[0] for name in in_wheel(built.wheel)} == {"artemis"}
 
 
+@pytest.mark.slow
 def test_a_wheel_built_from_the_tree_is_the_same(built: Built, tmp_path: Path) -> None:
     run(sys.executable, "-m", "build", "--no-isolation", "--wheel", "--outdir", tmp_path, ROOT, cwd=tmp_path)
     (wheel,) = tmp_path.glob("*.whl")
     assert in_wheel(wheel) == in_wheel(built.wheel)
 
 
+@pytest.mark.slow
 def test_the_sdist_holds_each_room_once_and_no_link(built: Built) -> None:
     with tarfile.open(built.sdist) as archive:
         members = archive.getmembers()
@@ -88,6 +92,7 @@ def test_the_sdist_holds_each_room_once_and_no_link(built: Built) -> None:
     assert packed == wanted
 
 
+@pytest.mark.slow
 def test_the_license_is_in_wheel_and_sdist(built: Built) -> None:
     text = (ROOT / "LICENSE").read_bytes()
     with zipfile.ZipFile(built.wheel) as wheel, tarfile.open(built.sdist) as sdist:

@@ -259,6 +259,7 @@ def run_installed(*args: str, cwd: Path, before: Callable[[], None] | None = Non
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("taken", ["listen", "raft_listen"])
 def test_an_address_in_use_is_one_line_and_exit_code_1_and_nothing_is_written(taken: str, tmp_path: Path) -> None:
     used, unused = free_ports(2)
@@ -281,6 +282,7 @@ def test_an_address_in_use_is_one_line_and_exit_code_1_and_nothing_is_written(ta
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_secret_that_others_may_read_is_exit_code_2(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"0123456789abcdef")
@@ -291,6 +293,7 @@ def test_a_secret_that_others_may_read_is_exit_code_2(tmp_path: Path) -> None:
     assert f"chmod 600 {secret}" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_data_directory_that_cannot_be_made_is_exit_code_1(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     result = run_installed(f"--listen=127.0.0.1:{free_ports(1)[0]}", "--data-dir=file/below", cwd=tmp_path)
@@ -298,6 +301,7 @@ def test_a_data_directory_that_cannot_be_made_is_exit_code_1(tmp_path: Path) -> 
     assert result.stderr == "artemis-node: error: data_dir = file/below: cannot be created: Not a directory\n"
 
 
+@pytest.mark.slow
 def test_a_data_directory_that_is_a_file_is_exit_code_1(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     result = run_installed(f"--listen=127.0.0.1:{free_ports(1)[0]}", "--data-dir=file", cwd=tmp_path)
@@ -305,6 +309,7 @@ def test_a_data_directory_that_is_a_file_is_exit_code_1(tmp_path: Path) -> None:
     assert result.stderr == "artemis-node: error: data_dir = file: is not a directory\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/sys").is_dir(), reason="needs a directory in which nobody can make a file")
 def test_a_data_directory_that_cannot_be_written_says_who_must_be_able_to(tmp_path: Path) -> None:
     result = run_installed(f"--listen=127.0.0.1:{free_ports(1)[0]}", "--data-dir=/sys", cwd=tmp_path)
@@ -314,6 +319,7 @@ def test_a_data_directory_that_cannot_be_written_says_who_must_be_able_to(tmp_pa
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_too_few_open_files_are_exit_code_1_with_the_number_needed(tmp_path: Path) -> None:
     def limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (150, 150))

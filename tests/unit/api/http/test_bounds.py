@@ -77,6 +77,7 @@ def answers(content: bytes) -> Iterator[tuple[str, httpx.Response]]:
             yield path, api.send(method, path, content=content, headers={"x-artemis-replication": "1", **ADMIN})
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", COSTLY)
 def test_every_endpoint_refuses_a_costly_body_before_it_is_decoded(kind: str) -> None:
     for path, answer in answers(COSTLY[kind]):

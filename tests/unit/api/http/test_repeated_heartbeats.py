@@ -144,6 +144,7 @@ async def transcript(event, headers, fast_path):
     return seen, counted
 
 
+@pytest.mark.sample(22)
 @pytest.mark.parametrize(
     "headers", [b"", b"authorization: Bearer secret\r\n", b"x-artemis-renewals: true\r\n", b"origin: http://a\r\n"]
 )

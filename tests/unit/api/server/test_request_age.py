@@ -116,6 +116,7 @@ def test_a_backlog_that_takes_many_turns_stays_old_and_later_requests_are_new() 
     assert [named for _, named in loop.ages] == [0.0]
 
 
+@pytest.mark.slow
 def test_connections_that_wait_do_not_make_the_requests_on_open_ones_old() -> None:
     """Otherwise a client that connects faster than the loop accepts would have all writes refused."""
     loop = Loop()

@@ -145,6 +145,7 @@ def test_greedy_clients_share_a_part_of_what_the_others_leave() -> None:
     play(story)
 
 
+@pytest.mark.slow
 def test_greedy_clients_get_a_little_when_the_others_leave_nothing() -> None:
     async def story(scene: Scene) -> None:
         await scene.task(HONEST, SHORT_S)

@@ -160,6 +160,7 @@ def test_a_write_is_one_command_and_reports_what_became_of_it(write):
         assert (fault, run.reported, changed_parts(run, expected)) == (fault, reported, [])
 
 
+@pytest.mark.sample(20)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     site = site_of(LOG_FORMAT)
@@ -168,6 +169,7 @@ def test_a_retry_after_a_lost_response_succeeds_and_changes_nothing_more(write):
     assert (retry.reported, changed_parts(retry, first.state)) == ("applied", []), retry.response.text
 
 
+@pytest.mark.sample(20)
 @pytest.mark.parametrize("write", WRITES, ids=str)
 def test_a_node_that_lags_writes_the_same(write):
     site = site_of(LOG_FORMAT)
@@ -179,6 +181,7 @@ def test_a_node_that_lags_writes_the_same(write):
     assert len([each for each in late.outcomes if not isinstance(each, Aborted)]) == 1
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("write", [each for each in WRITES if each.since_format <= 6], ids=str)
 def test_the_outcome_is_true_during_an_upgrade(write):
     site = site_of(6)

@@ -142,6 +142,7 @@ def test_newer_data_is_refused_and_left_unchanged(write, tmp_path):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.sample(1)
 @pytest.mark.cluster
 @pytest.mark.parametrize("write", [newer_entry, newer_snapshot_state])
 def test_a_member_exits_with_one_line(write, tmp_path):
@@ -157,6 +158,7 @@ def test_a_member_exits_with_one_line(write, tmp_path):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_recover_refuses_newer_data(tmp_path):
     before = prepared(newer_entry, tmp_path)
     done = run("artemis", "recover", "--quiet", "--confirm=artemis", f"--data-dir={tmp_path}")
@@ -166,6 +168,7 @@ def test_recover_refuses_newer_data(tmp_path):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newer", ["backup", "state"])
 def test_a_newer_backup_is_refused_before_the_data_directory_is_made(newer, tmp_path, monkeypatch):
     if newer == "backup":
