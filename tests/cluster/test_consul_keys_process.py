@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_workers_serve_keys_locks_and_node_metadata(tmp_path):
-    flags = "--consul", "--readers=2", "--consul-node-meta=rack=007"
+    flags = "--consul", "--readers=2", "--consul-node-meta=rack=007", "--watch-wait-ms-max=60000"
     with Installation().node(tmp_path, free_ports(2), *flags) as node, ThreadPoolExecutor(4) as pool:
         until(lambda: "\nartemis_readers 2.0" in node.http.get("/metrics").text)
 

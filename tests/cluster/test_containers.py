@@ -14,6 +14,7 @@ import pytest
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.registry import REGISTER, instance, instances_body
+from tests.cluster.calls import HOUR_MS
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -47,7 +48,9 @@ class ContainerCluster(Cluster):
         return list(self.nodes[node].command[1:])
 
     def register(self, node, name):
-        response = self.probe(node, "POST", REGISTER, instances_body([instance("orders", name)]), timeout_s=10)
+        response = self.probe(
+            node, "POST", REGISTER, instances_body([instance("orders", name, ttl_ms=HOUR_MS)]), timeout_s=10
+        )
         return response is not None and response[0] == 200 and "x-artemis-outcome" not in response[1]
 
 

@@ -61,7 +61,7 @@ class Load:
         return sum(count for (at, found, _), count in self.answers.items() if (at, found) == (node, code))
 
 
-@pytest.mark.parametrize(("size", "secure"), [(3, False), pytest.param(5, True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("size", "secure"), [(3, False), (5, True)])
 @pytest.mark.slow
 async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
     tmp_path: Path, service: str, size: int, secure: bool
@@ -73,6 +73,7 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
             load = Load(service)
             targets = [leader] * (PENDING_PROPOSALS // 2) + [slow] * (3 * PENDING_PROPOSALS)
             # Opens the connections: hundreds of TLS handshakes take seconds, which would count as time to refuse.
+            calls.timeout_s = 60.0
             await asyncio.gather(*(calls.request(node, "GET", "/livez") for node in targets))
             before = {node: rss_bytes(cluster.nodes[node].pid) for node in cluster.ids}
             cluster.proxies.slow(slow, SLOW_S)
