@@ -8,13 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.releases import reads, surface
-from tests.releases.installation import Installation
+from tests.releases.installation import WORKING_TREE, Installation
 from tests.releases.writes import Writer
 from tools.local_cluster import HOST, free_ports
 from tools.releases import Release, ReleaseUnavailable, releases
-
-WORKING_TREE = Release("", "unreleased")
-"""Stands in for the next release, so that the writes and reads of its new features work before it is published."""
 
 
 @dataclass

@@ -12,6 +12,10 @@ from pathlib import Path
 import httpx
 
 from tools.local_cluster import LocalCluster
+from tools.releases import Release
+
+WORKING_TREE = Release("", "unreleased")
+"""Stands in for the next release, so that the writes and reads of its new features work before it is published."""
 
 TIMEOUT_S = 120
 CONTEXT = "/servlet"

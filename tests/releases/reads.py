@@ -5,8 +5,10 @@ Responses of a release and of this version are compared, so requests that a rele
 
 import contextlib
 import html
+import json
 import re
-from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from subprocess import CompletedProcess
 from urllib.parse import urljoin
 
 import httpx
@@ -249,10 +251,9 @@ COMMANDS = (
 
 def run_commands(node, installation, *options):
     """Run the read commands of ``installation`` against a node."""
-
-    def run(command):
-        return installation.run("artemis", *command.split(), "--timeout=60s", *options, **node.cli_environment)
-
     commands = [command for command in COMMANDS if installation.has_command(command.split()[0])]
-    with ThreadPoolExecutor(2) as pool:
-        return dict(zip(commands, pool.map(run, commands), strict=True))
+    lines = [" ".join((command, "--timeout=60s", *options)) for command in commands]
+    done = installation.run("python", Path(__file__).with_name("command_runner.py"), *lines, **node.cli_environment)
+    assert done.returncode == 0, done.stderr
+    results = zip(commands, json.loads(done.stdout), strict=True)
+    return {command: CompletedProcess(command, *result) for command, result in results}

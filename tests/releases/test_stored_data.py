@@ -6,6 +6,7 @@ import pytest
 
 from artemis.commands import LOG_FORMAT
 from tests.releases import reads
+from tests.releases.installation import WORKING_TREE
 from tests.releases.writes import Writer, instance, wait_for
 from tools.local_cluster import free_ports
 from tools.releases import releases
@@ -71,8 +72,9 @@ def test_every_listed_read_reaches_a_route(comparison):
     assert set(map(route, responses)) == served
 
 
-def test_the_read_commands_work(comparison):
-    with comparison.new.node(comparison.directory / "after", comparison.ports) as node:
+def test_the_read_commands_work(comparison, tmp_path):
+    shutil.copytree(comparison.data, tmp_path / "n1")
+    with comparison.new.node(tmp_path, comparison.ports) as node:
         as_text = reads.run_commands(node, comparison.new)
     for results in (comparison.after.commands, as_text):
         assert list(results) == list(reads.COMMANDS)
@@ -95,20 +97,21 @@ def test_the_data_takes_new_writes_and_survives_a_crash(comparison, tmp_path):
         assert not [label for label, response in reads.read_status(node).items() if response.is_server_error]
 
 
-def test_backups_can_be_inspected_and_restored(comparisons, tmp_path):
-    with_backups = [each for each in comparisons.values() if each.old.has_command("snapshot save")]
-    assert with_backups
-    for comparison in with_backups:
-        assert comparison.data.exists()
-        directory = tmp_path / comparison.release.version
-        settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{comparison.ports[1]}", f"--data-dir={directory / 'n1'}")
-        for command in (("inspect", comparison.backup), ("restore", comparison.backup, *settings)):
-            done = comparison.new.run("artemis", "snapshot", *command)
-            assert done.returncode == 0, done.stderr
-        with comparison.new.node(directory, comparison.ports) as node:
-            assert_same_registry(comparison.backed_up, reads.read_registry(node))
-            responses = reads.read_status(node) | reads.read_console(node)[0]
-        assert not [label for label, response in responses.items() if response.is_server_error]
+# 0.1.0 has no backups.
+@pytest.mark.parametrize(
+    "any_comparison", [*releases()[1:], WORKING_TREE], ids=lambda each: each.version, indirect=True
+)
+def test_backups_can_be_inspected_and_restored(comparison, tmp_path):
+    assert comparison.data.exists()
+    directory = tmp_path / comparison.release.version
+    settings = ("--node-id=n1", f"--peers=n1=127.0.0.1:{comparison.ports[1]}", f"--data-dir={directory / 'n1'}")
+    for command in (("inspect", comparison.backup), ("restore", comparison.backup, *settings)):
+        done = comparison.new.run("artemis", "snapshot", *command)
+        assert done.returncode == 0, done.stderr
+    with comparison.new.node(directory, comparison.ports) as node:
+        assert_same_registry(comparison.backed_up, reads.read_registry(node))
+        responses = reads.read_status(node) | reads.read_console(node)[0]
+    assert not [label for label, response in responses.items() if response.is_server_error]
 
 
 @pytest.mark.parametrize(

@@ -82,7 +82,7 @@ def planted_breaks(comparisons, tmp_path_factory):
     return surface.breaks(comparison.old_surface, facts)
 
 
-@pytest.mark.parametrize("fact", RENAMES.values())
+@pytest.mark.parametrize("fact", RENAMES.values(), ids=lambda fact: f"{releases()[-1].version}-{fact}")
 def test_a_planted_removal_is_reported(planted_breaks, fact):
     assert fact in unaccepted(releases()[-1], planted_breaks)
 

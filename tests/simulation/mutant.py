@@ -143,7 +143,17 @@ def try_test(by: Named) -> tuple[str, int]:
     """What it said when it failed (or ``""``), and 1. Raises ``RuntimeError`` if it did not run or failed otherwise."""
     plugin = _Failures()
     pytest.main(
-        [f"tests/{by.test}", "-q", "-x", "-p", "no:cacheprovider", "-W", "ignore", "--hypothesis-profile=written"],
+        [
+            f"tests/{by.test}",
+            "-q",
+            "-x",
+            "--tb=line",
+            "-p",
+            "no:cacheprovider",
+            "-W",
+            "ignore",
+            "--hypothesis-profile=written",
+        ],
         plugins=[plugin],
     )
     if not plugin.ran:

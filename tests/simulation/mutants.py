@@ -6,6 +6,7 @@ Prints one line per mutant and ends with 1 if any of them survives its checker's
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import logging
 import multiprocessing
@@ -14,10 +15,9 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
+from importlib import import_module
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
-
-import hypothesis  # imported once here instead of in the process of each test
 
 from tests.simulation import (
     mutants_of_checks,
@@ -43,7 +43,6 @@ from tests.simulation.mutant import MUTANTS, Named, Seeds, Verdict, judge
 __all__ = [
     "FAST",
     "MUTANTS",
-    "hypothesis",
     "mutants_of_checks",
     "mutants_of_disk",
     "mutants_of_health",
@@ -66,6 +65,9 @@ __all__ = [
 
 SECONDS_MAX = 300.0
 """Real time after which a mutant counts as not found: it may loop for ever."""
+
+PRELOADED = ("anyio.pytest_plugin", "httpx", "hypothesis.strategies", "jinja2", "starlette.applications", "xdist")
+"""Libraries that are imported once, instead of in the process of each mutant."""
 
 SLOW = frozenset(
     (
@@ -93,6 +95,9 @@ FAST = tuple(name for name in MUTANTS if name not in SLOW)
 
 def run(names: Iterable[str], *, jobs: int, known_first: bool = False) -> Iterator[Verdict]:
     """Verdicts as they come, each from a process of its own: modules imported under a plant keep its traces."""
+    for library in PRELOADED:
+        import_module(library)
+    gc.freeze()  # or the collector would copy the memory that the processes share
     context = multiprocessing.get_context("fork")
     waiting = list(reversed(list(names)))
     running: dict[Connection, tuple[str, BaseProcess, float]] = {}

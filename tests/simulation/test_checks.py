@@ -344,8 +344,8 @@ def test_mass_silence_is_held_without_further_reports_until_an_answer(start):
 # Random faults
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 8))])
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(8))
 def test_under_random_faults_healthy_instances_stay_listed_and_all_converge(start, seed):
     scenario = start(members=3 + 2 * (seed % 2))
     cluster, rng = scenario.cluster, scenario.world.stream("faults")

@@ -35,6 +35,7 @@ SUCCESS = {"status": "success", "errorCode": "success", "message": ""}
 
 class FakeCluster:
     def __init__(self) -> None:
+        self.members: tuple[str, ...] = NODES
         self.revision = 0
         self.instances: dict[Key, Json] = {}
         self.changes: list[Json] = []
@@ -153,7 +154,7 @@ class FakeCluster:
                 return {"responseStatus": SUCCESS, "services": [self._service(name) for name in names], "version": 1}
             case "up-registry-nodes":
                 zone = {"regionId": "lab", "zoneId": "zone1", "metadata": None}
-                nodes = [{"url": url, "zone": zone} for url in NODES]
+                nodes = [{"url": url, "zone": zone} for url in self.members]
                 return {"responseStatus": SUCCESS, "nodes": nodes}
             case _:
                 raise AssertionError(f"no such operation: {operation}")

@@ -51,6 +51,7 @@ def serving(
             # The handshake is left to the thread of the connection.
             server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         address = f"{'https' if tls else 'http'}://127.0.0.1:{server.server_address[1]}"
+        cluster.members = (address,)  # or a client would ask the system resolver for the names in NODES
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
         try:

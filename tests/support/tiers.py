@@ -1,16 +1,22 @@
 """A pytest plugin that divides long tests between ``make test`` and ``make test-slow``, and schedules all tests."""
 
+import re
 from collections import Counter, defaultdict
 
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
-from tools.releases import releases
-
 SLOW_TIMEOUT_S = 900
 """The timeout of ``slow`` and ``tools`` tests. That of the others is in ``pyproject.toml``."""
 
-LONGEST_FIRST = ("tests/kubernetes/", "tests/simulation/test_mutants.py", "tests/releases/", "tests/cluster/")
+LONGEST_FIRST = (
+    "tests/kubernetes/",
+    "tests/cluster/test_migration.py",
+    "tests/simulation/test_mutants.py",
+    "tests/differential/",
+    "tests/releases/",
+    "tests/cluster/",
+)
 """Long units of work start first, and short ones fill the gaps at the end."""
 
 
@@ -56,10 +62,8 @@ class Scheduling(LoadScopeScheduling):
         path, _, name = nodeid.partition("::")
         if path.startswith("tests/kubernetes/"):
             return "control plane"
-        if path.startswith("tests/releases/"):
-            for release in releases():
-                if release.version in name:
-                    return release.version  # they share the data that this release wrote
+        if path.startswith("tests/releases/") and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
+            return version[0]  # they share the data that this release wrote
         return path
 
 
