@@ -38,7 +38,7 @@ help:  ## list the targets
 .venv: $(INSTALLED)  ## the virtual environment, rebuilt when pyproject.toml or requirements/ change
 
 # If the environment is activated, PYTHON would be its own interpreter, which the rebuild deletes.
-$(RUNTIME): export PATH := $(subst $(abspath $(BIN)):,,$(PATH))
+$(RUNTIME) $(INSTALLED): export PATH := $(subst $(abspath $(BIN)):,,$(PATH))
 $(RUNTIME): pyproject.toml requirements/run.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "artemis needs Python 3.11 or later: " + sys.version)'
 	$(PYTHON) -m venv --clear $$($(PYTHON) -c 'import pip' 2>/dev/null && echo --without-pip) $(VENV)

@@ -11,7 +11,7 @@ from artemis.client.mirror.backoff import Backoff
 from tests.support.bridge import bridged, eventually
 from tests.support.old_registries import MockEureka, MockJava
 
-SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))]
+SEEDS = range(12)
 APPLICATIONS = [(service, name) for service in ("web", "db") for name in "abc"]
 STEPS = 40
 
@@ -100,7 +100,7 @@ def _quick_retries(monkeypatch):
     monkeypatch.setattr(outbound, "FAILURE_PAUSE_S", 0.01)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(2)
 @pytest.mark.usefixtures("_quick_retries")
 @pytest.mark.parametrize("seed", SEEDS)
 @bridged(MockEureka, MockJava)

@@ -85,7 +85,8 @@ def test_the_probe_passes_without_a_quorum_until_the_node_restarts():
     assert not cluster.world.run_until_true(lambda: passes_probe(cluster, "n1"), within=10)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(4))
 def test_new_addresses_among_other_faults(seed):
     faults = ("new-address", "new-address", "new-address", "one-way", "kill", "snapshot")
     run = Run(seed, Settings(members=(3, 5)[seed % 2], clients=2, lease_owners=0, timing=RARE_STEPS, faults=faults))

@@ -144,7 +144,7 @@ def test_failures_and_recoveries_are_noticed_in_time(start, name, result):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after", [0.8, *(pytest.param(each, marks=pytest.mark.slow) for each in (0, 0.5, 0.9))])
+@pytest.mark.parametrize("after", [0.8, 0, 0.5, 0.9])
 @pytest.mark.parametrize("name", ["default", "nearly-equal"])
 def test_a_failure_is_noticed_in_time_when_a_prober_dies(start, name, after):
     timing = TIMINGS[name]
