@@ -10,7 +10,7 @@ import pytest
 
 from artemis.client import ClientClosed, Instance, InvalidInput, LockLost, LockTimeout, RetryPolicy, Unavailable
 from artemis.client.base import Runtime
-from artemis.client.testing import registry
+from artemis.client.testing import _Transport, registry
 from tests.support.forks import holds_in_child
 from tests.support.waiting import until
 
@@ -271,15 +271,27 @@ def test_with_asyncio_on_elected_is_cancelled_before_on_deposed_runs(running):
     assert events == ["stopped", "deposed"]
 
 
-def test_a_campaign_that_resigns_while_its_session_is_created_is_not_elected(running, client):
+def test_a_campaign_that_resigns_while_its_session_is_created_is_not_elected(running, client, monkeypatch):
     events = []
+    created, resigning = asyncio.Event(), asyncio.Event()
+    send = _Transport.handle_async_request
+
+    async def delay_the_session(transport, request):
+        response = await send(transport, request)
+        if request.url.path.endswith("/sessions/create"):
+            created.set()
+            await resigning.wait()
+        return response
+
+    monkeypatch.setattr(_Transport, "handle_async_request", delay_the_session)
 
     async def compete():
         async with running.async_client() as candidate:
             registration = await candidate.register(instance("a"))
             campaign = await candidate.campaign(registration, on_elected=lambda: events.append("elected"))
-            await asyncio.sleep(0)
-            await asyncio.wait_for(campaign.resign(), 10)
+            await created.wait()
+            resigning.set()  # the response is delivered when this task next waits, which is inside resign
+            await campaign.resign()
             assert (events, sessions(client)) == ([], [])
 
     asyncio.run(compete())
