@@ -11,7 +11,7 @@ from tests.support.coordination import succeeded
 from tests.support.waiting import until
 from tools.local_cluster import free_ports
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 def test_workers_serve_keys_locks_and_node_metadata(tmp_path):

@@ -14,7 +14,7 @@ from tests.kubernetes.kubelet import environment_of
 from tools import manifests
 from tools.releases import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("helm") is None, reason="needs helm")]
+pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="needs helm")
 
 MEMBERS, THE_SYNC = ("StatefulSet", "artemis"), ("Deployment", "artemis-kubernetes")
 DEFAULTS = yaml.safe_load((manifests.CHART / "values.yaml").read_text("utf-8"))
@@ -149,6 +149,7 @@ def test_the_service_monitor_selects_each_pod_once():
     assert monitor["metadata"]["labels"]["release"] == "monitoring"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("values", "error"),
     [
@@ -179,6 +180,7 @@ def test_bad_values_are_named(values, error):
     assert error in refusal(template(values))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("limit", ["1280Mi", "1.25Gi", "2G", 1_342_177_280, "2e9", None])
 def test_workers_that_fit_the_memory_limit_are_accepted(limit):
     succeeds(template({"settings": {"readers": 3}, "resources": {"limits": {"memory": limit}}}))

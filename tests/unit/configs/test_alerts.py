@@ -16,7 +16,7 @@ CONFIGS = ROOT / "configs"
 ALERTS = CONFIGS / "alerts.yml"
 STEP_S = 5
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROMTOOL is None, reason="needs promtool: .ci/install")]
+pytestmark = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool: .ci/install")
 
 FIRING = {
     "ArtemisNodeDown": {"up": "1 0x30"},
@@ -103,6 +103,7 @@ def test_every_alert_has_an_example() -> None:
     assert names == list(FIRING)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("alert", FIRING)
 def test_an_alert_fires(tmp_path: Path, alert: str) -> None:
     is_patient = alert in ("ArtemisUnboundedLock", "ArtemisLongFailover", "ArtemisKubernetesSyncProblem")
