@@ -9,7 +9,7 @@ from tests.support.waiting import until, until_equal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-FLAGS = ("--consul", "--consul-trusted-proxies=127.0.0.1", "--readers=1", "--no-rate-limiting")
+FLAGS = ("--consul", "--consul-trusted-proxies=127.0.0.1", "--no-rate-limiting")
 A, B, C = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 
 
@@ -42,7 +42,7 @@ def test_nodes_can_be_written_at_any_member_before_during_and_after_the_upgrade(
     def upgrade(node):
         cluster.kill(node)
         cluster.change_version(node)
-        cluster.restart(node)
+        cluster.restart(node, "--readers=1")  # not for 0.3.0, whose workers do not run on every Python
         cluster.wait_ready(timeout_s=60)
 
     with checked(cluster), http:

@@ -94,7 +94,10 @@ def test_consul_clients_can_read_every_instance(today):
         assert 0 <= service["Port"] <= 65_535
         assert all(0 <= weight <= 65_535 for weight in service["Weights"].values())
         assert all(isinstance(text, str) for text in (*service["Tags"], *service["Meta"].values()))
-        assert {check["Status"] for check in entry["Checks"]} <= {"passing", "warning", "critical"}
+        # As in Consul, a check that was written to the catalog keeps any text as its status. Here those are of nodes.
+        assert all(isinstance(check["Status"], str) for check in entry["Checks"])
+        statuses = {check["Status"] for check in entry["Checks"] if check["ServiceID"]}
+        assert statuses <= {"passing", "warning", "critical"}
 
 
 def health_of(node, name):

@@ -31,7 +31,13 @@ MAIN_CLASSES = {
 }
 """By Maven profile."""
 HOST = "127.0.0.1"
-QUICK = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", "-XX:-BytecodeVerificationRemote")
+QUICK = (
+    "-XX:TieredStopAtLevel=1",
+    "-XX:+UseSerialGC",
+    "-Xshare:auto",
+    "-XX:+UnlockDiagnosticVMOptions",
+    "-XX:-BytecodeVerificationRemote",
+)
 BUILD_S = 900.0
 START_S = 300.0
 """A start takes about 10 s of CPU time, and the machine may be busy."""

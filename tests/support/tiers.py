@@ -19,6 +19,9 @@ LONGEST_FIRST = (
 )
 """Long units of work start first, and short ones fill the gaps at the end."""
 
+SHARE_RELEASE_DATA = [f"tests/releases/test_{name}.py" for name in ("programs", "stored_data", "surface")]
+"""In these files, the tests with a version in their id share the data that this release wrote."""
+
 
 @pytest.hookimpl(tryfirst=True)  # before the option -m reads the marks
 def pytest_collection_modifyitems(items):
@@ -62,8 +65,8 @@ class Scheduling(LoadScopeScheduling):
         path, _, name = nodeid.partition("::")
         if path.startswith("tests/kubernetes/"):
             return "control plane"
-        if path.startswith("tests/releases/") and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
-            return version[0]  # they share the data that this release wrote
+        if path in SHARE_RELEASE_DATA and (version := re.search(r"\d+\.\d+\.\d+|unreleased", name)):
+            return version[0]
         return path
 
 
