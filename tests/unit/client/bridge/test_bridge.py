@@ -81,7 +81,16 @@ async def test_a_move_and_its_way_back_do_not_wait_for_the_cache_of_eureka(world
 @bridged(*BOTH)
 async def test_originals_on_both_sides_are_left_alone_until_one_leaves(world):
     await pair(world, renew_s=0.02)
+
+    async def renew_after_the_next_listing(request):
+        # A bridge whose renewal fails before it has listed the new original would register its copy again.
+        if request.url.path.endswith("heartbeat.json"):
+            await world.polls(2)
+
+    world.old.fault = renew_after_the_next_listing
     world.old.start("web", "new", 3)
+    await world.polls(2)
+    world.old.fault = None
     await world.start("web", "old", 4)
     await world.polls()
     before, world.old.renewed[:], world.old.requests[:] = await world.revision(), [], []
