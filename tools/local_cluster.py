@@ -166,7 +166,10 @@ def _answers(url: str) -> bool:
     try:
         with urllib.request.urlopen(url, timeout=2) as answer:
             return bool(answer.status == 200)
-    except (urllib.error.URLError, OSError):
+    except urllib.error.HTTPError as response:
+        response.close()
+        return False
+    except OSError:
         return False
 
 
