@@ -199,6 +199,7 @@ def test_spring_applications_move_one_by_one_and_back_without_a_failed_call(kind
                     old.start()
                     old.wait_until_serving()
                 applications.move(applications.front, old.port)
+                until_equal(lambda: listed(new.url), ["front", "shop", "shop"], SETTLE_S)
                 assert bridge.terminate(SETTLE_S) == 0
 
             # Giving up the migration leaves Artemis empty, and the applications as they were.
