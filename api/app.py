@@ -136,7 +136,7 @@ def _register_collectors(
     requests: HttpMetrics,
 ) -> None:
     deps, deployment, sockets, views = components
-    metrics.register(CallbackCollector(node_metrics, deps, views))
+    metrics.register(CallbackCollector(node_metrics, deps, views, deployment))
     process_metrics.register(CallbackCollector(client_metrics, deps, sessions, sockets, views))
     ProcessCollector(registry=process_metrics)
     text = "What other machines can do because of the settings; /readyz?verbose names it."

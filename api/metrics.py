@@ -31,14 +31,17 @@ from artemis.api.jobs.checks.job import CheckJob
 from artemis.api.jobs.imports.job import ImportJob
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
+from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
+from artemis.api.server import stderr
 from artemis.api.server.stalls import THRESHOLD_S
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.limits import ResourceLimit, ResourceLimits
 from artemis.api.service.regions.imports import import_status
 from artemis.api.service.replicated_registry import ReplicatedRegistry
+from artemis.api.service.reports.health import HealthFinding
 from artemis.consensus.status import UNKNOWN_MS, DurationHistogram, NodeStatus
 from artemis.consensus.tls.certificates import Certificates
 from artemis.consensus.transport.settings import TransportCounters
@@ -199,6 +202,12 @@ def log_metrics(
     yield _labelled(size, disk_bytes().items())
 
 
+def stderr_metrics(children: Sequence[ChildState]) -> Iterator[Metric]:
+    """The log lines that this process has dropped, and those that ``children`` have reported to it."""
+    dropped = stderr.dropped_lines() + sum(child.dropped_log_lines for child in children)
+    yield from _counters(("artemis_log_lines_dropped", "Log lines that stderr did not accept.", dropped))
+
+
 def dns_metrics(process: DnsProcess) -> Iterator[Metric]:
     """The counters that the DNS process last reported, at most a second ago. They reset when it restarts."""
     report = process.report
@@ -312,14 +321,15 @@ def handshake_metrics(found: Certificates | None) -> Iterator[Metric]:
     yield from _counters(("artemis_tls_client_errors", "Client connections closed because of a TLS error.", errors))
 
 
-def node_metrics(deps: Dependencies, views: Views) -> Iterator[Metric]:
+def node_metrics(deps: Dependencies, views: Views, deployment: Deployment) -> Iterator[Metric]:
     """State of the registry, Raft and the shared limits. With workers, the consensus process reports it."""
     build = GaugeMetricFamily(
         "artemis_build_info", "Always 1; the labels give the versions.", labels=("version", "python")
     )
     yield _labelled(build, [((VERSION, python_version()), 1)])
     registry, status = deps.node.registry, deps.node.status()
-    yield from _registry(registry)
+    yield _findings(deployment.findings(deps))
+    yield from _registry(registry, deps.layer.reports.lost_services())
     yield from _gauges(
         ("artemis_http_held_bytes", "Memory that counts towards held_bytes_max.", deps.resources.memory.used)
     )
@@ -371,7 +381,16 @@ def _resources(resources: Iterable[ResourceLimit]) -> Iterator[Metric]:
     yield _labelled(most, [(limit.setting, limit.capacity) for limit in resources])
 
 
-def _registry(registry: Registry) -> Iterator[Metric]:
+def _findings(findings: Iterable[HealthFinding]) -> Metric:
+    text = "1 for each finding of this node. artemis status shows the messages."
+    family = GaugeMetricFamily("artemis_finding", text, labels=("code", "severity", "member", "service"))
+    series = {
+        (each.code, each.severity, each.member or "", (each.service or "")[:LABEL_CHARACTERS_MAX]) for each in findings
+    }
+    return _labelled(family, [(labels, 1) for labels in series])
+
+
+def _registry(registry: Registry, lost_services: Iterable[str]) -> Iterator[Metric]:
     instances = registry.instance_count
     yield from _gauges(
         ("artemis_active_instances", "Instances in the registry.", instances),
@@ -384,9 +403,9 @@ def _registry(registry: Registry) -> Iterator[Metric]:
         ("artemis_registry_revision", "Revision of the applied state.", registry.revision),
         ("artemis_lease_clock_seconds", "Lease clock of the applied state.", registry.clock_ms / 1000),
     )
-    text = f"Instances of the {LARGEST_SERVICES} largest services, without very long names."
+    text = f"Instances of the {LARGEST_SERVICES} largest services, without very long names. 0 for lost services."
     largest = GaugeMetricFamily("artemis_registry_service_instances", text, labels=("service",))
-    sizes = registry.largest_services(LARGEST_SERVICES)
+    sizes = registry.largest_services(LARGEST_SERVICES) + [(name, 0) for name in lost_services]
     yield _labelled(largest, [(name, size) for name, size in sizes if len(name) <= LABEL_CHARACTERS_MAX])
 
 

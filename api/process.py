@@ -47,19 +47,21 @@ from artemis.api.metrics import (
     import_metrics,
     link_metrics,
     log_metrics,
+    stderr_metrics,
     worker_metrics,
 )
 from artemis.api.protocols.admin.probes import summary
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
 from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
-from artemis.api.server import logs, systemd
-from artemis.api.server.interpreter import tune_interpreter
+from artemis.api.server import logs, stderr, systemd
+from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSocket, Parts, StartError, serve
 from artemis.api.service.access.audit import AuditLog
-from artemis.api.service.access.auth import Authorizer, own_token
+from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
 from artemis.api.service.limits import ResourceLimits
+from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
 from artemis.auth.tokens import Token
 from artemis.consensus.node import Node, NodeConfig
@@ -131,7 +133,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
                 audit.close()
         if code in (EXIT_FATAL, EXIT_REMOVED):
             # A hung disk may block a thread forever, and a normal exit would wait for that thread.
-            sys.stderr.flush()
+            stderr.drain()
             os._exit(code)
     return code
 
@@ -185,7 +187,10 @@ def _open_audit_log(config: Config) -> AuditLog | None:
 
 def _own_token(config: Config) -> Token:
     try:
-        return own_token(config.data_dir, config.node_id)
+        token = own_token(config.data_dir, config.node_id)
+        # Never closed: if data_dir is deleted, its owner can still read the token in /proc and save a backup.
+        os.open(config.data_dir / OWN_FILE, os.O_RDONLY)
+        return token
     except OSError as exc:
         raise _start_error(config, exc) from exc
 
@@ -209,7 +214,9 @@ def _start_background_jobs(
     backups = None
     if config.backup.dir is not None:
         backups = BackupSchedule(node, config.backup, config.backup.dir, config.cluster_name, _now_ms)
-        reloader.deployment.job_warnings.append(backups.warnings)
+        reloader.deployment.job_findings.append(
+            lambda: [HealthFinding("backup", "warning", text, config.node_id) for text in backups.warnings()]
+        )
         yield asyncio.ensure_future(backups.run())
     metrics.register(CallbackCollector(backup_metrics, backups))
     checks = CheckJob(node, reloader.probing)
@@ -244,6 +251,7 @@ def _parts(
     loop_metrics, metrics = EventLoopMetrics(), CollectorRegistry()
     process_metrics = CollectorRegistry() if workers else metrics
     process_metrics.register(loop_metrics)
+    process_metrics.register(CallbackCollector(stderr_metrics, reloader.deployment.children))
     process_metrics.register(CallbackCollector(handshake_metrics, listeners[0].certificates))
     # The loop holds only weak references to tasks. It cancels them when it closes.
     tasks: list[asyncio.Future[None]] = []
@@ -253,6 +261,7 @@ def _parts(
         limits = config.connections_max, config.http.sockets_max, config.http.held_bytes_max
         logger.info("limits: connections_max = %d, sockets_max = %d, held_bytes_max = %d", *limits)
         tasks.extend(_start_background_jobs(config, node, reloader, listeners[0].certificates, metrics))
+        GrowthCollector().start()
         ProtectionLog(node)
         skipped, filters, token = SkippedInstances(), installed(), _own_token(config)
         if dns_sockets is not None:
@@ -304,8 +313,14 @@ def _parts(
 def _start_capacity_job(
     node: Node, resources: ResourceLimits, reloader: Reloader, metrics: CollectorRegistry
 ) -> asyncio.Future[None]:
-    job = CapacityJob(node, resources, reloader.deployment.children, Random())
-    reloader.deployment.job_warnings.append(job.warnings)
+    job = CapacityJob(
+        node,
+        resources,
+        reloader.deployment.children,
+        Random(),
+        has_expired_certificate=lambda: reloader.certificate_remaining_s() <= 0,
+    )
+    reloader.deployment.job_findings.append(lambda: job.findings)
     metrics.register(CallbackCollector(job.metrics))
     return asyncio.ensure_future(job.run())
 

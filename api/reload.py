@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Collection
+import math
+import time
+from collections.abc import Awaitable, Collection, Iterator
 
 from artemis.api.config import legacy
 from artemis.api.config.rules import read_private, read_secrets
@@ -17,6 +19,7 @@ from artemis.api.jobs.checks.process import ProbingProcess
 from artemis.api.protocols.common.deployment import of_config
 from artemis.api.server import logs
 from artemis.api.service.access.audit import AuditLog
+from artemis.api.service.reports.health import HealthFinding, certificate_findings
 from artemis.api.workers.pool import WorkerPool
 from artemis.catalog.commands import SetQuota
 from artemis.commands import ClusterSetting
@@ -59,7 +62,7 @@ class Reloader:
         self._node = node
         self._app = app
         self._workers = workers
-        self.deployment.job_warnings.append(self._secret_warnings)
+        self.deployment.job_findings.append(self._findings)
         self._attached.set()
 
     async def reload(self) -> ReloadResult:
@@ -135,6 +138,18 @@ class Reloader:
             logger.info("secret_file has changed; the previous secret stays valid until all members use the new one")
             self._live.secrets = secrets
             self._node.rotate_secrets(secrets)
+
+    def certificate_remaining_s(self) -> float:
+        """The time until the node's certificate or its CA expires. Infinite without TLS."""
+        if self._certificates is None:
+            return math.inf
+        return self._certificates.current.not_after - time.time()
+
+    def _findings(self) -> Iterator[HealthFinding]:
+        node_id = self._live.config.node_id
+        yield from certificate_findings(node_id, self.certificate_remaining_s())
+        for text in self._secret_warnings():
+            yield HealthFinding("secret", "warning", text, node_id)
 
     def _secret_warnings(self) -> list[str]:
         warnings = [] if self._secret_error is None else [f"the next start would fail: {self._secret_error}"]

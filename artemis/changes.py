@@ -143,7 +143,8 @@ def _size_of(change: Change) -> int:
     if change.native is not None:
         size += change.native.size
     if change.health is not None:
-        size += sum(CHANGE_OVERHEAD_BYTES + len(check.name or "") + len(check.note) for check in change.health.checks)
+        for check in change.health.checks:
+            size += CHANGE_OVERHEAD_BYTES + len(check.name or "") + len(check.note)
     return size
 
 

@@ -20,7 +20,7 @@ from artemis.nodes.model import SetMemberMeta
 from artemis.parts import PARTS
 from artemis.transactions import Transaction
 
-LOG_FORMAT = 7
+LOG_FORMAT = 8
 """Newest format of log entries, and their first byte.
 
 - 1, 2: instances and conditions. Version 0.1.0 writes 2.
@@ -41,6 +41,8 @@ LOG_FORMAT = 7
   Consul's verbs on keys, lock-delay, sessions that depend on checks, and the node metadata of members.
   ``operate`` tokens that are limited to services.
   The objects that each set of ``artemis apply`` owns.
+- 8: written by version 0.5.0.
+  Overloaded members hold leases and TTL checks. A session ends when its TTL check expires, even if that is held.
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``State.log_format``), so members of different versions can run side by side.

@@ -175,7 +175,10 @@ class InstanceHealth(msgspec.Struct, frozen=True, array_like=True, gc=False, for
     @property
     def failing(self) -> bool:
         """Whether a check hides the instance, because it is ``starting`` or ``failing``."""
-        return self.node == "failing" or any(check.verdict in HIDING_VERDICTS for check in self.checks)
+        for check in self.checks:  # every registration comes here, and ``any`` with a generator is slower
+            if check.verdict in HIDING_VERDICTS:
+                return True
+        return self.node == "failing"
 
     @property
     def hidden(self) -> bool:

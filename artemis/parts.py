@@ -12,6 +12,7 @@ from artemis.coordination.sessions import Sessions
 from artemis.deduplication import Deduplication
 from artemis.health.part import Health
 from artemis.keys.part import Keys
+from artemis.leases.overload import Overload
 from artemis.leases.part import Leases
 from artemis.management.part import Management
 from artemis.management.sweep import Sweep
@@ -27,6 +28,7 @@ PARTS: tuple[type[Part], ...] = (
     Tombstones,
     Auth,
     Sweep,
+    Overload,
     Leases,
     Catalog,
     ChangeHistory,

@@ -26,6 +26,7 @@ from artemis.deduplication import Deduplication, LastProposal, RequestId
 from artemis.health.part import Health
 from artemis.health.table import Check
 from artemis.keys.part import Keys
+from artemis.leases.overload import Overload
 from artemis.leases.protection import ProtectedScope, ProtectionSettings, ProtectionView
 from artemis.leases.table import LeaseStats, LeaseTerm, term_of
 from artemis.management.model import Target
@@ -58,6 +59,7 @@ class RegistryState(State):
         self.locks = self.part(Locks)
         self.primaries = self.part(Primaries)
         self.keys = self.part(Keys)
+        self.overload = self.part(Overload)
         self._catalog = self.part(Catalog)
         self._history = self.part(ChangeHistory)
         self._deduplication = self.part(Deduplication)
@@ -237,8 +239,13 @@ class RegistryState(State):
     @property
     def protected_scope(self) -> ProtectedScope | None:
         """The widest scope in which protection holds leases or checks: ``registry``, ``services`` or None."""
-        scope = self._leases.protection.scope
-        return scope if scope == "registry" else self.health.protection.scope or scope
+        scopes = (self._leases.protection.scope, self.health.protection.scope)
+        if "registry" in scopes:
+            return "registry"
+        if "services" in scopes:
+            return "services"
+        # What is held outside a protected scope is held for an overload, which concerns all services.
+        return "registry" if self.held(None) or self.health.census.held.count(None) else None
 
     @property
     def lease_protected_scope(self) -> ProtectedScope | None:

@@ -13,6 +13,7 @@ from benchmarks import (
     imports,
     java_clients,
     kubernetes,
+    large_writes,
     overload,
     peers,
     probes,
@@ -20,6 +21,7 @@ from benchmarks import (
     request_cost,
     scale,
     security,
+    slow_disk,
     state,
     watchers,
 )
@@ -38,6 +40,7 @@ NAMED = {
     "imports": imports.main,
     "java-clients": java_clients.main,
     "kubernetes": kubernetes.main,
+    "large-writes": large_writes.main,
     "locks": locks.main,
     "overload": overload.main,
     "peers": peers.main,
@@ -46,6 +49,7 @@ NAMED = {
     "request-cost": request_cost.main,
     "scale": scale.main,
     "security": security.main,
+    "slow-disk": slow_disk.main,
     "state": state.main,
     "watchers": watchers.main,
 }

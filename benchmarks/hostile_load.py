@@ -248,7 +248,7 @@ async def _listed(cluster: Cluster, node: str) -> set[str]:
     found = ids_looked_up(answer)
     if found is None:
         raise BenchmarkError(f"the look-up at the end failed: {answer.status} {answer.body[:300]!r}")
-    return found
+    return set(found)
 
 
 def rss_mb(pid: int) -> float:

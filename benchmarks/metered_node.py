@@ -8,7 +8,6 @@ the variable ``METER`` names, and other processes read them there (``Meter``).
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import mmap
 import os
 import selectors
@@ -25,6 +24,7 @@ import uvloop
 from artemis.api import app
 from artemis.api.cli import node
 from artemis.api.http.application import Application
+from artemis.api.server.interpreter import allocated_bytes
 from artemis.consensus.applier import Applier
 from benchmarks.hostile_routes import Target, targets_of
 from benchmarks.wrk import BenchmarkError
@@ -36,8 +36,8 @@ SETTLE_S = 120.0
 QUIET_S = 0.002
 """Work between two questions when nothing else is done."""
 
-WORK, LONGEST, ASKED, TOLD, ALLOCATED, SLOWEST_ENTRY = range(6)
-_SIZE = 8 * 6
+WORK, LONGEST, ASKED, TOLD, ALLOCATED, SLOWEST_ENTRY, LONGEST_WITH_ENTRIES = range(7)
+_SIZE = 8 * 7
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -84,6 +84,7 @@ class _Selector(selectors.DefaultSelector):
         super().__init__()
         self._numbers = numbers
         self._began = time.thread_time()
+        self._applying_s = 0.0
 
     def write_uncounted(self, transport: Transport, pieces: Iterable[bytes]) -> None:
         """Write a long answer. asyncio copies it, and uvloop, which nodes use, does not."""
@@ -99,6 +100,7 @@ class _Selector(selectors.DefaultSelector):
             apply(*args, **kwargs)
             seconds = time.thread_time() - began
             self._began += seconds
+            self._applying_s += seconds
             self._numbers[WORK] += seconds
             self._numbers[SLOWEST_ENTRY] = max(self._numbers[SLOWEST_ENTRY], seconds)
 
@@ -109,27 +111,14 @@ class _Selector(selectors.DefaultSelector):
         turn_s = time.thread_time() - self._began
         numbers[WORK] += turn_s
         numbers[LONGEST] = max(numbers[LONGEST], turn_s)
+        numbers[LONGEST_WITH_ENTRIES] = max(numbers[LONGEST_WITH_ENTRIES], turn_s + self._applying_s)
+        self._applying_s = 0.0
         if numbers[TOLD] != numbers[ASKED]:
-            numbers[ALLOCATED] = _allocated_bytes()
+            numbers[ALLOCATED] = allocated_bytes()
             numbers[TOLD] = numbers[ASKED]
         ready = super().select(timeout)
         self._began = time.thread_time()
         return ready
-
-
-class _Mallinfo2(ctypes.Structure):
-    """See mallinfo(3)."""
-
-    _fields_ = [("numbers", ctypes.c_size_t * 10)]
-
-
-def _allocated_bytes() -> int:
-    """What glibc has given out and not got back."""
-    mallinfo2 = ctypes.CDLL(None).mallinfo2
-    mallinfo2.restype = _Mallinfo2
-    numbers = mallinfo2().numbers
-    mapped, used = numbers[4], numbers[7]
-    return int(mapped + used)
 
 
 def _kept(function: Callable[P, T], keep: Callable[[T], None]) -> Callable[P, T]:

@@ -29,7 +29,6 @@ groups:
         expr: artemis_raft_apply_lag_seconds > 2
         for: 1m
         annotations: {summary: "the state of {{ $labels.instance }} may be {{ $value }} s stale"}
-      # A write that takes longer than an election timeout counts as a failed disk.
       - alert: ArtemisDiskSlow
         expr: histogram_quantile(0.99, rate(artemis_journal_sync_duration_seconds_bucket[5m])) > 0.25
         for: 1m
@@ -79,7 +78,7 @@ groups:
         annotations: {summary: "only {{ $value }} members probe, so no health check can fail; is check_networks set on all?"}
       - alert: ArtemisChecksHeld
         expr: artemis_checks{verdict="held"} > 0
-        annotations: {summary: "too many instances failed their checks at once; {{ $value }} checks are held"}
+        annotations: {summary: "{{ $value }} checks are held: too many failed at once, or a member was overloaded"}
       - alert: ArtemisProbesDelayed
         expr: >-
           artemis_check_delay_seconds > 10 or rate(artemis_check_probes_skipped_total[1m]) > 1
@@ -105,3 +104,17 @@ groups:
       - alert: ArtemisFewFilesLeft
         expr: process_open_fds / process_max_fds > 0.9
         annotations: {summary: "{{ $labels.instance }} has used 90 % of its file descriptors"}
+      # The findings of artemis status. Several members report the same one.
+      - alert: ArtemisServiceLost
+        expr: max by (job, service, exported_service) (artemis_finding{code="service-lost"})
+        for: 1m
+        annotations: {summary: "service {{ or $labels.exported_service $labels.service }} has lost all its instances; see artemis history"}
+      - alert: ArtemisMemberProblem
+        expr: max by (job, code, member) (artemis_finding{severity=~"critical|error", member!=""})
+        for: 1m
+        annotations: {summary: "{{ $labels.member }} has the finding {{ $labels.code }}; see artemis status"}
+      # The other warnings have rules of their own above, except for "insecure", which follows from the settings.
+      - alert: ArtemisMemberWarning
+        expr: max by (job, code, member) (artemis_finding{code=~"cpu-headroom|membership|secret"})
+        for: 1m
+        annotations: {summary: "{{ $labels.member }} has the warning {{ $labels.code }}; see artemis status"}

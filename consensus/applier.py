@@ -11,6 +11,7 @@ from artemis.consensus.digests import StateDigests
 from artemis.consensus.environment import Clock
 from artemis.consensus.proposals import Proposals
 from artemis.consensus.reads import Reads
+from artemis.consensus.storage.restore import EntryFailed
 from artemis.consensus.timer import SLOW_ENTRY_SECONDS_MAX, STALL_SECONDS
 from artemis.registry import Registry
 
@@ -34,18 +35,22 @@ class Applier:
     """Called with each entry's index and payload before it is applied; the payload is None for a snapshot."""
 
     def apply(self, index: int, payload: bytes) -> None:
-        """Apply the committed entry ``index``. ``payload`` is empty for a leader's no-op."""
+        """Apply the committed entry ``index``. ``payload`` is empty for a leader's no-op. Raises ``EntryFailed``."""
         now = self.clock()
         self.state.free_replaced()
         if payload:
             for copy in self.copies:
                 copy(index, payload)
-            entry = decode_entry(payload)
-            for proposal in entry.proposals:
-                if proposal.command.fans_out():
-                    self.before_fan_out()
-                    break
-            self.proposals.on_applied(entry, self.state.apply(index, entry, now))
+            try:
+                entry = decode_entry(payload)
+                for proposal in entry.proposals:
+                    if proposal.command.fans_out():
+                        self.before_fan_out()
+                        break
+                outcomes = self.state.apply(index, entry, now)
+            except Exception as exc:
+                raise EntryFailed(index, exc) from exc
+            self.proposals.on_applied(entry, outcomes)
         self.digests.on_applied()
         self.proposals.batcher.on_applied(index, now)
         self._notify(index)

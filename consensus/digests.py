@@ -33,7 +33,7 @@ from artemis.catalog.services import digest_of
 from artemis.commands import LOG_FORMAT
 from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.environment import Clock
-from artemis.consensus.messages import MemberLoad, Message, StateDigest
+from artemis.consensus.messages import MemberLoad, Message, Slowness, StateDigest
 from artemis.consensus.settings import Limits
 from artemis.model import Record
 from artemis.registry import Registry
@@ -80,6 +80,8 @@ class StateDigests:
     """Returns the value for ``StateDigest.reached``."""
     own_load: Callable[[], MemberLoad | None] = lambda: None
     """Returns the value for ``StateDigest.load``."""
+    own_slowness: Callable[[], Slowness | None] = lambda: None
+    """Returns the value for ``StateDigest.slowness``."""
     _digests: dict[int, dict[str, int]] = field(default_factory=dict)
     """entry index -> member -> digest, the newest ``CHECKPOINTS_KEPT`` of them"""
     _checkpoint: int = 0
@@ -130,6 +132,19 @@ class StateDigests:
         suspects = self._mismatch[2] if self._mismatch is not None else ()
         return message.index >= self._reports[0][1] and peer not in (*self.differing, *suspects)
 
+    def last_report(self, peer: str) -> StateDigest | None:
+        """Return the last report of a connected peer, however old it is."""
+        return self._last_reports[peer][1] if peer in self._last_reports else None
+
+    def peer_slowness(self) -> dict[str, Slowness]:
+        """Return the slowness of each peer that has reported recently. Older versions count as fast."""
+        now = self.clock()
+        return {
+            peer: message.slowness or Slowness()
+            for peer, (at, message) in self._last_reports.items()
+            if now - at < SERVING_SECONDS
+        }
+
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the last reported load of each peer that serves, with ``serving_ms`` brought up to date."""
         loads: dict[str, MemberLoad | None] = {}
@@ -167,9 +182,9 @@ class StateDigests:
         else:
             self._own_digest()
 
-    def tick(self) -> None:
-        """Send a report if none was sent recently. Call this several times per second."""
-        if self.clock() - self._reports[-1][0] >= IDLE_REPORT_SECONDS:
+    def tick(self, interval: float = IDLE_REPORT_SECONDS) -> None:
+        """Send a report if none was sent for ``interval`` seconds. Call this several times per second."""
+        if self.clock() - self._reports[-1][0] >= interval:
             self.report()
 
     def report(self) -> None:
@@ -189,7 +204,10 @@ class StateDigests:
             # Memory corruption does not change the digest, so alter it, per node: quarantined nodes must not agree.
             digest ^= crc32(self.node_id.encode())
         self._record(registry.applied_index, self.node_id, digest)
-        return StateDigest(registry.applied_index, digest, LOG_FORMAT, self.reached(), self.own_load())
+        unheard = tuple([peer for peer in self.peers if self.serves(peer) is None])
+        return StateDigest(
+            registry.applied_index, digest, LOG_FORMAT, self.reached(), self.own_load(), self.own_slowness(), unheard
+        )
 
     def on_report(self, peer: str, message: StateDigest) -> None:
         """Compare a digest of ``peer``."""

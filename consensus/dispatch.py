@@ -30,6 +30,7 @@ from artemis.consensus.messages import (
     JoinReply,
     MembersReply,
     Message,
+    Overloaded,
     PreVoteGranted,
     PreVoteRequest,
     ReadIndexReply,
@@ -45,6 +46,7 @@ from artemis.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
+from artemis.consensus.proposals import Proposals
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reachability import Reachability
 from artemis.consensus.reads import Reads
@@ -75,6 +77,7 @@ class MessageDispatcher:
     core: RaftCore
     outbox: Outbox
     leadership: Leadership
+    proposals: Proposals
     reads: Reads
     digests: StateDigests
     rollback_detector: RollbackDetector
@@ -148,6 +151,8 @@ class MessageDispatcher:
                 self.outbox.send(peer, self.changes.handle_request(message.number, message.change))
             case MembersReply():
                 self.changes.on_reply(message)
+            case Overloaded() if core.role == "leader":
+                self.proposals.report_overload(peer)
             case Contact():
                 self.membership.on_contact(peer, message)
             case RejoinIndex():

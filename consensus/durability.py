@@ -5,7 +5,7 @@ they depend on are on disk, or a power failure could make this node forget them.
 sent immediately.
 
 A node that cannot write its journal acknowledges nothing, steps down, and reports not ready until the disk recovers. A
-write that takes longer than an election timeout counts as a failure until it returns.
+slow disk is no failure, because the others may be just as slow. Only a write that hangs counts as one.
 """
 
 from __future__ import annotations
@@ -27,6 +27,14 @@ log = logging.getLogger("artemis.consensus")
 
 REPAIR_SECONDS = 1.0
 """Delay between attempts to write to a failed disk."""
+
+RECENT_SYNCS_SECONDS = 15.0
+"""How long a sync counts as recent."""
+
+HUNG_SECONDS = 5.0
+HUNG_SYNCS = 5
+"""A write hangs once it has taken ``HUNG_SECONDS``, and ``HUNG_SYNCS`` times as long as any recent one. A write that
+starts a new segment needs four fsyncs."""
 
 
 class Outbox:
@@ -51,11 +59,13 @@ class Outbox:
         self.links_up.pop(peer, None)
 
     def send_when_durable(self, peer: str, message: Message) -> None:
-        """Send once everything now in the journal is on disk. The message is dropped if the disk fails."""
+        """Send once everything now in the journal is on disk. The message is dropped if the disk fails or hangs."""
         journal = self._journal
+        if journal.failure is not None:
+            return
         if journal.synced_lsn == journal.lsn:
             self.send(peer, message)
-        elif journal.failure is None:
+        else:
             self._waiting.append((journal.lsn, peer, message))
 
     def release(self) -> None:
@@ -66,8 +76,27 @@ class Outbox:
             self.send(peer, message)
 
     def drop(self) -> None:
-        """Discard waiting messages after a disk failure. Their recipients will retry."""
+        """Discard waiting messages because the disk has failed or hangs. Their recipients will retry."""
         self._waiting.clear()
+
+
+class RecentSyncs:
+    """The sliding maximum of the sync durations in the last ``RECENT_SYNCS_SECONDS``."""
+
+    def __init__(self) -> None:
+        self._peaks: deque[tuple[float, float]] = deque()  # (end, seconds), each longer than all later ones
+
+    def add(self, now: float, seconds: float) -> None:
+        """Record a sync that ended at ``now``."""
+        while self._peaks and self._peaks[-1][1] <= seconds:
+            self._peaks.pop()
+        self._peaks.append((now, seconds))
+
+    def longest(self, now: float) -> float:
+        """Return the longest duration, or 0."""
+        while self._peaks and now - self._peaks[0][0] >= RECENT_SYNCS_SECONDS:
+            self._peaks.popleft()
+        return self._peaks[0][1] if self._peaks else 0.0
 
 
 @dataclass(eq=False, repr=False)
@@ -89,9 +118,33 @@ class Durability:
     _sync_started_at: float | None = None
     _repair_at: float = float("-inf")
     _failure: str | None = None
+    _recent: RecentSyncs = field(default_factory=RecentSyncs)
 
-    def __post_init__(self) -> None:
-        self._stuck_seconds = self.timing.election_timeout_ms_min / 1000
+    @property
+    def running_seconds(self) -> float:
+        """How long the current sync has run, or 0. The time up to a stall of this process is not the disk's fault."""
+        if self._sync_started_at is None:
+            return 0.0
+        return min(self.clock() - self._sync_started_at, self.timer.seconds_since_stall())
+
+    @property
+    def sync_seconds(self) -> float:
+        """The longest recent sync, including one that is still running."""
+        return max(self.running_seconds, self._recent.longest(self.clock()))
+
+    def is_sync_late(self) -> bool:
+        """Whether the current sync has run for half a heartbeat period, on a disk that neither hangs nor has failed."""
+        if self._sync_started_at is None:
+            return False
+        return self.clock() - self._sync_started_at >= self.timing.heartbeat_ms / 2000 and self.healthy
+
+    def _is_hung(self, seconds: float) -> bool:
+        """Whether a write that has not returned after ``seconds`` counts as a failure."""
+        return (
+            seconds >= HUNG_SECONDS
+            and seconds >= self.timing.election_timeout_ms_min / 1000
+            and seconds >= HUNG_SYNCS * self._recent.longest(self.clock())
+        )
 
     @property
     def healthy(self) -> bool:
@@ -102,7 +155,7 @@ class Durability:
         """Why this node cannot store entries durably now, or None."""
         if self._failure is not None:
             return f"the journal cannot be written: {self._failure}"
-        if self._sync_started_at is not None and self.clock() - self._sync_started_at >= self._stuck_seconds:
+        if self._sync_started_at is not None and self._is_hung(self.clock() - self._sync_started_at):
             if self.timer.after_stall():
                 return None  # the write may have returned long ago, and its completion is still queued
             return f"a journal write has not returned for {int((self.clock() - self._sync_started_at) * 1000)} ms"
@@ -110,14 +163,18 @@ class Durability:
 
     @property
     def due_at(self) -> float:
-        """When a pending write counts as failed, or the next repair is due, in monotonic seconds."""
+        """When the next repair is due, in monotonic seconds."""
         if self._failure is not None:
             return self._repair_at
-        return float("inf") if self._sync_started_at is None else self._sync_started_at + self._stuck_seconds
+        return float("inf")
 
     def sync(self) -> None:
         """Start writing pending records, or try to repair a failed journal."""
         journal = self.journal
+        if self._failure is None and journal.failure is not None:
+            self._failed(journal.failure)  # found by a job other than a sync
+        if journal.syncing and len(self.outbox) and not self.healthy:
+            self.outbox.drop()  # or replies would pile up for as long as the disk hangs, and then flood the leader
         if self._failure is None:
             if journal.in_step:
                 return
@@ -130,13 +187,13 @@ class Durability:
     def _synced(self, error: Exception | None) -> None:
         if self._sync_started_at is not None:
             self.syncs.observe(self.clock() - self._sync_started_at)
+            self._recent.add(self.clock(), self.running_seconds)
         self._sync_started_at = None
         if error is None:
             self.outbox.release()
             self.on_synced()
         else:
             self._failed(error)
-            self.outbox.drop()
         self.timer.wake()
 
     def _repaired(self, error: Exception | None) -> None:
@@ -153,6 +210,7 @@ class Durability:
 
     def _failed(self, error: Exception) -> None:
         self._repair_at = self.clock() + REPAIR_SECONDS
+        self.outbox.drop()
         if self._failure is None:
             log.error("the journal cannot be written; this node steps down and stops acknowledging entries: %s", error)
         self._failure = str(error)

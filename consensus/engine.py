@@ -17,7 +17,7 @@ from artemis.consensus.applied_state import AppliedState
 from artemis.consensus.applier import Applier
 from artemis.consensus.bootstrap import Bootstrap, warn_if_peers_changed
 from artemis.consensus.credentials import Credentials
-from artemis.consensus.digests import StateDigests
+from artemis.consensus.digests import REPORT_SECONDS, StateDigests
 from artemis.consensus.dispatch import MessageDispatcher
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.environment import Environment
@@ -123,6 +123,7 @@ class Engine:
             send_snapshot=lambda peer: self.snapshots.send(peer),
             on_members_committed=lambda: self.membership.update_connections(),
             before_large_entry=self._before_large_entry,
+            is_sync_late=lambda: self.durability.is_sync_late(),
             work=lambda: self.state.registry.work,
         )
         self.durability = Durability(
@@ -168,6 +169,7 @@ class Engine:
             limits=self._limits,
             on_quarantined=self._on_quarantined,
             reached=self.reachability.reached,
+            own_slowness=lambda: self.readiness.slowness(),
         )
         self.applier = Applier(
             state=self.state,
@@ -283,6 +285,7 @@ class Engine:
             core=self.core,
             outbox=self.outbox,
             leadership=self.leadership,
+            proposals=self.proposals,
             reads=self.reads,
             digests=self.digests,
             rollback_detector=self.rollback_detector,
@@ -350,7 +353,9 @@ class Engine:
 
     def _tick(self) -> None:
         """Check deadlines and run periodic work, then request a step even if no message has arrived."""
-        if self.timer.after_stall():
+        stalled = self.timer.after_stall()
+        self._adapt_timeouts()
+        if stalled:
             # After a stall, read the messages that piled up before treating any timeout as real.
             self.timer.set(self.timer.grace_until)
             if self.core.role == "leader":
@@ -364,10 +369,20 @@ class Engine:
         self.rollback_detector.tick()
         if self.core.elections.has_live_leader:
             self.digests.tick()
+        if self.core.role == "leader" and self.journal.syncing:
+            self._guarded(self.leadership.give_way_to_faster_disks, self.durability.running_seconds)
         self.bootstrap.tick()
         if (refusal := self.readiness.start_refusal()) is not None:
             self.fail(refusal)
         self.timer.wake()
+
+    def _adapt_timeouts(self) -> None:
+        """Allow for members that are short of CPU, and tell the others promptly if this node is."""
+        own = self.timer.stalls.slack(self._clock())
+        peers = {peer: report.slack_ms / 1000 for peer, report in self.digests.peer_slowness().items()}
+        self.core.set_slack(own, peers)
+        if own:
+            self.digests.tick(REPORT_SECONDS)  # also without a leader: the election needs the slack too
 
     def _step(self) -> None:
         self._guarded(self._advance)
@@ -520,6 +535,7 @@ class Engine:
         self.after_message()
 
     def _on_synced(self) -> None:
+        self.core.elections.on_synced()
         self._guarded(self.core.replication.on_synced)
 
     # -- Raft core callbacks -------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ Queued proposals, the lease clock and pending ReadIndex requests belong to one t
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -20,9 +21,18 @@ from artemis.consensus.reads import ReadIndexQueue
 from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits, Timing
 from artemis.consensus.timer import Timer
 
+log = logging.getLogger("artemis.consensus")
+
 ANNOUNCE_SECONDS = 0.005
 """Minimum interval between messages that only announce the commit index, unless a follower is waiting for it. Under
 steady writes the next entry carries the commit index sooner."""
+
+PIPELINE_WAIT_SECONDS = 0.05
+"""How long proposals wait for the entries in flight. On slow disks, a write would otherwise take three fsyncs: one
+until the pipeline has room, one that has just begun by then, and its own."""
+
+FASTER_DISK_FACTOR = 4
+"""How much faster other disks must be for a leader to give way. The margin keeps jitter from moving the leadership."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +75,7 @@ class Leadership:
     _stalls_before: int = 0
     _began_at: float = 0.0
     _last_entry_bytes: int = 0
+    _last_entry_at: float = 0.0
 
     @property
     def _in_flight_max(self) -> int:
@@ -94,9 +105,11 @@ class Leadership:
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queue the proposals forwarded by a follower, unless they may have waited during a long stall.
 
-        A stall that a slow entry explains does not end the term, but ages proposals as in ``was_stalled``. Everything
-        after the follower's next response was sent after the stall. The origin fails what is dropped here.
+        A stall that a slow entry or a shortage of CPU explains does not end the term, but ages proposals as in
+        ``was_stalled``. Everything after the follower's next response was sent after the stall. The origin fails what
+        is dropped here.
         """
+        self.timer.after_stall()  # the sockets may be read before the timer fires
         if self.core.replication.staleness.heard_until((peer,)) < self.timer.stalls.busy_until:
             return
         self.batcher.add(peer, message.incarnation, message.proposals)
@@ -197,11 +210,14 @@ class Leadership:
         entry, or a new log format that all members now support. It takes all queued proposals along.
         """
         clock, batcher, registry, now = self._lease_clock, self.batcher, self.state.registry, self.clock()
-        if clock is None or self._transfer is not None or batcher.in_flight >= self._in_flight_max:
+        if clock is None or self._transfer is not None:
+            return None
+        is_overdue = self._is_batch_overdue(now)
+        if batcher.in_flight >= self._in_flight_max and not is_overdue:
             return None
         if batcher.in_flight and self._last_entry_bytes > self.limits.entry_bytes + ENTRY_OVERHEAD_BYTES:
             return None  # the commit of an oversized entry must not reach the followers behind another one
-        if not batcher.is_due():
+        if not batcher.is_due() and not is_overdue:
             step_due = now >= self._step_at and clock.due_ms(now) > 0
             rest_due = batcher.in_flight == 0 and (registry.unfinished or self._new_format)
             if not step_due and not rest_due:
@@ -211,9 +227,37 @@ class Leadership:
         log_format = max(registry.log_format, self.digests.log_format)
         entry = batcher.next_entry(clock.stamp(now, index), log_format, self.wall_ms())
         self._last_entry_bytes = len(entry)
+        self._last_entry_at = now
         return entry
 
+    def _is_batch_overdue(self, now: float) -> bool:
+        """Whether the queued proposals have waited long enough for the entries in flight."""
+        if not self.batcher.in_flight or not len(self.batcher) or self.core.alone:
+            return False
+        # Large entries are slow by themselves, and more of them in flight would only delay the heartbeats.
+        return self._last_entry_bytes < self.limits.large_bytes and now - self._last_entry_at >= PIPELINE_WAIT_SECONDS
+
     # -- leadership transfer -------------------------------------------------------------------------------------------
+
+    def give_way_to_faster_disks(self, sync_seconds: float) -> None:
+        """Step down if a quorum would commit much sooner without this node, whose sync has run for ``sync_seconds``.
+
+        While every quorum needs this node's disk, or one that is about as slow, another leader would gain nothing.
+        """
+        core = self.core
+        if sync_seconds < core.elections.timeout:
+            return
+        reports = self.digests.peer_slowness()
+        faster = [
+            peer
+            for peer in core.replication.voters_ahead(core.elections.timeout)
+            if peer in reports and reports[peer].sync_ms / 1000 * FASTER_DISK_FACTOR <= sync_seconds
+        ]
+        if len(faster) >= core.quorum:
+            log.warning("this node steps down as leader: its disk is slower than those of %s", ", ".join(faster))
+            # ``transfer_leadership`` would wait for the sync, which may never return.
+            self.outbox.send(faster[0], TimeoutNow(core.term))
+            core.elections.step_down()
 
     def transfer_leadership(self, timeout_ms: int, done: Callable[[], None], successor: str | None = None) -> None:
         """Transfer leadership to a voter that has the whole log (Raft dissertation 3.10).

@@ -258,7 +258,7 @@ class MemberChanges:
         return self.membership.address_of(node_id)
 
     def _is_responsive(self, peer: str, now: float) -> bool:
-        return now - self.core.last_response_at(peer) < self.timing.election_timeout_ms_min / 1000
+        return now - self.core.last_response_at(peer) < self.core.elections.timeout
 
     def _is_caught_up(self, peer: str, now: float) -> bool:
         core, member = self.core, self.core.configuration.find(peer)

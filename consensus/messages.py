@@ -47,7 +47,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """A follower's reply to ``AppendEntries``.
 
     With ``success``, every entry below ``next_index`` is on the follower's disk and matches the log of the leader of
-    ``term``. With ``reset``, the logs do not match and the leader should resend from ``next_index``.
+    ``term``. With ``reset``, the logs do not match and the leader should resend from ``next_index``. With neither, the
+    reply shows only that the follower is alive.
     """
 
     term: int
@@ -207,6 +208,15 @@ class MemberLoad(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """How long the member has served clients without interruption; 0 while it does not."""
 
 
+class Slowness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """How slow a member has recently been, by its own measurement."""
+
+    sync_ms: int = 0
+    """The longest recent journal sync, including one that is still running (``Durability.sync_seconds``)."""
+    slack_ms: int = 0
+    """What the member adds to election timeouts because it keeps stalling. 0 unless it is short of CPU."""
+
+
 class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """A digest of the sender's state after entry ``index``, and the newest log format that it supports
     (``digests``)."""
@@ -219,6 +229,10 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """The IP address at which the sender reaches each member (``reachability``). Older versions skip this field."""
     load: MemberLoad | None = None
     """Older versions neither send nor read this field."""
+    slowness: Slowness | None = None
+    """Versions up to 0.4.0 neither send nor read this field."""
+    unheard: tuple[str, ...] = ()
+    """The members that the sender has not heard recently. Versions up to 0.4.0 neither send nor read this field."""
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -268,6 +282,10 @@ class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag=26):
     status: JoinStatus
 
 
+class Overloaded(msgspec.Struct, frozen=True, array_like=True, tag=30):
+    """Asks the leader to record that the sender misses heartbeats (``artemis.leases.overload``). Since log format 8."""
+
+
 Message = (
     AppendEntries
     | AppendReply
@@ -295,6 +313,7 @@ Message = (
     | MembersReply
     | Credentials
     | JoinReply
+    | Overloaded
 )
 
 DEPTH_MAX = 64

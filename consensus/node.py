@@ -188,6 +188,9 @@ TRANSFER_TIMEOUT_MS = 500
 """How long a stopping leader waits for a successor. If none takes over, the other members wait for their election
 timeout, as after a crash."""
 
+VERIFY_FILES_SECONDS = 2.0
+"""How often a node checks that its data files still exist. Each journal sync checks its own file."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
@@ -222,6 +225,7 @@ class Node(RegistryNode):
         self._queues = queues
         self._first_announcement_pending = True
         self._announcing: asyncio.Task[None] | None = None
+        self._verifying: asyncio.TimerHandle | None = None
         self._unannounced: dict[type[ClusterSetting], ClusterSetting] = {}
         """Cluster-wide settings that the ``_announcing`` task is storing."""
 
@@ -286,7 +290,15 @@ class Node(RegistryNode):
         engine.start()
         await transport.start_server()
         node.announce_later(config.member, config.cluster_settings)
+        node._verify_files_later(disk)
         return node
+
+    def _verify_files_later(self, disk: FileDisk) -> None:
+        def verified(error: BaseException | None) -> None:
+            self._engine.journal.on_maintenance_done(error)
+            self._verify_files_later(disk)
+
+        self._verifying = self._loop.call_later(VERIFY_FILES_SECONDS, self._queues[1].submit, disk.verify, verified)
 
     def on_peer_message(self, listener: Callable[[], None]) -> None:
         """Call ``listener`` after each message of another member, instead of the previous listener."""
@@ -295,6 +307,10 @@ class Node(RegistryNode):
     def report_load(self, own_load: Callable[[], MemberLoad | None]) -> None:
         """Send the result of ``own_load`` to the other members with every state digest."""
         self._engine.digests.own_load = own_load
+
+    def report_overload(self) -> None:
+        """Tell the cluster that this node misses heartbeats. Call this every second for as long as it does."""
+        self._engine.proposals.report_overload(self._engine.node_id)
 
     def peer_loads(self) -> dict[str, MemberLoad | None]:
         """Return the load of each other member that serves; None for a version that does not report it."""
@@ -330,6 +346,8 @@ class Node(RegistryNode):
             TRANSFER_TIMEOUT_MS, lambda: None if transferred.done() else transferred.set_result(None)
         )
         await transferred
+        if self._verifying is not None:
+            self._verifying.cancel()
         for queue in self._queues:
             queue.close()
         self._engine.close()

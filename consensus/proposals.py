@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from artemis.commands import LOG_FORMAT, Entry, Proposal, encode_entry, encode_proposal
@@ -28,13 +29,14 @@ from artemis.consensus.backpressure import LargeWriteQueue, WaitingWrite
 from artemis.consensus.durability import Outbox
 from artemis.consensus.environment import Clock, Random
 from artemis.consensus.lease_clock import IDLE_STEP_MS
-from artemis.consensus.messages import Forward
+from artemis.consensus.messages import Forward, Overloaded
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.settings import ENTRY_OVERHEAD_BYTES, Limits
 from artemis.consensus.status import BEHIND_SECONDS, DurationHistogram
 from artemis.consensus.timer import Timer
 from artemis.deduplication import RequestId
 from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.leases.overload import REPORT_MS, ReportOverload
 from artemis.outcomes import Outcome, Refused
 from artemis.part import Command
 
@@ -365,6 +367,20 @@ class Proposals:
 
         self.pending.add(command, request, timeout_ms, deadline, resolve, address, defer)
         self.timer.wake()
+
+    def report_overload(self, member: str) -> None:
+        """Try once to record that ``member`` is overloaded.
+
+        The leader proposes this for its followers, because one that is far behind cannot propose anything itself.
+        """
+        leader = self.core.leader_id
+        if leader is None or self.state.registry.log_format < ReportOverload.since_format:
+            return
+        if leader != self.core.node_id:
+            self.outbox.send(leader, Overloaded())
+            return
+        with suppress(Unavailable):  # the member repeats its report
+            self.propose(ReportOverload(member), None, REPORT_MS, lambda _outcome: None)
 
     def _large_bytes(self) -> int:
         """The size of this node's pending large proposals, or of an oversized entry that waits to be applied."""

@@ -13,6 +13,7 @@ from artemis.consensus.digests import StateDigests
 from artemis.consensus.durability import Durability, Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.member_changes import MemberChanges
+from artemis.consensus.messages import Slowness
 from artemis.consensus.raft.core import RaftCore
 from artemis.consensus.reachability import Reachability
 from artemis.consensus.snapshotting import SnapshotManager
@@ -29,6 +30,13 @@ from artemis.consensus.timer import Timer
 
 STUCK_SECONDS = 5.0
 """How long the applied index may stall behind the commit index. Entries normally wait a few milliseconds."""
+
+SLOW_SYNC_MS = 250
+
+
+def _has_slow_disk(slowness: Slowness) -> bool:
+    # Stalls that are too short to be detected lengthen the syncs of a member that is short of CPU.
+    return slowness.sync_ms >= (2 * SLOW_SYNC_MS if slowness.slack_ms else SLOW_SYNC_MS)
 
 
 class ApplyMonitor:
@@ -79,6 +87,7 @@ class Readiness:
     _apply_monitor: ApplyMonitor = field(default_factory=ApplyMonitor)
     _caught_up: bool = False
     _joined: bool = False
+    _quorum_sync_ms: int = 0
     _status: NodeStatus | None = None
     _status_at: float = float("-inf")
     _serving: ServingStatus | None = None
@@ -103,8 +112,11 @@ class Readiness:
         self._status = self._serving = None
 
     def observe(self, now: float) -> None:
-        """Check that the applied index advances, and whether the node has joined. Call several times per second."""
+        """Sample the applied index, the disks, and whether the node has joined. Call several times per second."""
         self._apply_monitor.observe(now, self.core.commit_index, self.core.applied_index)
+        reports = self.digests.peer_slowness() | {self.core.node_id: self.slowness()}
+        syncs_ms = sorted([report.sync_ms for member, report in reports.items() if member in self.core.voters])
+        self._quorum_sync_ms = max(syncs_ms[: self.core.quorum], default=0)
         if self._caught_up and not self._joined and not self._unreached() and not any(self._reasons()):
             self._joined = True
             self.invalidate()
@@ -135,10 +147,14 @@ class Readiness:
             and self.durability.healthy
             and self.digests.reason() is None
             and not self.changes.awaits_promotion,
+            quorum_sync_ms=self._quorum_sync_ms,
+            cluster_id=self.bootstrap.identities.cluster_id.hex(),
         )
 
     def _describe(self) -> NodeStatus:
         core, digests = self.core, self.digests
+        slowness = self.slowness()
+        reports = digests.peer_slowness()
         return NodeStatus(
             **asdict(self._describe_serving()),
             role=core.role,
@@ -148,23 +164,38 @@ class Readiness:
             first_log_index=core.journal.first_index,
             snapshot_index=self.snapshots.index,
             reasons=tuple(self._reasons()),
-            peers=tuple(
-                PeerStatus(
-                    peer,
-                    peer in self.outbox.links_up,
-                    core.match_index(peer) if core.role == "leader" else None,
-                    digests.serves(peer),
-                )
-                for peer in core.peers()
-            ),
+            peers=tuple(self._describe_peer(peer, reports.get(peer)) for peer in core.peers()),
             quarantined=digests.reason() is not None,
             verified_index=digests.verified_index,
             differing=tuple(sorted(digests.differing)),
             lease_clock_age_ms=int((self.clock() - self.state.clock_moved_at) * 1000),
-            cluster_id=self.bootstrap.identities.cluster_id.hex(),
             warnings=tuple(self._warnings()),
             joined=self._joined,
             unreached=() if self._joined else self._unreached(),
+            sync_ms=slowness.sync_ms,
+            slow_disk=_has_slow_disk(slowness),
+            short_of_cpu=slowness.slack_ms > 0,
+        )
+
+    def _describe_peer(self, peer: str, slowness: Slowness | None) -> PeerStatus:
+        report = self.digests.last_report(peer)
+        return PeerStatus(
+            node_id=peer,
+            connected=peer in self.outbox.links_up,
+            match_index=self.core.match_index(peer) if self.core.role == "leader" else None,
+            serves=self.digests.serves(peer),
+            sync_ms=None if slowness is None else slowness.sync_ms,
+            slow_disk=slowness is not None and _has_slow_disk(slowness),
+            short_of_cpu=slowness is not None and slowness.slack_ms > 0,
+            unheard=() if report is None else report.unheard,
+            refuses_clients=report is not None and report.load is not None and not report.load.serving_ms,
+        )
+
+    def slowness(self) -> Slowness:
+        """Return how slow this node's disk and event loop have recently been."""
+        return Slowness(
+            sync_ms=int(self.durability.sync_seconds * 1000),
+            slack_ms=int(self.timer.stalls.slack(self.clock()) * 1000),
         )
 
     def _foreign_members(self) -> list[str]:

@@ -72,7 +72,7 @@ class Limits:
     """Maximum size of an encoded proposal. With ``entry_bytes``, it keeps every entry below ``append_batch_bytes``."""
     entries_in_flight: int = 2
     """Maximum entries that the leader has appended but not applied. Two keep the disk busy while the first is being
-    acknowledged; more would only make batches smaller."""
+    acknowledged; more would only make batches smaller. Slow commits allow more (``leadership``)."""
     pending_proposals: int = 20_000
     pending_bytes: int = 64 * 1024 * 1024
     """Limits on a node's pending proposals, by count and size. Beyond either, ``propose`` raises ``Unavailable``."""

@@ -36,6 +36,15 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """On the leader: the last entry that is known to be on the peer's disk. None on other nodes."""
     serves: bool | None
     """Whether the peer's state is correct and current. None if the peer has not reported for several seconds."""
+    sync_ms: int | None = None
+    """``NodeStatus.sync_ms`` in the peer's last report. None without a recent one, and 0 from versions up to 0.4.0.
+    Reports wait for the disk, so a peer whose disk hangs sends none."""
+    slow_disk: bool = False
+    short_of_cpu: bool = False
+    unheard: tuple[str, ...] = ()
+    """The members from which the peer had heard nothing for several seconds, by its last report."""
+    refuses_clients: bool = False
+    """True if the peer's last report says that it cannot serve clients."""
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -61,7 +70,7 @@ class MemberList(msgspec.Struct, frozen=True):
     """Ids of former members."""
 
 
-class ServingStatus(msgspec.Struct, frozen=True):
+class ServingStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a node's status that every response and watch message needs. It is cheaper to build than the rest."""
 
     node_id: str
@@ -73,6 +82,10 @@ class ServingStatus(msgspec.Struct, frozen=True):
     """Upper bound on the staleness of the applied state, proven by round trips. ``UNKNOWN_MS`` without a proof."""
     ready: bool
     """True if the node has caught up with a leader since it started, and nothing has failed since."""
+    quorum_sync_ms: int = 0
+    """The longest recent journal sync within the quorum that has the fastest disks."""
+    cluster_id: str = ""
+    """The cluster id in hexadecimal. Empty until the cluster has one."""
 
 
 class NodeStatus(ServingStatus, frozen=True):
@@ -96,14 +109,18 @@ class NodeStatus(ServingStatus, frozen=True):
     """The last entry at which this node's state matched that of a quorum."""
     differing: tuple[str, ...] = ()
     """Members whose state has diverged from that of a quorum."""
-    cluster_id: str = ""
-    """The cluster id in hexadecimal. Empty until the cluster has one."""
     warnings: tuple[str, ...] = ()
     """Problems that need an operator but do not keep this node from serving."""
     joined: bool = True
     """True once the node has been healthy and connected in both directions with every running voter. Stays true."""
     unreached: tuple[str, ...] = ()
     """Until ``joined``: the running voters with which a connection is missing."""
+    sync_ms: int = 0
+    """The longest journal sync of the last 15 s, including one that is still running."""
+    slow_disk: bool = False
+    """True if ``sync_ms`` is 250 or more, and a shortage of CPU does not explain that."""
+    short_of_cpu: bool = False
+    """True if the event loop has stalled repeatedly in the last 5 s, so that election timeouts are longer."""
 
 
 DURATION_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)

@@ -6,6 +6,7 @@ an obsolete deadline costs at most one spurious tick. Ticks are frequent enough 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from artemis.consensus.environment import Clock, Scheduler, TimerHandle
@@ -17,21 +18,49 @@ STALL_NOT_READY_SECONDS = 2.0
 """How long a node reports not ready after a long stall: long enough for a probe to see it, but short, because a
 suspended host stalls all its nodes at once."""
 
+RECENT_STALLS_SECONDS = 5.0
+"""How long a stall counts towards the slack. This soon after a shortage of CPU, failover is as fast as before."""
+
+SLACK_STALLS = 4
+"""The slack, in typical stalls. A round trip can span two stalls of the sender and one of the receiver."""
+
+SLACK_SECONDS_MAX = 3.0
+
 
 class StallDetector:
-    """Remembers the last long stall of the event loop. Times are monotonic seconds."""
+    """Remembers the recent stalls of the event loop. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self.count = 0
-        """Long stalls since the start, except those that a slow entry explains."""
+        """Long stalls since the start, except those that a slow entry or a shortage of CPU explains."""
         self.busy_until = float("-inf")
-        """The end of the last long stall that a slow entry explains."""
+        """The end of the last long stall that is explained in this way."""
+        self.resumed_at = float("-inf")
+        """The end of the last stall of any length."""
+        self._recent: deque[tuple[float, float]] = deque()  # the end and the length of each stall
         self._ended_at = float("-inf")
         self._seconds = 0.0
 
+    def slack(self, now: float) -> float:
+        """Return the seconds to add to election timeouts because this process keeps stalling, as under a CPU limit.
+
+        A single stall predicts no other, so the longest one is ignored.
+        """
+        while self._recent and now - self._recent[0][0] >= RECENT_STALLS_SECONDS:
+            self._recent.popleft()
+        if len(self._recent) < 2:
+            return 0.0
+        typical = sorted([seconds for _, seconds in self._recent])[-2]
+        return min(SLACK_STALLS * typical, SLACK_SECONDS_MAX)
+
     def ended(self, now: float, seconds: float, applying_seconds: float = 0.0) -> None:
         """Record a stall of ``seconds`` that ended at ``now``, and how much of it was spent on a slow entry."""
-        if seconds >= LONG_STALL_SECONDS > seconds - applying_seconds:
+        paused = seconds - applying_seconds
+        is_explained = paused < max(LONG_STALL_SECONDS, self.slack(now))
+        self.resumed_at = now
+        if paused > STALL_SECONDS:
+            self._recent.append((now, paused))
+        if seconds >= LONG_STALL_SECONDS and is_explained:
             self.busy_until = now
         elif seconds >= LONG_STALL_SECONDS:
             self.count += 1
@@ -113,10 +142,20 @@ class Timer:
         now = self._clock()
         if now > self._due:
             if now - self._due > STALL_SECONDS:
-                self.grace_until = now + STALL_GRACE_SECONDS
+                # A stall that the timeouts allow for needs no grace period. A process that runs for only a few
+                # milliseconds at a time would never get to the end of one.
+                if applying_seconds or now - self._due > self.stalls.slack(now) / 2:
+                    self.grace_until = now + STALL_GRACE_SECONDS
                 self.stalls.ended(now, now - self._due, applying_seconds)
             self._due = now
         return now < self.grace_until
+
+    def seconds_since_stall(self) -> float:
+        """Return how long the process has run without a stall, even if ``after_stall`` has not seen the last one."""
+        now = self._clock()
+        if now - self._due > STALL_SECONDS:
+            return 0.0
+        return now - self.stalls.resumed_at
 
     def deadline(self, timeout_ms: int) -> float:
         """Return the time ``timeout_ms`` from now, and tick then at the latest."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 from functools import cache, partial
 
@@ -17,7 +18,7 @@ from tools import releases
 pytest_plugins = ["tests.support.skips", "tests.support.tiers"]
 
 # As in a node. With Python's own thresholds, collections take a tenth of the time of all tests.
-gc.set_threshold(*GC_THRESHOLDS)
+gc.set_threshold(*GC_THRESHOLDS[:2], 700)  # tests have no GrowthCollector for the oldest generation
 
 # Nodes that tests start would compile the whole project each time: 1.5 s of processor time apiece.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -65,3 +66,12 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
         # Tests of reference cycles run full collections, which should not walk what other files have left.
         gc.collect()
         gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _remove_stream_handlers():
+    """A command that runs in this process logs to the test's captured stderr, which is closed after the test."""
+    yield
+    for logger in (logging.getLogger(), logging.getLogger("artemis.client")):
+        for handler in [each for each in logger.handlers if type(each) is logging.StreamHandler]:
+            logger.removeHandler(handler)

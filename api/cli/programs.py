@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from artemis.api.cli.options import options
 from artemis.api.cli.output import CommandError
+from artemis.api.server import stderr
 
 if TYPE_CHECKING:
     from artemis.client.coordination.locks import LockHandle
@@ -69,6 +70,8 @@ def next_signal(signals: SimpleQueue[int], timeout_s: float) -> int | None:
 
 def show_client_log() -> None:
     """Print the client's warnings, such as a lost lease, unless ``--quiet`` is set."""
+    # The program shares stderr and may fill it. No message of ours may then delay a renewal or a signal.
+    stderr.install()
     if not options().quiet:
         log = logging.StreamHandler()
         log.setFormatter(logging.Formatter("artemis: %(message)s"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -21,7 +21,7 @@ from artemis.api.cli.output import (
     table,
     to_command_error,
 )
-from artemis.api.service.text import CAPACITY_WARNING, counted
+from artemis.api.service.text import CAPACITY_WARNING, counted, region_warnings
 from artemis.errors import ArtemisError
 
 MEMBER_TIMEOUT_S = 2.0
@@ -33,6 +33,23 @@ FETCHED_FROM = "fetched_from"
 """The key under which ``fetch_reports`` adds the URL that responded."""
 
 
+class Finding(NamedTuple):
+    """An entry of a report's ``findings``, or one that only this command can make."""
+
+    code: str
+    severity: str
+    message: str
+    member: str | None = None
+    service: str | None = None
+
+    @property
+    def text(self) -> str:
+        """The message, with the member that it concerns."""
+        if self.member is None or self.code in ("no-report", "foreign-node"):
+            return printable(self.message)
+        return f"{self.member}: {printable(self.message)}"
+
+
 @click.command(cls=CliCommand, short_help="Show the health of the cluster.")
 def status() -> int:
     """Show the health of the cluster and of each member.
@@ -40,6 +57,9 @@ def status() -> int:
     This works without a leader. The exit code is 0 if all members are healthy, 1 if not, 3 if none responds, and 4 if
     all reject the token. A member that is unreachable from here, or rejects the token, counts as healthy if another
     member reports that it is. So the admin-token of one node is enough.
+
+    With three or more voters, 0 means that any one member can be stopped. Warnings, such as a service that has lost
+    all its instances, do not change the exit code.
 
     Example: artemis status --server http://10.0.0.1:8080
     """
@@ -56,14 +76,36 @@ def status() -> int:
     others = [member["url"] for member in members if member["node_id"] not in reports and member["url"] not in errors]
     more, failed = fetch_reports(filter(None, others))
     foreign |= _take_foreign(more, cluster_id)
-    reports, errors = reports | more, errors | failed
+    found, exit_code = judge(members, reports | more, errors | failed, foreign)
+    show({**found, "cluster_id": cluster_id}, _lines(found, newest))
+    return exit_code
+
+
+def judge(
+    members: list[Report], reports: Mapping[str, Report], errors: Mapping[str, ArtemisError], foreign: set[str]
+) -> tuple[dict[str, Any], int]:
+    """Return the result of the command and its exit code, which is the gate of rolling restarts."""
     leader_id = next((report["leader_id"] for report in reports.values() if "leader_id" in report), None)
-    problems = [f"the node that responds as {name} belongs to another cluster" for name in sorted(foreign)]
+    findings = [
+        Finding("foreign-node", "critical", f"the node that responds as {name} belongs to another cluster", name)
+        for name in sorted(foreign)
+    ]
     ours = [member for member in members if member["node_id"] not in foreign]
     unreachable = _healthy_but_unreachable(ours, reports, errors)
     for member in ours:
-        if member["node_id"] not in unreachable:
-            problems += _problems(member, reports, errors)
+        node_id = member["node_id"]
+        if node_id not in unreachable:
+            code = "not-ready" if node_id in reports else "no-report"
+            findings += [Finding(code, "critical", text, node_id) for text in _problems(member, reports, errors)]
+    findings += _merged_findings(reports, explained={each.member for each in findings})
+    # A witness sees only that the state of a member is current. The member itself may have reported more.
+    for each in findings:
+        if each.code == "not-ready" and each.member is not None:
+            unreachable.pop(each.member, None)
+    findings += [Finding("not-asked", "warning", text) for text in dict.fromkeys(unreachable.values())]
+    if len(members) > 1 and sum(member.get("votes", True) for member in members) < 3:
+        findings.append(Finding("few-voters", "warning", "with fewer than 3 voters, writes fail while one is stopped"))
+    problems = [each.text for each in findings if each.severity == "critical"]
     # The health of a member that rejects the token is unknown only if no other member reports on its peers.
     refusing = [each for each in members if each["node_id"] not in reports and _is_forbidden(errors.get(each["url"]))]
     if any("healthy_peers" in report for report in reports.values()):
@@ -71,18 +113,15 @@ def status() -> int:
     health = "degraded" if len(problems) > len(refusing) else "unknown" if refusing else "healthy"
     found = {
         "health": "down" if leader_id is None else health,
-        "cluster_id": cluster_id,
         "leader_id": leader_id,
         "problems": problems,
-        "warnings": [
-            *_member_warnings(reports),
-            *dict.fromkeys(unreachable.values()),
-            *_region_warnings(newest),
-        ],
+        "warnings": [each.text for each in findings if each.severity != "critical"],
+        "findings": [each._asdict() for each in findings],
         "members": [{**member, **_member_fields(member, reports, unreachable)} for member in members],
     }
-    show(found, _lines(found, newest))
-    return EXIT_NO if leader_id is None or health == "degraded" else EXIT_FORBIDDEN if refusing else 0
+    if leader_id is None or health == "degraded":
+        return found, EXIT_NO
+    return found, EXIT_FORBIDDEN if refusing else 0
 
 
 def no_report_error(errors: Mapping[str, ArtemisError]) -> CommandError:
@@ -169,8 +208,7 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
     node_id, url = member["node_id"], member["url"]
     report = reports.get(node_id)
     if report is not None:
-        reasons = report["reasons"] or ([] if report["ready"] else ["not ready"])
-        yield from (f"{node_id}: {reason}" for reason in reasons)
+        yield from report["reasons"] or ([] if report["ready"] else ["not ready"])
     elif _is_forbidden(errors.get(url)):
         witness = next((name for name, each in reports.items() if "healthy_peers" in each), None)
         verdict = "" if witness is None else f"is not healthy as {witness} sees it, and "
@@ -183,24 +221,41 @@ def _problems(member: Report, reports: Mapping[str, Report], errors: Mapping[str
         yield f"{node_id} has never started"
 
 
-def _member_warnings(reports: Mapping[str, Report]) -> Iterator[str]:
-    """Yield the warnings of each member. Those about capacity concern the cluster, so one member's are enough."""
-    capacity: list[str] = []
-    for name, report in reports.items():
-        texts = report["warnings"]
-        capacity = capacity or [text for text in texts if text.startswith(CAPACITY_WARNING)]
-        yield from (f"{name}: {text}" for text in texts if not text.startswith(CAPACITY_WARNING))
-    yield from capacity
+def _merged_findings(reports: Mapping[str, Report], explained: Container[str | None]) -> Iterator[Finding]:
+    """Yield the findings of all reports, each from one of them. The members in ``explained`` are known to be down."""
+    reported = [(name, each) for name, report in reports.items() for each in _findings_of(report)]
+    # A member knows most about itself, so its own findings come first.
+    reported.sort(key=lambda pair: pair[0] != pair[1].member)
+    sources: dict[Finding, str] = {}
+    for name, finding in reported:
+        if finding.member != name and finding.member in explained:
+            continue
+        # Peers relay these with a delay. A member's own report has them as its reasons and its silent peers.
+        if finding.code in ("not-ready", "link-broken") and finding.member in reports:
+            continue
+        if sources.setdefault(finding._replace(message=""), name) == name:
+            yield finding
 
 
-def _region_warnings(report: Report) -> Iterator[str]:
-    """Stale links and failover need an operator, but do not make this cluster unhealthy."""
-    for region in report.get("stale_imports", ()):
-        yield f"the link to {region} is stale; see `artemis region list`"
-    if count := report.get("failover_count"):
-        names = ", ".join(map(printable, report["failover_services"]))
-        more = ", …" if count > len(report["failover_services"]) else ""
-        yield f"{counted(count, 'service')} in failover: {names}{more}; see `artemis failover list`"
+def _findings_of(report: Report) -> Iterator[Finding]:
+    """Yield the findings of a report. For versions up to 0.4.0, they are derived from its other fields."""
+    if "findings" in report:
+        for each in report["findings"]:
+            yield Finding._make(map(each.get, Finding._fields))
+        return
+    name = report["node_id"]
+    voters = {member["node_id"] for member in report["members"] if member.get("votes", True)}
+    if name in voters and "leader_id" in report:
+        for peer in sorted(voters - {name, *report.get("healthy_peers", voters)}):
+            yield Finding("member-silent", "critical", f"{name} does not see it healthy", peer)
+    for text in report["warnings"]:
+        if text.startswith(CAPACITY_WARNING):
+            yield Finding("capacity", "warning", text)
+        else:
+            yield Finding("other", "warning", text, name)
+    stale = report.get("stale_imports", ())
+    for code, text in region_warnings(stale, report.get("failover_count", 0), report.get("failover_services", ())):
+        yield Finding(code, "warning", text)
 
 
 def _member_fields(member: Report, reports: Mapping[str, Report], unreachable: Container[str]) -> dict[str, Any]:
@@ -208,7 +263,7 @@ def _member_fields(member: Report, reports: Mapping[str, Report], unreachable: C
     report = reports.get(member["node_id"])
     if report is None:
         return {"ready": member["node_id"] in unreachable, "reachable": False}
-    left_out = ("members", "removed", "leader_id", "healthy_peers", FETCHED_FROM)
+    left_out = ("members", "removed", "leader_id", "healthy_peers", "findings", FETCHED_FROM)
     return {name: value for name, value in report.items() if name not in left_out} | {"reachable": True}
 
 

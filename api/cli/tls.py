@@ -39,6 +39,9 @@ access = "enforce"
 """
 """``peers`` has dotted keys and no ``[peers]`` header, so that a setting which is appended does not become a member."""
 
+STAGGER_DAYS = 21
+"""Between the expiries of two members, so that a forgotten renewal affects one member and not the quorum."""
+
 _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 
 
@@ -64,7 +67,8 @@ def tls() -> None:
 def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, ...]) -> None:
     """Create a CA, and the certificate and settings of each member.
 
-    The member listens for clients at HOST:PORT, and for other members at PORT + 1000.
+    The member listens for clients at HOST:PORT, and for other members at PORT + 1000. The first certificate expires
+    after one year, and each further one three weeks later.
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443 --check-networks 10.0.0.0/8
     """
@@ -90,11 +94,11 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
     _write(directory / "ca-key.pem", authority.issued.key)
     _write(directory / "ca.pem", authority.issued.certificate)
     peers = "\n".join(f'peers."{node_id}" = "{address}"' for node_id, address in links.items())
-    for node_id, listen in clients.items():
+    for position, (node_id, listen) in enumerate(clients.items()):
         settings = MEMBER.format(
             node_id=node_id, listen=listen, raft=links[node_id], peers=peers, check_networks=networks_line
         )
-        _issue(directory, node_id, (listen.host,), days=365)
+        _issue(directory, node_id, (listen.host,), days=365 + position * STAGGER_DAYS)
         _write(directory / node_id / "member.toml", settings.encode())
     first_id, first_address = next(iter(clients.items()))
     lines = [

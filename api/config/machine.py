@@ -1,4 +1,4 @@
-"""The memory and open files that a node may use, and the default limits that follow from them."""
+"""The memory, CPU and open files that a node may use, and the default limits that follow from them."""
 
 from __future__ import annotations
 
@@ -69,6 +69,25 @@ def this_machine() -> Machine:
 
 def cgroup_memory_limits(root: Path = Path("/")) -> Iterator[int]:
     """Yield the memory limits of this process's cgroup and of its ancestors, for cgroups v1 and v2."""
+    for directory in _cgroup_directories(root, "memory"):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # no such file, or "max"
+                yield int((directory / name).read_text())
+
+
+def cpu_cores(root: Path = Path("/")) -> float:
+    """The cores that all processes of the node can use together, by their affinity and their cgroup's quota."""
+    cores: float = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    for directory in _cgroup_directories(root, "cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):  # no such file, or "max"
+                quota, period = [int(word) for name in names for word in (directory / name).read_text().split()]
+                if quota > 0:
+                    cores = min(cores, quota / period)
+    return cores
+
+
+def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     try:
         lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
     except OSError:
@@ -76,14 +95,12 @@ def cgroup_memory_limits(root: Path = Path("/")) -> Iterator[int]:
     for line in lines:
         controllers, _, group = line.partition(":")[2].partition(":")
         if not controllers:
-            mount, names = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
-        elif "memory" in controllers.split(","):
-            mount, names = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+            mount = root / "sys/fs/cgroup"
+        elif controller in controllers.split(","):
+            mount = root / "sys/fs/cgroup" / controller
         else:
             continue
         # A container may see the host's path of its cgroup, although the cgroup itself is mounted at the top.
         own = Path(group.lstrip("/"))
         for directory in (own, *own.parents):
-            for name in names:
-                with suppress(OSError, ValueError):  # no such file, or "max"
-                    yield int((mount / directory / name).read_text())
+            yield mount / directory

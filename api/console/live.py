@@ -46,14 +46,14 @@ class ChangeNotifier:
         """Return a fingerprint of everything that pages show: the revision and a hash of the node's status."""
         status, registry = self._node.status(), self._node.registry
         age = 0 if status.known_leader else status.apply_lag_ms // AGE_STEP_MS
-        disconnected = [peer.node_id for peer in status.peers if not peer.connected]
+        unhealthy = [(peer.node_id, peer.connected) for peer in status.peers if not (peer.connected and peer.serves)]
         summary = (
             status.leader_id,
             status.known_leader,
             status.ready,
             status.reasons,
             registry.protected_scope,
-            disconnected,
+            unhealthy,
             [(link.name, link.state(registry.clock_ms)) for link in registry.imports.by_name.values()],
             age,
             # These can change without a new revision.

@@ -45,7 +45,8 @@ async def overview(api: ApiClient, _: QueryParams) -> PageContent:
         "in_failover": failover["in_failover"],
         "failed_over": [row for row in failover["services"] if row["in_use"]],
     }
-    return PageContent({**fields, "poll": bool(fields["stale"])}, command_line("status"), "status/report")
+    # Findings begin and end without a change of the registry.
+    return PageContent({**fields, "poll": True}, command_line("status"), "status/report")
 
 
 async def services(api: ApiClient, query: QueryParams) -> PageContent:

@@ -91,19 +91,25 @@ async def with_members(routes: Routes | None, listed: Sequence[Record]) -> Route
 class ServiceEncoder:
     """Encodes a service in one format. Its identity is part of the cache key, so create each only once."""
 
-    __slots__ = ("_variants", "frame", "lists_hidden", "rows", "rule", "without_rule")
+    __slots__ = ("_base", "_variants", "frame", "lists_hidden", "rows", "rule")
 
-    def __init__(self, rows: EncodeRows, frame: Frame | None = None, *, lists_hidden: bool = False) -> None:
+    def __init__(
+        self, rows: EncodeRows, frame: Frame | None = None, *, lists_hidden: bool = False, rule: str = NO_RULE
+    ) -> None:
         """``frame`` wraps comma-separated JSON values. Without it, the format consists of plain lines."""
         self.rows = rows
         self.frame = frame
         self.lists_hidden = lists_hidden
         """Whether the format also lists the instances that lookups hide."""
-        self.rule = NO_RULE
+        self.rule = rule
         """The route rule of the tables that ``rows`` gets."""
-        self.without_rule = self
-        """The encoder for services that have no routes, so that all rules share their cached fragments."""
+        self._base: ServiceEncoder | None = None
         self._variants: dict[str, ServiceEncoder] = {}
+
+    @property
+    def without_rule(self) -> ServiceEncoder:
+        """The encoder for services that have no routes, so that all rules share their cached fragments."""
+        return self._base or self
 
     def with_rule(self, rule: str) -> ServiceEncoder:
         """The variant of this encoder that applies the route rule with this canonical name."""
@@ -112,8 +118,9 @@ class ServiceEncoder:
         if rule not in self._variants:
             if len(self._variants) >= RULES_CACHED:  # requests choose the names
                 self._variants.clear()
-            variant = self._variants[rule] = ServiceEncoder(self.rows, self.frame, lists_hidden=self.lists_hidden)
-            variant.rule, variant.without_rule = rule, self.without_rule
+            variant = ServiceEncoder(self.rows, self.frame, lists_hidden=self.lists_hidden, rule=rule)
+            variant._base = self.without_rule
+            self._variants[rule] = variant
         return self._variants[rule]
 
     @property

@@ -34,8 +34,8 @@ class Dependencies:
         self.settings = settings
         self.processes = processes = processes or Processes()
         self.resources = ResourceLimits(settings.held_bytes_max, percent, settings.client_percent_exempt, processes)
-        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources.memory, filters, self.processes)
-        self.options = OptionReader(settings)
+        self.layer = ServiceLayer(node, settings, now_ms, authorizer, self.resources, filters, self.processes)
+        self.options = OptionReader(settings, node)
         self.filters = filters
         self.service_cache = EncodedServices(settings.cache_bytes_max, filters, self.layer.router)
         self.change_cache = EncodedChanges(settings.change_cache_bytes_max)

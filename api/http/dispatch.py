@@ -95,6 +95,8 @@ class Dispatcher:
                     endpoint(request) if grant is None else while_granted(guard, grant, endpoint(request))
                 )
             except (ArtemisError, Refusal) as exc:
+                if operation.is_heartbeat and isinstance(exc, Unavailable) and request.call is not None:
+                    self._resources.pressure.on_heartbeat_failed(request.call.deadline.timeout_ms)
                 response = route.on_refusal(request, exc)
                 response.raw_headers += [] if admitted else _RETRY_AFTER
             outcome, revision, headers = response.outcome, response.revision, response.raw_headers

@@ -32,9 +32,13 @@ from artemis.api.server.request_age import CADENCE, ELAPSED
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.discovery.consistency import ReadOptions
 from artemis.api.service.registration.validation import INT64_MAX
+from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.text import shown, whole_number
 
 REQUEST_ID_CHARACTERS_MAX = 128
+
+WRITE_TIMEOUT_SYNCS = 3
+"""The default timeout of a write allows for this many fsyncs: the one that is running, its own, and one to spare."""
 
 _QUERY_NAMES = {
     "consistency": CONSISTENCY,
@@ -72,7 +76,8 @@ def call_context(request: ApiRequest, options: WriteOptions) -> CallContext:
 class OptionReader:
     """Parses the options of requests, with the defaults and limits of one node's settings."""
 
-    def __init__(self, settings: HttpSettings) -> None:
+    def __init__(self, settings: HttpSettings, node: ReplicatedRegistry) -> None:
+        self._node = node
         self._timeout_ms_max = settings.request_timeout_ms_max
         self._timeout_ms = settings.request_timeout_ms
         self._by_level: dict[bytes, ReadOptions] = {
@@ -135,11 +140,16 @@ class OptionReader:
 
     def write(self, request: ApiRequest) -> WriteOptions:
         """Parse the options of a write. Raises ``HTTPException`` (400)."""
+        options: WriteOptions | None
         if request.scope["query_string"]:
-            return self._parse_write(request)
-        options: WriteOptions | None = request.summary.write
-        if options is None:
+            options = self._parse_write(request)
+        elif (options := request.summary.write) is None:
             options = request.summary.write = self._parse_write(request)
+        # On slow disks the default timeout would fail every write, although a quorum is about to commit it.
+        status = self._node.serving_status()
+        needed_ms = WRITE_TIMEOUT_SYNCS * status.quorum_sync_ms
+        if needed_ms > self._timeout_ms and status.ready and status.known_leader and TIMEOUT_MS not in _given(request):
+            return options._replace(timeout_ms=min(needed_ms, self._timeout_ms_max))
         return options
 
     def _parse_write(self, request: ApiRequest) -> WriteOptions:

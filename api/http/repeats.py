@@ -31,7 +31,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.errors import ArtemisError
 from artemis.outcomes import Renewed
 
-ANSWERED_PER_ITERATION = 32
+ANSWERED_PER_ITERATION = 8
 """Responses that are written in one event-loop iteration, so that a change does not wait for all of them."""
 
 
@@ -124,7 +124,7 @@ class Repeater:
             left_ms = max(0, timeout_ms - int(1000 * (now - group[0].arrived_at)))
             for batch, members in self._renewals.join_again([each.leases for each in group], left_ms):
                 group_slice = [(group[index], position) for index, position in members]
-                batch.on_finished(partial(self._answer, batch, group_slice, 0))
+                batch.on_finished(partial(self._answer, batch, group_slice, 0, {}))
 
     def _admits(self, heartbeat: RepeatedHeartbeat) -> bool:
         guard, operation = self._guard, heartbeat.route.operation
@@ -142,18 +142,31 @@ class Repeater:
                 return False
         return guard.admits(operation, heartbeat.client, self._loop)
 
-    def _answer(self, batch: Batch[int, Renewed], members: list[tuple[RepeatedHeartbeat, int]], start: int) -> None:
-        """``members``: heartbeats, each with the position of its first lease in the batch."""
+    def _answer(
+        self,
+        batch: Batch[int, Renewed],
+        members: list[tuple[RepeatedHeartbeat, int]],
+        start: int,
+        responses: dict[bytes, ApiResponse],
+    ) -> None:
+        """``members``: heartbeats, each with the position of its first lease in the batch.
+
+        ``responses``: those built so far, by the body of a success, which identifies the dialect.
+        """
         end = start + ANSWERED_PER_ITERATION
         if end < len(members):
-            self._loop.call_soon(self._answer, batch, members, end)
+            self._loop.call_soon(self._answer, batch, members, end, responses)
         try:
             outcome = batch.result()
         except ArtemisError as exc:
+            # Shared like a success: on an overloaded node, failing must not cost more than serving.
             for each, _ in members[start:end]:
-                self._send(each, self._completed(each.route.on_refusal(each.request, exc)))
+                self._resources.pressure.on_heartbeat_failed(each.timeout_ms)
+                if each.body not in responses:
+                    responses[each.body] = self._completed(each.route.on_refusal(each.request, exc))
+                self._send(each, responses[each.body])
             return
-        missing, responses = set(outcome.missing_leases), dict[bytes, ApiResponse]()
+        missing = set(outcome.missing_leases)
         for each, first in members[start:end]:
             if missing and not missing.isdisjoint(range(first, first + len(each.leases.ids))):
                 each.take_connection().serve_repeat()

@@ -174,7 +174,7 @@ class ResponseHeaders:
 
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
-        self._cached_for: tuple[int, str | None, bool, str | None] | None = None
+        self._cached_for: tuple[int, str | None, bool, str, str | None] | None = None
         self._cached = b""
         self._applied_index = -1
         self._protected: str | None = None
@@ -184,7 +184,7 @@ class ResponseHeaders:
         status, registry = response.node_status, self._node.registry
         if registry.applied_index != self._applied_index:
             self._applied_index, self._protected = registry.applied_index, registry.protected_scope
-        key = (status.term, status.leader_id, status.known_leader, self._protected)
+        key = (status.term, status.leader_id, status.known_leader, status.cluster_id, self._protected)
         if key != self._cached_for:
             self._cached_for, self._cached = key, header_lines(_slowly_changing(status, self._protected))
         has_no_length = response.status_code == _NO_CONTENT or response.stream is not None
@@ -217,6 +217,8 @@ def _slowly_changing(status: ServingStatus, protected: str | None) -> Headers:
         (b"x-artemis-node", status.node_id.encode()),
         (b"x-artemis-leader", (status.leader_id or "").encode()),
         (b"x-artemis-known-leader", b"true" if status.known_leader else b"false"),
+        # Also while it is empty: a watcher that knows another id must see that this cluster is a new one.
+        (b"x-artemis-cluster-id", status.cluster_id.encode()),
     ]
     if protected is not None:
         # Some listed instances may be dead: too many stopped renewing at once for them to be evicted.

@@ -15,10 +15,14 @@ from urllib.parse import quote
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from artemis.api.jobs.overload import OverloadReporter
 from artemis.api.jobs.rebalancing import Peer, plan_move
+from artemis.api.jobs.slowness import CpuUsage, SlowMembers
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.service.discovery.consistency import is_current
 from artemis.api.service.limits import MoveRequest, ProcessLoad, ResourceLimits
+from artemis.api.service.overload import CAUSES
+from artemis.api.service.reports.health import HealthFinding
 from artemis.api.service.text import CAPACITY_WARNING
 from artemis.consensus.messages import MemberLoad
 from artemis.consensus.node import Node
@@ -101,6 +105,8 @@ class CapacityJob:
         children: Sequence[ChildState],
         rng: Random,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        has_expired_certificate: Callable[[], bool] = lambda: False,
     ) -> None:
         self._node = node
         self._node_id = node.status().node_id
@@ -115,6 +121,12 @@ class CapacityJob:
         self._projections: list[Projection] = []
         self._request: MoveRequest | None = None
         self._moved = 0
+        self._has_expired_certificate = has_expired_certificate
+        self._cpu = CpuUsage()
+        self._slow_members = SlowMembers()
+        self.findings: list[HealthFinding] = []
+        """What the last step has found."""
+        self.overload = OverloadReporter(node)
         node.report_load(self._own_load)
 
     async def run(self) -> None:
@@ -128,14 +140,24 @@ class CapacityJob:
         processes = await self._resources.rebalance_and_measure(self._request)
         self._moved += sum(process.moved for process in processes)
         self._sample(processes)
+        pressures = [process.pressure for process in processes]
+        self.overload.on_sample(pressures)
         has_workers_down = any(child.required and child.problem for child in self._children)
-        self._is_serving = is_current(self._node.status()) and not has_workers_down
+        status = self._node.status()
+        self._cpu.on_sample(pressures)
+        self._slow_members.on_sample(status)
+        self._is_serving = is_current(status) and not has_workers_down and not self._has_expired_certificate()
         if not self._is_serving:
             self._last_not_serving = self._clock()
 
         voters = {member.node_id for member in self._node.members().members if member.votes}
         loads = self._node.peer_loads()
         self._projections = list(project({self._node_id: self._own_load(), **loads}, voters))
+        # A loss that ends the quorum moves no clients, and neither do they move to a learner.
+        survivors = len(voters.intersection(loads))
+        if self._node_id not in voters or survivors <= len(voters) // 2:
+            survivors = 0
+        self.findings = list(self._find(survivors))
 
         # A learner is often meant for particular clients, so voters and learners are balanced separately.
         announced = self._node.registry.members
@@ -147,9 +169,23 @@ class CapacityJob:
         connections = self._limits.get("connections_max", (0, 0))[0]
         self._request = plan_move(connections, sum(process.pending for process in processes), peers, self._rng)
 
-    def warnings(self) -> list[str]:
-        """Return a warning for each limit that some member is close to, or would be after the loss of another."""
-        return [each.warning() for each in worst(self._projections) if each.ratio > WARN_FROM]
+    def _find(self, survivors: int) -> Iterator[HealthFinding]:
+        yield from self._slow_members.findings
+        causes = dict.fromkeys(self._node.registry.overload.members, "its log has the cause")
+        if self.overload.cause is not None:
+            causes[self._node_id] = CAUSES[self.overload.cause]
+        else:
+            causes.pop(self._node_id, None)
+        for member, cause in causes.items():
+            yield HealthFinding("overloaded", "error", f"it is overloaded and misses heartbeats: {cause}", member)
+        for each in worst(self._projections):
+            if each.ratio > WARN_FROM:
+                yield HealthFinding("capacity", "warning", each.warning())
+        cpu = self._cpu.projected(survivors)
+        if cpu > WARN_FROM:
+            usage = "if another member is lost, it needs" if survivors else "it uses"
+            text = f"{usage} about {cpu:.0%} of the CPU that it can get; add CPU, workers (readers) or members"
+            yield HealthFinding("cpu-headroom", "warning", text, self._node_id)
 
     def metrics(self) -> Iterator[Metric]:
         """The projections for this node, and the progress of rebalancing."""
@@ -161,6 +197,7 @@ class CapacityJob:
         yield ratios
         text = "Client connections that were closed so that their clients move to a less loaded member."
         yield CounterMetricFamily("artemis_connections_rebalanced", text, self._moved)
+        yield from self.overload.metrics()
 
     def _sample(self, processes: Sequence[ProcessLoad]) -> None:
         sample = {}

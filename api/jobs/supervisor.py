@@ -35,6 +35,8 @@ class ChildState:
     failures: int = 0
     warning: str | None = None
     """What an operator should know although the process is serving."""
+    dropped_log_lines: int = 0
+    """The total across restarts. Always 0 for a worker, which has metrics of its own."""
 
 
 class ChildProcess(ChildState):
@@ -45,6 +47,7 @@ class ChildProcess(ChildState):
         self._module = module
         self._process: subprocess.Popen[bytes] | None = None
         self._up_since: float | None = None
+        self._dropped_before_start = 0
 
     def spawn(
         self, arguments: Sequence[str], pass_fds: Sequence[int], environment: Mapping[str, str] | None = None
@@ -61,6 +64,7 @@ class ChildProcess(ChildState):
             )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        self._dropped_before_start = self.dropped_log_lines
         logger.info("%s started as process %d", self.name, self._process.pid)
         return self._process
 
@@ -68,6 +72,10 @@ class ChildProcess(ChildState):
         """Record that the process has finished starting and is serving."""
         self.problem = None
         self._up_since = self._up_since or time.monotonic()
+
+    def note_dropped_lines(self, count: int) -> None:
+        """Record how many log lines the running process has dropped since it started."""
+        self.dropped_log_lines = self._dropped_before_start + count
 
     async def supervise(self, session: Callable[[], Awaitable[str | None]]) -> NoReturn:
         """Keep the process running until cancelled.

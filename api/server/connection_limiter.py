@@ -96,6 +96,8 @@ class ConnectionLimiter:
             self._served[transport] = self._silent[transport] = allocation
             self._mover.add(transport)
             return None
+        if self._connections.used >= self._connections.capacity:
+            self._resources.pressure.on_turned_away(allocation.client)
         self._refused[transport] = None
         if len(self._refused) > REFUSED_MAX:
             self._abort(next(iter(self._refused)))

@@ -31,6 +31,7 @@ from urllib.parse import unquote
 import httptools
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
+from artemis.api.server.backlog import BRIEF_SECONDS, SHED_SECONDS
 from artemis.api.server.cadence import REPEAT_IDLE_S_MIN, Cadence
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
@@ -103,6 +104,7 @@ class HttpProtocol(HttpToolsProtocol):
         super().connection_made(transport)
         self._age_tracker, self._limiter = self.config.age_tracker, self.config.limiter
         self._header_cache = self.config.header_cache
+        self._backlog = self.config.scheduler.backlog
         self._account = self.config.scheduler.account(self.client)
         self._runner = RequestRunner(self.loop, self.tasks, self._account)
         self._cadence = Cadence()
@@ -129,10 +131,12 @@ class HttpProtocol(HttpToolsProtocol):
             self._idle_deadline = None
             is_repeat = data == cadence.request and idle_s >= REPEAT_IDLE_S_MIN
             if is_repeat and cadence.repeat and self._connection.move_to is None and not self.flow.write_paused:
-                self._repeated_at = self._age_tracker.now_unless_stalled()
-                if self._repeated_at is not None:
-                    cadence.repeat.start(self, now, idle_s)
-                    return
+                # A stall ages a repeat, but must not make it more expensive: the node is then short of CPU.
+                read_at = self._age_tracker.now()
+                stalled_s = self._age_tracker.stalled_s(read_at)
+                self._repeated_at = read_at - stalled_s
+                cadence.repeat.start(self, now - stalled_s, idle_s)
+                return
         if self._buffer or self._repeated_at is not None or (len(data) > SMALL_BYTES and self._account.is_throttled):
             self._add_to_buffer(data, 0)
         elif not self._serve_cached(data):  # too short to be worth charging; the handler is charged
@@ -406,6 +410,25 @@ class HttpProtocol(HttpToolsProtocol):
             return
         if self._refusal is not None:
             app = refusal_response(self._refusal, cycle.scope["path"])
+        if self._backlog.is_congested and not self._account.is_heavy:  # heavy clients have their own queues
+            self._backlog.add_request(partial(self._start_after_wait, cycle, app))
+        else:
+            self._runner.start(cycle.run_asgi(app))
+
+    def _start_after_wait(self, cycle: RequestResponseCycle, app: Any, waited_s: float) -> None:
+        scope: Any = cycle.scope
+        is_overdue = waited_s >= SHED_SECONDS
+        if is_overdue:
+            self.config.scheduler.resources.pressure.on_turned_away(scope[CLIENT])
+        if self._eof or self.transport.is_closing():
+            if is_overdue:  # the client has most likely given up; one that has only half-closed learns the outcome
+                app = refusal_response("this node is overloaded; retry later", scope["path"])
+        elif (
+            waited_s >= BRIEF_SECONDS and ELAPSED in scope and self.config.is_heartbeat(scope["method"], scope["path"])
+        ):
+            # Its client still waits, so it is alive. A refusal would cost as much as the renewal, and bring a retry.
+            elapsed = scope[ELAPSED]
+            scope[ELAPSED] = lambda: elapsed() - waited_s
         self._runner.start(cycle.run_asgi(app))
 
     @property
@@ -462,6 +485,8 @@ class HttpProtocol(HttpToolsProtocol):
         super().connection_lost(exc)
         self._unset_keepalive_if_required()
         self._limiter.remove(self.transport)
+        if self.cycle is None:
+            self.config.scheduler.resources.pressure.unserved_connections += 1
         self._runner.close()
         # Requests that never started refer to this object: a reference cycle until the next full garbage collection.
         self.pipeline.clear()

@@ -29,7 +29,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import uvicorn
 from starlette.types import ASGIApp
 
-from artemis.api.server.acceptor import Acceptor
+from artemis.api.server.acceptor import KERNEL_BACKLOG, Acceptor
 from artemis.api.server.config import NodeApplication, ServerConfig
 from artemis.api.server.connection_limiter import ConnectionLimiter
 from artemis.api.server.handshakes import TLS_REQUIRED, Handshakes
@@ -55,8 +55,6 @@ EXIT_REMOVED = 3
 """The node was removed from its cluster. A restart does not help."""
 EXIT_FATAL = 70
 """EX_SOFTWARE of sysexits.h: the node stopped itself."""
-
-BACKLOG = 2048
 
 
 class StartError(Exception):
@@ -233,10 +231,14 @@ async def serve(parts: Parts[N]) -> int:
     signal.siginterrupt(signal.SIGHUP, False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # delivers one that arrived during the imports
     age_tracker = RequestAgeTracker()
+    resources: ResourceLimits | None = None
 
     def on_lag(late_s: float, worked_s: float) -> None:
         age_tracker.tick(loop.call_soon)
         parts.on_lag(late_s, worked_s)
+        if resources is not None:
+            resources.pressure.on_lag(late_s, worked_s)
+            resources.cpu_share.on_lag(late_s, worked_s)
 
     stalls = StallMonitor(parts.on_stall, on_lag=on_lag)
     stalls.start(loop)
@@ -247,7 +249,9 @@ async def serve(parts: Parts[N]) -> int:
         if parts.on_wake is not None:
             parts.on_wake(node, stalls.measure_early)
         try:
-            await _serve_http(parts, node, age_tracker, stop)
+            app = parts.make_app(node)
+            resources = app.resources if isinstance(app, NodeApplication) else None
+            await _serve_http(parts, node, app, age_tracker, stop)
         finally:
             if stop.fatal is None:
                 await node.close()
@@ -283,13 +287,12 @@ async def _start(parts: Parts[N], stop: _Stop) -> N | None:
         raise StartError(f"{where}{exc.strerror or exc}") from exc
 
 
-async def _serve_http(parts: Parts[N], node: N, age_tracker: RequestAgeTracker, stop: _Stop) -> None:
-    app = parts.make_app(node)
+async def _serve_http(parts: Parts[N], node: N, app: ASGIApp, age_tracker: RequestAgeTracker, stop: _Stop) -> None:
     try:
         # Two processes can bind one address as long as neither listens, so the second one fails here. uvloop would pass
         # a failed listen to its exception handler and continue.
         for listener in parts.listeners:
-            listener.socket.listen(BACKLOG)
+            listener.socket.listen(KERNEL_BACKLOG)
     except OSError as exc:
         raise StartError(f"cannot listen for clients: {exc.strerror}") from exc
     config = uvicorn_config(
@@ -348,7 +351,7 @@ def uvicorn_config(
         access_log=False,
         proxy_headers=False,
         server_header=False,
-        backlog=BACKLOG,
+        backlog=KERNEL_BACKLOG,
         timeout_keep_alive=keep_alive_s,
         timeout_graceful_shutdown=shutdown_timeout_s,
     )

@@ -7,8 +7,11 @@ import logging
 import sys
 from collections import deque
 from datetime import UTC, datetime
+from functools import partial
 
 import orjson
+
+from artemis.api.server import stderr
 
 RECENT_LINES = 500
 RECENT_CHARACTERS = 2_000
@@ -68,10 +71,17 @@ def _is_not_cancellation(record: logging.LogRecord) -> bool:
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
+def _format_warning(formatter: logging.Formatter, message: str) -> str:
+    return formatter.format(logging.makeLogRecord({"name": __name__, "levelname": "WARNING", "msg": message}))
+
+
 def configure(level: str, style: str) -> None:
-    """Log to stderr. ``level``: minimum log level. ``style``: ``text`` or ``json``."""
+    """Log to stderr, without blocking. ``level``: minimum log level. ``style``: ``text`` or ``json``."""
+    formatter = JsonFormatter() if style == "json" else TextFormatter()
+    if writer := stderr.install():
+        writer.format_notice = partial(_format_warning, formatter)
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if style == "json" else TextFormatter())
+    handler.setFormatter(formatter)
     root = logging.getLogger()
     for old in root.handlers[:]:
         root.removeHandler(old)

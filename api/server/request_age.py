@@ -97,10 +97,10 @@ class RequestAgeTracker:
         """What is read now from an open connection arrived after this time. Infinite before the first ticks."""
         return self._read_to
 
-    def now_unless_stalled(self) -> float | None:
-        """The current time, or None if what is read now from an idle connection may be older."""
-        now = self._clock()
-        return now if now - self._read_to <= GAP_SECONDS else None
+    def stalled_s(self, now: float) -> float:
+        """How long the data that is read at ``now`` from an idle connection may have waited for a stalled loop."""
+        gap = now - self._read_to
+        return gap if gap > GAP_SECONDS else 0.0
 
     def now(self) -> float:
         """The current time on this tracker's clock."""

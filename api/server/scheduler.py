@@ -9,9 +9,14 @@ step in each of them.
 Without contention nobody is throttled. An iteration is then interrupted only after ``UNCONTENDED_SLICE_SECONDS``, to
 see whether another client has arrived.
 
-Every client is light at first, so hundreds that each send one large request could fill an iteration for seconds. Raft's
-heartbeats are sent and read between iterations. So after ``ITERATION_SECONDS`` of steps, the steps of all clients wait
-for the next iteration.
+Every client is light at first, so hundreds that each send one large request could fill an iteration for seconds. The
+``Backlog`` prevents that.
+
+A scrape of the metrics is long enough to count as heavy. It must not wait behind all heavy clients of an overloaded
+node, so a throttled probe also continues as soon as its account is light again.
+
+A process under a CPU limit is stopped in the middle of steps. That time ends the iteration, but is not charged to the
+client whose step it happened to interrupt.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ from functools import lru_cache, partial
 from types import coroutine
 from typing import Any, Final, TypeVar, TypeVarTuple
 
+from artemis.api.server.backlog import Backlog
 from artemis.api.service.limits import ResourceLimits
 
 FAIR_SHARE: Final = 0.1
@@ -45,8 +51,6 @@ RESUMED_MAX: Final = 16
 """Throttled steps that are resumed in one iteration. Those for which no time is left wait again."""
 DEBT_REFRESH_SECONDS: Final = 0.0005
 """The debt is recomputed at most this often, because reading the thread's CPU time takes a microsecond."""
-ITERATION_SECONDS: Final = 0.05
-"""The time for steps in one event-loop iteration. It is exceeded by one step."""
 CLIENTS_KEPT: Final = 4096
 """The number of accounts that are remembered."""
 
@@ -57,19 +61,27 @@ T = TypeVar("T")
 class ClientAccount:
     """The event-loop time that one client has used, over all its connections: a leaky bucket."""
 
-    __slots__ = ("_clock", "_scheduler", "_updated_at", "_used_s")
+    __slots__ = ("_backlog", "_clock", "_may_set_timer", "_scheduler", "_updated_at", "_used_s")
 
-    def __init__(self, scheduler: FairScheduler, clock: Callable[[], float]) -> None:
+    def __init__(self, scheduler: FairScheduler, clock: Callable[[], float], *, probes: bool = False) -> None:
         self._scheduler = scheduler
+        self._backlog = scheduler.backlog
         self._clock = clock
         self._used_s = 0.0
         """The level of the bucket at ``_updated_at``. It leaks ``FAIR_SHARE`` seconds each second."""
         self._updated_at = 0.0
+        self._may_set_timer = probes
+        """True for an account of probes that has no timer. It has only one, or a flood would wake all its steps."""
 
     @property
     def is_throttled(self) -> bool:
         """Whether the client's next step has to wait."""
-        return self._scheduler.is_iteration_full or self._is_paused
+        return self._backlog.is_iteration_full or self._is_paused
+
+    @property
+    def is_heavy(self) -> bool:
+        """Whether the client was beyond its fair share at its last step."""
+        return self._used_s >= BURST_SECONDS
 
     @property
     def _is_paused(self) -> bool:
@@ -95,8 +107,8 @@ class ClientAccount:
             asyncio.get_running_loop().call_soon(self._run_unless_full, step)
 
     def _run_unless_full(self, step: Callable[[], None]) -> None:
-        if self._scheduler.is_iteration_full:
-            asyncio.get_running_loop().call_soon(self._run_unless_full, step)
+        if self._backlog.is_iteration_full:
+            self._backlog.steps.append(partial(self._run_unless_full, step))
         else:
             self.run(step)
 
@@ -113,8 +125,8 @@ class ClientAccount:
                 try:
                     if began is not None:
                         yield awaited
-                    while self._scheduler.is_iteration_full:
-                        yield
+                    if self._backlog.is_iteration_full:
+                        yield from self._wait_in_backlog()
                     began = self._clock()
                     if self._used_s >= BURST_SECONDS and self._is_throttled_at(began):
                         began = yield from self._wait_until_unthrottled()
@@ -133,27 +145,53 @@ class ClientAccount:
             if began is not None:
                 self._charge(began)
 
+    def _wait_in_backlog(self) -> Generator[Any, None, None]:
+        """Wait for an iteration that has time left. Polling would cost more than the work, with thousands waiting."""
+        yield  # the next iteration usually has time
+        enqueue = self._backlog.steps.append
+        while self._backlog.is_iteration_full:
+            if self.is_heavy:
+                yield  # it is throttled soon, and light clients must not queue behind it until then
+                continue
+            resumed = asyncio.get_running_loop().create_future()
+            enqueue(partial(_resume, resumed))
+            yield from resumed
+            enqueue = self._backlog.steps.appendleft  # a step that has to wait again keeps its place
+
     def _wait_until_unthrottled(self) -> Generator[Any, None, float]:
         """Return the time at which the client may continue."""
         again = False
         while True:
             resumed = asyncio.get_running_loop().create_future()
             self._scheduler.enqueue(self, partial(_resume, resumed), first=again)
+            if self._may_set_timer:
+                self._resume_when_light(resumed)
             yield from resumed
             now = self._clock()
             if not self._is_throttled_at(now):
                 return now
             again = True
 
+    def _resume_when_light(self, resumed: asyncio.Future[None]) -> None:
+        def on_resumed(_: object) -> None:
+            timer.cancel()
+            self._may_set_timer = True
+
+        # Until the bucket is half empty, so that rounding cannot leave the account heavy.
+        light_at = self._updated_at + (self._used_s - BURST_SECONDS / 2) / FAIR_SHARE
+        timer = asyncio.get_running_loop().call_later(light_at - self._clock(), _resume, resumed)
+        self._may_set_timer = False
+        resumed.add_done_callback(on_resumed)
+
     def _charge(self, began: float) -> None:
         now, scheduler = self._clock(), self._scheduler
         step_s = now - began
+        self._backlog.record_step(step_s)
+        if now - scheduler.sampled_at >= SLICE_SECONDS:
+            step_s = min(step_s, scheduler.sample_cpu(now))
         left_s = self._used_s - FAIR_SHARE * (began - self._updated_at)
         used_s = self._used_s = step_s + left_s if left_s > 0.0 else step_s
         self._updated_at = now
-        scheduler.iteration_s += step_s
-        if scheduler.iteration_s >= ITERATION_SECONDS and not scheduler.is_iteration_full:
-            scheduler.end_iteration()
         if used_s >= BURST_SECONDS:
             scheduler.record_heavy_step(self, now, step_s)
         else:
@@ -172,8 +210,8 @@ class FairScheduler:
         """``clock``: seconds; if it never advances, nobody is throttled. ``worked``: the loop's CPU seconds."""
         self.resources = resources
         self._clock = clock
-        self._worked = worked
-        self._account_of = lru_cache(CLIENTS_KEPT)(lambda _client, _probes: ClientAccount(self, clock))
+        self.worked = worked
+        self._account_of = lru_cache(CLIENTS_KEPT)(lambda _client, probes: ClientAccount(self, clock, probes=probes))
         self._debt_s = 0.0
         """Time used by heavy clients and not yet paid off, as of ``_refreshed_at``."""
         self._paid_s = 0.0
@@ -187,17 +225,16 @@ class FairScheduler:
         self._queues: dict[ClientAccount, deque[Callable[[], None]]] = {}
         """Throttled steps by client. The first client is next."""
         self._resume_scheduled = False
-        self.iteration_s = 0.0
-        """The time of all steps since ``end_iteration``. It may span iterations; ending one early costs little."""
-        self.is_iteration_full = False
+        self.backlog = Backlog(clock)
+        self.sampled_at = clock()
+        self._sampled_s = worked()
 
-    def end_iteration(self) -> None:
-        """Run no more steps in this event-loop iteration."""
-        self.is_iteration_full = True
-        asyncio.get_running_loop().call_soon(self._begin_iteration)
-
-    def _begin_iteration(self) -> None:
-        self.iteration_s, self.is_iteration_full = 0.0, False
+    def sample_cpu(self, now: float) -> float:
+        """Return the CPU seconds since the last call, which bound those of a step that has just ended."""
+        before_s = self._sampled_s
+        self._sampled_s = self.worked()
+        self.sampled_at = now
+        return self._sampled_s - before_s
 
     def account(self, peer: tuple[str, int] | None, *, probes: bool = False) -> ClientAccount:
         """The account of the client at ``peer``. Each connection from an exempt address has its own.
@@ -206,7 +243,9 @@ class FairScheduler:
         node that does not respond to them.
         """
         client = self.resources.client_at(peer)
-        return ClientAccount(self, self._clock) if client is None else self._account_of(client, probes)
+        if client is None:
+            return ClientAccount(self, self._clock, probes=probes)
+        return self._account_of(client, probes)
 
     def is_pausing(self, now: float) -> bool:
         """Whether heavy clients have used up their slice."""
@@ -216,7 +255,7 @@ class FairScheduler:
         return self._debt_s >= (SLICE_SECONDS if is_contended else UNCONTENDED_SLICE_SECONDS)
 
     def _pay_debt(self, now: float) -> None:
-        paid_s = THROTTLED_SHARE / (1 - THROTTLED_SHARE) * (now - self._worked()) + MINIMUM_SHARE * now
+        paid_s = THROTTLED_SHARE / (1 - THROTTLED_SHARE) * (now - self.worked()) + MINIMUM_SHARE * now
         self._debt_s = max(0.0, self._debt_s - (paid_s - self._paid_s))
         self._paid_s, self._refreshed_at = paid_s, now
 

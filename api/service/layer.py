@@ -29,7 +29,7 @@ from artemis.api.service.discovery.routing import Router
 from artemis.api.service.discovery.service import DiscoveryService
 from artemis.api.service.discovery.watches import WatchService
 from artemis.api.service.eureka.service import EurekaService
-from artemis.api.service.limits import ResourceLimit
+from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.mirror import MirrorService
 from artemis.api.service.placement import Placement
 from artemis.api.service.processes import Processes
@@ -55,12 +55,13 @@ class ServiceLayer:
         settings: HttpSettings,
         now_ms: Callable[[], int],
         authorizer: Authorizer | None = None,
-        memory: ResourceLimit | None = None,
+        resources: ResourceLimits | None = None,
         filters: DiscoveryFilters | None = None,
         processes: Processes | None = None,
     ) -> None:
-        """``now_ms``: the wall clock. ``memory``: the limit that subscriptions count towards."""
+        """``now_ms``: the wall clock. ``resources``: the limits of the process."""
         placement, processes = Placement(settings), processes or Processes()
+        resources = resources or ResourceLimits()
         self.clock = WallClock(node, now_ms)
         self.authorizer = authorizer or Authorizer(node, settings.access, now_ms)
         self.rate_limits = RateLimits(
@@ -71,7 +72,7 @@ class ServiceLayer:
         )
         self.guard = Guard(node, self.authorizer, self.rate_limits)
         self.consistency = ReadConsistency(node)
-        self.feed = ChangeFeed(node, memory)
+        self.feed = ChangeFeed(node, resources)
         self.validator = validator = WriteValidator(node, settings, placement, self.authorizer)
         self.registration = RegistrationService(node, settings, validator, self.consistency)
         self.nodes = NodeReads(node)
@@ -92,7 +93,7 @@ class ServiceLayer:
         self.exports = ExportService(node, settings, self.feed, processes.usage("exports"))
         self.failover = FailoverService(node, self.authorizer)
         self.cluster = ClusterService(node, settings, self.consistency)
-        self.wakeups = wakeups = Wakeups(node)
+        self.wakeups = wakeups = Wakeups(node, resources.cpu_share)
         renewals = self.registration.renewals
         self.sessions = SessionService(node, settings, self.authorizer, renewals, self.watches, wakeups)
         self.locks = LockService(node, settings, self.authorizer, self.sessions, wakeups)

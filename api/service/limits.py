@@ -7,6 +7,7 @@ only.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
@@ -15,6 +16,7 @@ from operator import indexOf
 from typing import Any, NamedTuple, Protocol
 
 from artemis.api.config.settings import HELD_BYTES_MAX
+from artemis.api.service.overload import CpuShare, Pressure
 from artemis.api.service.processes import Processes, Usage
 
 Client = bytes | None
@@ -53,6 +55,7 @@ class ProcessLoad(NamedTuple):
     """Connections that were asked to move and are still open."""
     moved: int
     """Connections that were asked to move, and have closed since the last report."""
+    pressure: Pressure
 
 
 class LimitReached(Exception):
@@ -133,6 +136,11 @@ class ResourceLimits:
         """How often a step of a heavy client was throttled (``server/scheduler.py``)."""
         self.shed = 0
         """New connections that were turned away under overload (``server/acceptor.py``)."""
+        self.pressure = Pressure()
+        """Replaced whenever it is collected."""
+        self.cpu_share = CpuShare()
+        self._measured_at = time.monotonic()
+        self._measured_cpu_s = time.process_time()
         self._exempt = tuple(map(ip_network, exempt))
         self._client_at = lru_cache(maxsize=CLIENTS_KEPT)(self._find)
         self.mover: Mover | None = None
@@ -156,7 +164,15 @@ class ResourceLimits:
 
     def _rebalance_and_measure(self, request: MoveRequest | None) -> ProcessLoad:
         pending, moved = (0, 0) if self.mover is None else self.mover.move(request)
-        return ProcessLoad({limit.setting: limit.largest_client() for limit in self.all}, pending, moved)
+        now = time.monotonic()
+        cpu_s = time.process_time()
+        pressure = self.pressure
+        pressure.cores = (cpu_s - self._measured_cpu_s) / (now - self._measured_at)
+        self._measured_at = now
+        self._measured_cpu_s = cpu_s
+        self.pressure = Pressure()
+        largest = {limit.setting: limit.largest_client() for limit in self.all}
+        return ProcessLoad(largest, pending, moved, pressure)
 
     def _find(self, host: str) -> Client:
         address = address_of(host)

@@ -26,7 +26,8 @@ from math import inf
 PATIENCE_S_MAX = 0.4
 EXPIRY_MARGIN_MS = 1_000
 """Covers the lag of the applied lease clock. A heartbeat this close to its expiry is never delayed."""
-COMMIT_WAIT_S_MAX = 0.05
+COMMIT_WAIT_S_MAX = 0.2
+"""On a node that is short of CPU, commits take this long. More of them in flight would make them slower still."""
 RETURN_WAIT_S_MAX = 0.01
 RETURNING_CLIENTS = range(8, 65)
 """How many clients are waited for. Fewer save little, and with more the node would idle during their commit."""

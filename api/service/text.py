@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
+
 CAPACITY_WARNING = "capacity: "
 """Begins the warnings about limits. They concern the whole cluster, so every member reports them."""
 QUOTED_CHARACTERS_MAX = 60
@@ -40,3 +42,14 @@ def percent(share: float) -> str:
     value = 100 * round(share, 9)  # sums of shares have rounding errors
     digits = next((digits for digits in range(1, 8) if 0 < round(value, digits) < 100), 0)
     return f"{value:.{digits}f}".removesuffix(".0") + "%"
+
+
+def region_warnings(stale: Iterable[str], failover_count: int, services: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield the code and the message of the findings about stale links and about ``services`` in failover."""
+    for region in stale:
+        yield "import-stale", f"the link to {region} is stale; see `artemis region list`"
+    if failover_count:
+        names = ", ".join(services)
+        more = ", …" if failover_count > len(services) else ""
+        count = counted(failover_count, "service")
+        yield "failover", f"{count} in failover: {names}{more}; see `artemis failover list`"

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from artemis.api.config.settings import HttpSettings
 from artemis.api.jobs.supervisor import ChildState
+from artemis.api.service.reports.health import HealthFinding
 from artemis.auth.tokens import Token
 from artemis.consensus.status import MemberList, NodeStatus
 from artemis.consensus.tls.certificates import TlsPolicy
@@ -46,7 +47,7 @@ class Tick(Struct, frozen=True, array_like=True):
     status: NodeStatus
     members: MemberList
     children: list[ChildState]
-    job_warnings: list[str]
+    job_findings: list[HealthFinding]
 
 
 class Position(Struct, frozen=True, array_like=True):

@@ -185,8 +185,8 @@ class WorkerPool(Processes):
 
     def tick(self) -> Tick:
         # The time is read before the status: a pause between them must make the state older, not younger.
-        children, warnings = self._deployment.children, self._deployment.collect_job_warnings()
-        return Tick(self.ticks, CLOCK(), self.node.status(), self.node.members(), children, warnings)
+        children, findings = self._deployment.children, self._deployment.collect_job_findings()
+        return Tick(self.ticks, CLOCK(), self.node.status(), self.node.members(), children, findings)
 
     def end_frame(self, channel: Channel) -> None:
         if not self._was_healthy:  # a request that follows a successful one must not be refused for an old status

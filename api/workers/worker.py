@@ -20,11 +20,11 @@ from prometheus_client import CollectorRegistry
 
 from artemis.api.app import create_app
 from artemis.api.http.application import Application
-from artemis.api.metrics import CallbackCollector, EventLoopMetrics, handshake_metrics
+from artemis.api.metrics import CallbackCollector, EventLoopMetrics, handshake_metrics, stderr_metrics
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.targets import SkippedInstances, SkipReason
-from artemis.api.server import logs
-from artemis.api.server.interpreter import tune_interpreter
+from artemis.api.server import logs, stderr
+from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
 from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_START, ListeningSocket, Parts, StartError, serve
 from artemis.api.service.access.audit import refusal
 from artemis.api.service.access.auth import Authorizer
@@ -100,7 +100,7 @@ class Worker(Processes):
     def on_tick(self, tick: Tick) -> None:
         self._replica.on_tick(tick)
         self._deployment.children = tick.children
-        self._deployment.job_warnings = [lambda: tick.job_warnings]
+        self._deployment.job_findings = [lambda: tick.job_findings]
 
     def ping(self) -> None:
         """The reply shows that all earlier messages are processed."""
@@ -153,6 +153,7 @@ class Worker(Processes):
         if not following.cancelled() and (error := following.exception()) is not None:
             # The copy of the state may be wrong, so not even the open requests may read it.
             logger.critical("%s stops itself", self.name, exc_info=error)
+            stderr.drain()
             os._exit(EXIT_FATAL)
         self._replica.updated.set()
         self._stopping.set()
@@ -160,6 +161,7 @@ class Worker(Processes):
     def _make_app(self) -> Application:
         setup, replica, metrics = self._setup, self._replica, CollectorRegistry()
         metrics.register(self._loop_metrics)
+        metrics.register(CallbackCollector(stderr_metrics, ()))
         metrics.register(CallbackCollector(handshake_metrics, self._certificates))
         audit = _ForwardedAudit(self._channel, self._memory) if setup.is_audited else None
         app = self._app = create_app(
@@ -179,6 +181,7 @@ class Worker(Processes):
 
     async def _while_serving(self) -> None:
         assert self._app is not None
+        GrowthCollector().start()
         self._channel.notify("up")
         while True:
             await asyncio.sleep(1)
@@ -241,10 +244,13 @@ async def main(stream: int, memory: int, row: int) -> None:
     except ConnectionError:
         return
     streams = await asyncio.open_unix_connection(sock=connection, limit=READ_BUFFER_BYTES)
+    code = await Worker(streams, SharedMemory(memory, row), f"reader-{row}").run(sockets)
+    stderr.drain()
     # A normal exit would wait for the threads of filters, which may hang.
-    os._exit(await Worker(streams, SharedMemory(memory, row), f"reader-{row}").run(sockets))
+    os._exit(code)
 
 
 if __name__ == "__main__":
+    stderr.install()
     tune_interpreter()
     uvloop.run(main(*map(int, sys.argv[1:])))

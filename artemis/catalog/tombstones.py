@@ -37,6 +37,14 @@ class Tombstone(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
     """IP address of the client that unregistered the instance."""
 
 
+class Loss(msgspec.Struct, frozen=True, gc=False):
+    """The removal of an instance that nobody unregistered."""
+
+    tombstone: Tombstone
+    spelling: str
+    """The service id as it was registered. Snapshots lack it, so it is in lower case after one is loaded."""
+
+
 class Tombstones(Part):
     """The part that holds the tombstones."""
 
@@ -49,8 +57,12 @@ class Tombstones(Part):
         self.complete_since_ms = 0
         """Wall clock from which every removal is known. 0: since the cluster was created."""
         self.size_bytes = 0
+        self.losses: dict[str, Loss] = {}
+        """The services whose latest removal was a loss, the oldest first. It is derived from the tombstones, and the
+        same on every node for the services that have no instances."""
 
     def on_register(self, key: InstanceKey) -> None:
+        self.losses.pop(key.service_id, None)
         if self.by_key and (tombstone := self.by_key.pop(key, None)) is not None:
             self.size_bytes -= len(_encoder.encode(tombstone))
 
@@ -59,13 +71,20 @@ class Tombstones(Part):
             silent_ms = 0 if record.permanent else state.clock_ms - max(renewed_ms(record), record.granted_ms)
             instance = record.instance
             ip = instance.ip if instance.ip or state.log_format < 6 else machine_of(instance) or instance.ip
-            self._add(Tombstone(record.key, ip, cause, state.at_ms, silent_ms, state.address))
+            self._add(Tombstone(record.key, ip, cause, state.at_ms, silent_ms, state.address), instance.service_id)
 
-    def _add(self, tombstone: Tombstone) -> None:
+    def _add(self, tombstone: Tombstone, spelling: str | None = None) -> None:
+        service_id = tombstone.key.service_id
+        self.losses.pop(service_id, None)
+        if tombstone.because in ("expired", "check-removed"):
+            self.losses[service_id] = Loss(tombstone, spelling or service_id)
         self.by_key[tombstone.key] = tombstone
         self.size_bytes += len(_encoder.encode(tombstone))
         while len(self.by_key) > ROWS_MAX or self.size_bytes > BYTES_MAX:
             _, oldest = self.by_key.popitem(last=False)
+            loss = self.losses.get(oldest.key.service_id)
+            if loss is not None and loss.tombstone is oldest:
+                del self.losses[oldest.key.service_id]
             self.size_bytes -= len(_encoder.encode(oldest))
             self.complete_since_ms = max(self.complete_since_ms, oldest.at_ms)
 

@@ -7,7 +7,8 @@ from typing import TypeVar
 from artemis.catalog.part import Catalog
 from artemis.changes import ChangeHistory, InstanceChange
 from artemis.coordination.model import CheckTie, Session
-from artemis.model import InstanceKey, canonical
+from artemis.leases.overload import Overload
+from artemis.model import CheckStatus, InstanceKey, canonical
 from artemis.nodes.part import Nodes
 from artemis.nodes.registrations import STATUS_OF, decode
 from artemis.part import State
@@ -17,19 +18,29 @@ Subject = TypeVar("Subject", str, InstanceKey)
 
 
 def status_of(tie: CheckTie, state: State) -> str | None:
-    """The status of a check as Consul shows it, or None if it does not exist."""
+    """The status of a check for a session that depends on it, or None if it does not exist."""
     if tie.instance is None:
         entry = state.part(Nodes).get(tie.node)
         # Tokens for different services can each have a check with this id. A later one must not end the session.
-        return None if entry is None else next((each.current for each in entry.checks_with([tie.check_id])), None)
+        check = None if entry is None else next(iter(entry.checks_with([tie.check_id])), None)
+        if check is None:
+            return None
+        return check.current if check.status is None else _status_for_session(check.status, state)
     record, check_id = state.part(Catalog).find_own(tie.instance), canonical(tie.check_id)
     registration = None if record is None else decode(record.native)
     if record is None or registration is None:
         return None
     for status in () if record.health is None else record.health.checks:
         if canonical(status.name) == check_id:
-            return STATUS_OF[status.verdict]
+            return _status_for_session(status, state)
     return next((each.status for each in registration.checks if canonical(each.id) == check_id), None)
+
+
+def _status_for_session(status: CheckStatus, state: State) -> str:
+    # An expired TTL check may be held, which keeps its instance listed. It must not extend a lock.
+    if status.reason == "expired" and state.log_format >= Overload.since_format:
+        return "critical"
+    return STATUS_OF[status.verdict]
 
 
 def is_broken(session: Session, state: State) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from artemis.health.definitions import SILENCE_REASONS
 from artemis.health.table import Check
 from artemis.leases.table import HeldLeases
@@ -11,6 +13,14 @@ from artemis.model import HIDING_VERDICTS, Record
 def is_silence(reason: str | None) -> bool:
     """Whether a failure may be the fault of the registry's network: nothing responded, or no report came."""
     return reason in SILENCE_REASONS or reason == "expired"
+
+
+class ExpiredInstances(NamedTuple):
+    """The instances of one service that are hidden by an expired TTL check."""
+
+    number: int
+    at_ms: int
+    """Wall clock of the latest expiry."""
 
 
 class Census:
@@ -25,6 +35,8 @@ class Census:
         """Number of instances with a check."""
         self.silent = 0
         """Number of instances with a check that is held, or failing because of silence."""
+        self.expired: dict[str, ExpiredInstances] = {}
+        """By service id. Only findings read it."""
         self._healthy: dict[str, int] = {}
         self._healthy_sum = 0
 
@@ -34,8 +46,6 @@ class Census:
 
     def add(self, record: Record) -> None:
         self._count(record, 1)
-        if record.health is not None and any(check.verdict == "held" for check in record.health.checks):
-            self.held_records.add(record.lease_id, record.service_id, 0)
 
     def remove(self, record: Record) -> None:
         self._count(record, -1)
@@ -46,15 +56,35 @@ class Census:
         self._add(check.key.service_id, is_silence(check.status.reason), check.verdict in HIDING_VERDICTS, sign)
 
     def _count(self, record: Record, sign: int) -> None:
-        if record.health is not None and record.health.checks:
-            is_silent = any(is_silence(check.reason) for check in record.health.checks)
-            self._add(record.service_id, is_silent, record.failing, sign)
+        health = record.health
+        if health is None or not health.checks:
+            return
+        is_silent = False
+        is_held = False
+        expired_at_ms = None
+        for check in health.checks:
+            if check.reason is not None and is_silence(check.reason):
+                is_silent = True
+                if check.reason == "expired" and check.verdict in HIDING_VERDICTS:
+                    expired_at_ms = check.at_ms
+            if check.verdict == "held":
+                is_held = True
+        self._add(record.service_id, is_silent, health.failing, sign)
+        if is_held and sign > 0:
+            self.held_records.add(record.lease_id, record.service_id, 0)
+        if expired_at_ms is not None:
+            self._count_expired(record.service_id, expired_at_ms, sign)
+
+    def _count_expired(self, service_id: str, at_ms: int, sign: int) -> None:
+        before = self.expired.pop(service_id, ExpiredInstances(0, 0))
+        if before.number + sign:
+            self.expired[service_id] = ExpiredInstances(before.number + sign, max(before.at_ms, at_ms))
 
     def _add(self, service_id: str, is_silent: bool, is_failing: bool, sign: int) -> None:
         self.checked += sign
         self.silent += sign * is_silent
         if not is_failing:
             self._healthy_sum += sign
-            self._healthy[service_id] = self.count(service_id) + sign
+            self._healthy[service_id] = self._healthy.get(service_id, 0) + sign
             if not self._healthy[service_id]:
                 del self._healthy[service_id]

@@ -67,7 +67,7 @@ class Health(Part):
         self._verdicts = Verdicts(self._catalog)
         self._reported_ms: dict[str, int] = {}
         """Lease time of each member's last ``Report``."""
-        self._carried: frozenset[int] = frozenset()
+        self._carried: Sequence[int] = ()
         """While a registration is stored, the ids of the checks that it takes over from the record that it replaces."""
         self.table = self._verdicts.table
         self.census = self._verdicts.census
@@ -125,14 +125,14 @@ class Health(Part):
         self._release(record, self._carried)
 
     def on_remove(self, record: Record, cause: Cause, state: State) -> None:
-        self._release(record, frozenset())
+        self._release(record, ())
 
-    def _release(self, record: Record, kept: frozenset[int]) -> None:
+    def _release(self, record: Record, kept: Sequence[int]) -> None:
         """Forget a record that is about to be replaced or removed, and all its checks except the ``kept`` ones."""
         if record.health is not None:
             self.census.remove(record)
-            for check in self.checks_of(record):
-                if check.id not in kept:
+            for check in self._verdicts.checks_of(record):
+                if check.status.id not in kept:
                     self._verdicts.drop(check)
 
     def set_node_verdict(self, record: Record, verdict: NodeVerdict | None, state: State) -> None:
@@ -180,8 +180,12 @@ class Health(Part):
         sizes = [len(encoded) + size for encoded, size in zip(encodings, native_sizes, strict=True)]
         if reason := catalog.over_quota(plain, sizes, state, native_sizes):
             return Refused(state.revision, reason)
-        if self.over_bounds(catalog.surviving(plain, [(key_of(i.instance), i.checks) for i in items], state.revision)):
-            return Refused(state.revision, "check-quota")
+        # Far from the bounds, the items need not be compared with what they replace.
+        definitions = [definition for item in items for definition in item.checks]
+        if self._exceeds_bounds(len(definitions), probe_rate(definitions)):
+            replacements = [(key_of(item.instance), item.checks) for item in items]
+            if self.over_bounds(catalog.surviving(plain, replacements, state.revision)):
+                return Refused(state.revision, "check-quota")
         return self._store(command, encodings, state)
 
     def _store(self, command: RegisterChecked, encodings: list[bytes], state: State) -> Registered:
@@ -191,26 +195,34 @@ class Health(Part):
         conflicts: list[Conflict] = []
         conditions = {condition.position: condition for condition in command.conditions}
         for position, (item, encoded) in enumerate(zip(items, encodings, strict=True)):
-            replaced = catalog.index.find(key_of(item.instance))
-            conflict = unmet(conditions.get(position), replaced)
+            key = key_of(item.instance)
+            replaced = catalog.index.find(key)
+            conflict = unmet(conditions[position], replaced) if position in conditions else None
             if conflict is not None:
                 conflicts.append(conflict)
-            lease_ids.append(self._put(item, encoded, replaced, state).lease_id if conflict is None else 0)
+            lease_ids.append(self._put(key, item, encoded, replaced, state).lease_id if conflict is None else 0)
             created.append(conflict is None and replaced is None)
         catalog.leases.stats.registrations += len(items) - len(conflicts)
         return Registered(state.revision, tuple(lease_ids), tuple(created), tuple(conflicts))
 
-    def _put(self, item: CheckedRegistration, encoded: bytes, replaced: Record | None, state: State) -> Record:
-        key = key_of(item.instance)
-        same_address = replaced is not None and address_fields(replaced.instance) == address_fields(item.instance)
-        statuses = self._match(key, item.checks, replaced if same_address else None, item.keep_listed, state)
-        self._carried = frozenset([status.id for status in statuses])
+    def _put(
+        self, key: InstanceKey, item: CheckedRegistration, encoded: bytes, replaced: Record | None, state: State
+    ) -> Record:
+        former = None
+        # Comparing the bytes first saves decoding an instance that has not changed.
+        if replaced is not None and (
+            replaced.encoded == encoded or address_fields(replaced.instance) == address_fields(item.instance)
+        ):
+            former = replaced
+        statuses, kept = self._match(key, item.checks, former, item.keep_listed, state)
+        self._carried = kept
         ttl_ms = item.ttl_ms or None
         record = self._catalog.put(key, item.instance, encoded, ttl_ms, replaced, state, item.native, statuses)
-        self._carried = frozenset()
+        self._carried = ()
         self.census.add(record)
-        for check in self.checks_of(record):
-            if check.verdict != "failing":  # a registration is a sign of life, as it is for a lease
+        for check_id in kept:  # the timers of new checks have just started
+            check = self.table.by_id[check_id]
+            if check.status.verdict != "failing":  # a registration is a sign of life, as it is for a lease
                 self._verdicts.restart_timer(check, state)
             else:
                 self._verdicts.restart_removal(check, state)
@@ -233,8 +245,8 @@ class Health(Part):
 
     def _edit(self, record: Record, command: SetChecks, state: State) -> Registered:
         if (command.checks, command.native) != (self.definitions_of(record), record.native):
-            statuses = self._match(record.key, command.checks, record, command.keep_listed, state)
-            self._release(record, frozenset([status.id for status in statuses]))
+            statuses, kept = self._match(record.key, command.checks, record, command.keep_listed, state)
+            self._release(record, kept)
             self.census.add(self._catalog.edit(record, statuses, command.native, state))
         return Registered(state.revision, (record.lease_id,), (False,))
 
@@ -245,22 +257,28 @@ class Health(Part):
         former: Record | None,
         keep_listed: bool,
         state: State,
-    ) -> tuple[CheckStatus, ...]:
-        """Find a check for each definition among those of ``former``, the record at the same address, or add one."""
-        unmatched = self.checks_of(former)
+    ) -> tuple[tuple[CheckStatus, ...], list[int]]:
+        """Find a check for each definition among those of ``former``, the record at the same address, or add one.
+
+        Returns the statuses of all checks, and the ids of those that were found.
+        """
+        unmatched = self._verdicts.checks_of(former)
         stays_listed = keep_listed and former is not None and not self._catalog.index.hides(former)
         statuses: list[CheckStatus] = []
+        kept: list[int] = []
         for definition in definitions:
-            check = next((each for each in unmatched if each.definition == definition), None)
-            if check is None:
+            for check in unmatched:
+                if check.definition == definition:
+                    unmatched.remove(check)
+                    kept.append(check.status.id)
+                    break
+            else:
                 verdict = "passing" if stays_listed else definition.initial
                 status = CheckStatus(self._verdicts.new_id(), definition.type, definition.name, verdict, state.at_ms)
                 check = Check(key, definition, status, state.clock_ms)
                 self._verdicts.add(check, state)
-            else:
-                unmatched.remove(check)
             statuses.append(check.status)
-        return tuple(statuses)
+        return tuple(statuses), kept
 
     def over_bounds(self, replacements: Iterable[tuple[InstanceKey, Sequence[CheckDefinition]]]) -> bool:
         """Whether giving these instances these checks adds checks or probes beyond the bounds of the cluster."""
@@ -269,6 +287,9 @@ class Health(Part):
             former = self.definitions_of(self._catalog.index.find(key))
             added += len(definitions) - len(former)
             added_rate += probe_rate(definitions) - probe_rate(former)
+        return self._exceeds_bounds(added, added_rate)
+
+    def _exceeds_bounds(self, added: int, added_rate: int) -> bool:
         too_many = added > 0 and len(self.table.by_id) + added > CLUSTER_CHECKS_MAX
         too_often = added_rate > 0 and self.table.probe_rate + added_rate > CLUSTER_PROBES_PER_SECOND_MAX * RATE_UNIT
         return too_many or too_often

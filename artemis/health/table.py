@@ -66,7 +66,14 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 def probe_rate(definitions: Iterable[CheckDefinition]) -> int:
     """The probes that these checks need while they pass, in ``RATE_UNIT`` per second."""
-    return sum(1_000 * RATE_UNIT // max(each.interval_ms, 1) for each in definitions if each.is_probed)
+    return sum(map(_probe_rate_of, definitions))
+
+
+def _probe_rate_of(definition: CheckDefinition) -> int:
+    if definition.type == "ttl":
+        return 0
+    interval_ms = definition.interval_ms
+    return 1_000 * RATE_UNIT // (interval_ms if interval_ms > 0 else 1)
 
 
 class CheckTable:
@@ -96,34 +103,37 @@ class CheckTable:
 
     def put(self, check: Check) -> None:
         """Add a check with an id above all others, or replace the one with its id."""
-        former = self.by_id.get(check.id)
+        # One entry can put and remove 20,000 checks, so these methods read fields instead of calling properties.
+        check_id = check.status.id
+        former = self.by_id.get(check_id)
         if former is None:
             self._count_definition(check, 1)
         else:
             self._count_state(former, -1)
-        self.by_id[check.id] = check
+        self.by_id[check_id] = check
         self._count_state(check, 1)
-        self._note_change(check.id)
+        self.version += 1
+        self._journal.append(check_id)
 
     def remove(self, check_id: int) -> None:
         check = self.by_id.pop(check_id)
         self._count_definition(check, -1)
         self._count_state(check, -1)
-        self._note_change(check_id)
-
-    def _count_definition(self, check: Check, sign: int) -> None:
-        self.probed_count += sign * check.definition.is_probed
-        self.probe_rate += sign * probe_rate((check.definition,))
-        self.definitions_digest += sign * crc32(_encoder.encode((check.key, check.definition)))
-
-    def _count_state(self, check: Check, sign: int) -> None:
-        self.verdict_counts[check.verdict] += sign
-        self.outage_count += sign * check.in_outage
-        self.digest += sign * crc32(_encoder.encode(check))
-
-    def _note_change(self, check_id: int) -> None:
         self.version += 1
         self._journal.append(check_id)
+
+    def _count_definition(self, check: Check, sign: int) -> None:
+        definition = check.definition
+        if definition.type != "ttl":
+            self.probed_count += sign
+            self.probe_rate += sign * _probe_rate_of(definition)
+        self.definitions_digest += sign * crc32(_encoder.encode((check.key, definition)))
+
+    def _count_state(self, check: Check, sign: int) -> None:
+        self.verdict_counts[check.status.verdict] += sign
+        if check.in_outage:
+            self.outage_count += sign
+        self.digest += sign * crc32(_encoder.encode(check))
 
 
 class Timers:

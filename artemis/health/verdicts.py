@@ -22,6 +22,7 @@ from artemis.catalog.part import Catalog
 from artemis.health.census import Census, is_silence
 from artemis.health.commands import CheckResult, TtlResult
 from artemis.health.table import Check, CheckTable, Timers
+from artemis.leases.overload import Overload
 from artemis.leases.protection import Protection
 from artemis.leases.table import deadline_after
 from artemis.model import DEADLINE_MS_MAX, HIDING_VERDICTS, CheckStatus, Record, Verdict
@@ -60,21 +61,25 @@ class Verdicts:
     def add(self, check: Check, state: State) -> None:
         """Store a new check. The caller gives its status to the record."""
         self.table.put(check)
-        self.restart_timer(check, state)
+        if check.definition.type == "ttl":
+            self.restart_timer(check, state)
 
     def drop(self, check: Check) -> None:
         """Forget a check. The caller takes its status from the record."""
-        self.table.remove(check.id)
-        self.timers.cancel(check.id)
-        self.census.held.discard(check.id, check.key.service_id)
+        check_id = check.status.id
+        self.table.remove(check_id)
+        if check_id in self.timers.due_ms:
+            self.timers.cancel(check_id)
+        if check_id in self.census.held.until_ms_by_id:
+            self.census.held.discard(check_id, check.key.service_id)
 
     def restart_timer(self, check: Check, state: State) -> None:
         """Give a TTL check the timer that its verdict needs."""
         definition = check.definition
-        if definition.is_probed:
+        if definition.type != "ttl":
             return
-        if check.verdict not in ("failing", "held"):
-            self.timers.set(check.id, deadline_after(state.clock_ms, max(definition.ttl_ms or 0, 0)))
+        if check.status.verdict not in ("failing", "held"):
+            self.timers.set(check.status.id, deadline_after(state.clock_ms, max(definition.ttl_ms or 0, 0)))
         elif check.verdict == "failing" and definition.remove_after_ms is not None:
             self.timers.set(check.id, min(check.since_ms + definition.remove_after_ms, DEADLINE_MS_MAX))
         else:
@@ -164,19 +169,38 @@ class Verdicts:
             held.release(service_id, clock_ms)
         for _ in range(min(TRANSITIONS_MAX, state.limits.evictions_max)):
             if ended := held.due(clock_ms, 1):
-                check = self.table.by_id[ended[0]]
-                self._transition(check, replace(check.status, verdict="failing", at_ms=state.at_ms), state)
+                self._on_hold_ended(self.table.by_id[ended[0]], state)
             elif (check_id := self.timers.take(clock_ms)) is not None:
                 self._on_timer(self.table.by_id[check_id], state)
             else:
                 return
             state.work += 1
 
+    def _on_hold_ended(self, check: Check, state: State) -> None:
+        until_ms = self._overload_until_ms(check, check.since_ms, state)
+        if until_ms > state.clock_ms:
+            self.census.held.add(check.id, check.key.service_id, until_ms)
+        else:
+            self._transition(check, replace(check.status, verdict="failing", at_ms=state.at_ms), state)
+
     def _on_timer(self, check: Check, state: State) -> None:
-        if check.verdict != "failing":
-            # As with leases, instances that never report must not be able to start protection.
-            verdict = self._verdict_of_silence(check, state) if check.reported else "failing"
+        if check.verdict == "failing":
+            self._on_removal_due(check, state)
+            return
+        # As with leases, instances that never report must not be able to start protection.
+        verdict = self._verdict_of_silence(check, state) if check.reported else "failing"
+        until_ms = self._overload_until_ms(check, state.clock_ms, state)
+        if verdict == "failing" and until_ms > state.clock_ms and check.verdict not in HIDING_VERDICTS:
+            self._transition(check, _status(check, "held", state, "expired"), state)
+            self.census.held.add(check.id, check.key.service_id, until_ms)
+        else:
             self._transition(check, _status(check, verdict, state, "expired"), state)
+
+    def _on_removal_due(self, check: Check, state: State) -> None:
+        due_ms = check.since_ms + (check.definition.remove_after_ms or 0)
+        until_ms = self._overload_until_ms(check, due_ms, state)
+        if until_ms > state.clock_ms:
+            self.timers.set(check.id, until_ms)  # the report of its recovery may have been missed
         elif is_silence(check.status.reason) and self.removal_suspended:
             if state.clock_ms < DEADLINE_MS_MAX - REMOVAL_RETRY_MS:
                 self.timers.set(check.id, state.clock_ms + REMOVAL_RETRY_MS)
@@ -184,6 +208,12 @@ class Verdicts:
             self._catalog.remove(self._record(check), "check-removed", state)
 
     # Protection
+
+    def _overload_until_ms(self, check: Check, deadline_ms: int, state: State) -> int:
+        """Until when an overloaded member may be the reason why a TTL check has no report."""
+        if check.definition.is_probed:
+            return 0
+        return state.part(Overload).hold_until_ms(deadline_ms, check.definition.ttl_ms or 0, self.protection.settings)
 
     def _verdict_of_silence(self, check: Check, state: State) -> Verdict:
         """``failing`` within the allowance of protection, else ``held``. Hidden instances have nothing to protect."""

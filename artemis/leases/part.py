@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Generic
 
+from artemis.leases.overload import Overload
 from artemis.leases.protection import Protection, ProtectionSettings, ProtectionState
 from artemis.leases.table import L, LeaseStats, LeaseTable, was_renewed
 from artemis.outcomes import Configured
@@ -25,6 +26,7 @@ class Leases(Part, Generic[L]):
     commands = (SetProtection,)
 
     def __init__(self, state: State) -> None:
+        self._overload = state.part(Overload)
         self.next_id = 1
         self.table = LeaseTable[L]()
         self.protection = Protection(self.table)
@@ -51,7 +53,6 @@ class Leases(Part, Generic[L]):
         for service_id in protection.review(clock_ms):
             table.held.release(service_id, clock_ms)
         expired = [table.by_id[lease_id] for lease_id in table.held.due(clock_ms, state.limits.evictions_max)]
-        self.stats.held_ended += len(expired)
         due = table.take_due(clock_ms, state.limits.evictions_max - len(expired))
         state.work += len(expired) + len(due)
         if due:
@@ -59,9 +60,26 @@ class Leases(Part, Generic[L]):
             # instances and never renewing them.
             self._hold_protected(due if state.log_format < 3 else list(filter(was_renewed, due)), clock_ms)
             expired += [lease for lease in due if lease.lease_id not in table.held.until_ms_by_id]
+        expired = self._hold_for_overload(expired, clock_ms)
         for lease in expired:
+            if lease.lease_id in table.held.until_ms_by_id:
+                self.stats.held_ended += 1
             self.stats.on_evicted(clock_ms - lease.deadline_ms)
         return expired
+
+    def _hold_for_overload(self, leases: list[L], clock_ms: int) -> list[L]:
+        """Hold the leases whose heartbeats an overloaded member may have missed, and return the others."""
+        held = self.table.held
+        others = []
+        for lease in leases:
+            until_ms = self._overload.hold_until_ms(lease.deadline_ms, lease.ttl_ms, self.protection.settings)
+            if until_ms <= clock_ms:
+                others.append(lease)
+                continue
+            if lease.lease_id not in held.until_ms_by_id:
+                self.stats.held += 1
+            held.add(lease.lease_id, lease.service_id, until_ms)
+        return others
 
     def _hold_protected(self, due: list[L], clock_ms: int) -> None:
         protection = self.protection

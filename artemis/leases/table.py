@@ -94,8 +94,10 @@ class HeldLeases:
         return ids
 
     def add(self, lease_id: int, service_id: str, until_ms: int) -> None:
+        """Hold a lease, or change the end of its hold."""
+        if lease_id not in self.until_ms_by_id:
+            self._ids.pop(service_id, None)
         self.until_ms_by_id[lease_id] = until_ms
-        self._ids.pop(service_id, None)
         self._of_service.setdefault(service_id, {})[lease_id] = None
         self._queue.push(until_ms, lease_id)
 
@@ -118,13 +120,13 @@ class HeldLeases:
                 self._queue.push(clock_ms, lease_id)
 
     def due(self, clock_ms: int, most: int) -> list[int]:
-        """Ids of up to ``most`` leases whose hold has expired, by (time, id). The caller must drop them."""
-        found: list[int] = []
+        """Ids of up to ``most`` leases whose hold has expired, by (time, id). The caller drops or adds each."""
+        found: dict[int, None] = {}  # a lease that was released and held again may be queued twice
         while len(found) < most and (first := self._queue.first(clock_ms)) is not None:
             self._queue.pop()
             if self._is_current(*first):
-                found.append(first[1])
-        return found
+                found[first[1]] = None
+        return list(found)
 
     def _is_current(self, until_ms: int, lease_id: int) -> bool:
         return self.until_ms_by_id.get(lease_id) == until_ms

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from statistics import median
 
 import click
 
 from benchmarks.etcd import Etcd
-from benchmarks.fleet import scenarios
+from benchmarks.fleet import brownout, scenarios
 from benchmarks.fleet.load import TTL_S, Phase, build
 from benchmarks.fleet.scenarios import Durations, Life, Storm
 from benchmarks.report import machine
 from benchmarks.scratch import scratch
 from jepsen_lite.cluster import Cluster
 
+CAP_S = 60
 RESIDENTS = 1_000
 ARRIVALS_PER_S = 150
 """What three nodes and the generator sustain on two cores, beside a large fleet that is already there."""
@@ -63,13 +66,15 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
 @click.option("--system", "systems", type=click.Choice(["artemis", "etcd"]), multiple=True, help="[default: both]")
 @click.option(
     "--client",
-    type=click.Choice(["python", "websocket"]),
+    type=click.Choice(["python", "websocket", "eureka", "consul"]),
     default="python",
     show_default=True,
-    help="The traffic of the default Python client, or of a minimal client that watches over a WebSocket.",
+    help="The traffic of the default Python client, of a minimal client that watches over a WebSocket, or only "
+    "registrations and heartbeats of Eureka or Consul.",
 )
 @click.option("--runs", type=click.IntRange(1, 20), default=1, help="Runs of each system, in turns. Prints medians.")
 @click.option("--workers", type=click.IntRange(0, 16), default=0, help="Worker processes of each Artemis node.")
+@click.option("--members", type=click.IntRange(3, 7), default=3, show_default=True, help="Members of Artemis.")
 @click.option("--tls", is_flag=True, help="TLS and tokens for Artemis.")
 @click.option(
     "--ttl",
@@ -94,6 +99,11 @@ STORM_COLUMNS: Mapping[str, Callable[[Storm], float]] = {
     multiple=True,
     help=f"Instead, let the applications arrive at this rate per second, beside {RESIDENTS} that are already there.",
 )
+@click.option(
+    "--cap",
+    help=f"Instead, limit the CPU of each member for {CAP_S} s: to 15% of a core, or to 0.7x of what it needed. "
+    "The leader is killed as the limit begins, unless --failover is 0.",
+)
 def main(
     *,
     sizes: tuple[int, ...],
@@ -101,7 +111,9 @@ def main(
     client: str,
     runs: int,
     workers: int,
+    members: int,
     tls: bool,
+    cap: str | None,
     rates: tuple[int, ...],
     arrival: int | None,
     **seconds: int,
@@ -113,6 +125,9 @@ def main(
         raise click.UsageError("--runs does not apply to --storm; repeat --storm instead")
     if rates and seconds["ttl"] != TTL_S:
         raise click.UsageError("--ttl does not apply to --storm")
+    if cap and (rates or seconds["restart"]):
+        raise click.UsageError("--cap cannot be combined with --storm or --restart")
+    limit = None if cap is None else _parse_cap(cap, kills_leader=seconds["failover"] > 0)
     systems = systems or (("artemis", "etcd") if Etcd.version() else ("artemis",))
     names = {system: f"etcd {Etcd.version()}" if system == "etcd" else "Artemis" for system in systems}
     with scratch("fleet") as directory:
@@ -123,7 +138,9 @@ def main(
                 for system, name in names.items():
                     storms = []
                     for number, rate in enumerate(rates):
-                        with _cluster(system, directory / f"{system}-{size}-{number}", workers, tls) as cluster:
+                        with _cluster(
+                            system, directory / f"{system}-{size}-{number}", workers, tls, members
+                        ) as cluster:
                             storm = scenarios.storm(
                                 program, system, cluster, residents=RESIDENTS, newcomers=size, per_s=rate, client=client
                             )
@@ -132,20 +149,49 @@ def main(
                     click.echo(f"\n{name}, {size:,} newcomers\n\n{storm_table(storms)}")
                 continue
             durations = Durations(arrival=arrival or max(20, size // ARRIVALS_PER_S), **seconds)
+            if limit is not None:
+                brownouts: dict[str, list[brownout.Brownout]] = {name: [] for name in names.values()}
+                for run, (system, name) in product(range(runs), names.items()):
+                    with _cluster(system, directory / f"{system}-{size}-{run}", workers, tls, members) as cluster:
+                        result = brownout.brownout(
+                            program,
+                            system,
+                            cluster,
+                            size,
+                            limit,
+                            ramp_s=durations.arrival,
+                            ttl_s=durations.ttl,
+                            client=client,
+                        )
+                    _report_errors(name, limited=result.limited)
+                    brownouts[name].append(result)
+                click.echo(f"\n{_table(brownout.rows(size, brownouts))}")
+                continue
             lives: dict[str, list[Life]] = {name: [] for name in names.values()}
             for run in range(runs):
                 for system, name in names.items():
-                    with _cluster(system, directory / f"{system}-{size}-{run}", workers, tls) as cluster:
+                    with _cluster(system, directory / f"{system}-{size}-{run}", workers, tls, members) as cluster:
                         life = scenarios.life(program, system, cluster, size, durations, client)
                     _report_errors(name, **life.phases)
                     lives[name].append(life)
             click.echo(f"\n{life_table(size, lives)}")
 
 
+def _parse_cap(text: str, *, kills_leader: bool) -> brownout.Limit:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([%x])", text)
+    if match is None or not float(match[1]):
+        raise click.BadParameter("must be a share of a core such as 15%, or a factor such as 0.7x", param_hint="--cap")
+    return brownout.Limit(amount=float(match[1]), is_relative=match[2] == "x", seconds=CAP_S, kills_leader=kills_leader)
+
+
 @contextmanager
-def _cluster(system: str, directory: Path, workers: int, tls: bool) -> Iterator[Cluster]:
-    arguments = [f"--readers={workers}"] if workers else []
-    with Etcd(directory, 0) if system == "etcd" else Cluster(directory, arguments=arguments, secure=tls) as cluster:
+def _cluster(system: str, directory: Path, workers: int, tls: bool, members: int = 3) -> Iterator[Cluster]:
+    if system == "etcd":
+        cluster: Cluster = Etcd(directory, 0)
+    else:
+        arguments = ["--consul", f"--readers={workers}"]
+        cluster = Cluster(directory, size=members, arguments=arguments, secure=tls)
+    with cluster:
         cluster.leader()
         yield cluster
 

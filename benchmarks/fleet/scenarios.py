@@ -1,4 +1,4 @@
-"""The two scenarios: the life of a fleet, and a storm of arrivals."""
+"""Two scenarios: the life of a fleet, and a storm of arrivals."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def life(
     """Measure an idle cluster, the arrival of a fleet, its steady state, and the loss and return of the leader."""
     nodes = _pids(cluster)
     time.sleep(min(durations.idle, SETTLE_S))
-    idle_cpu = sum(_cpu_percent(_with_children(nodes), durations.idle).values())
+    idle_cpu = sum(cpu_percent(with_children(nodes), durations.idle).values())
     arrived = durations.arrival + SETTLE_S
     killed = arrived + durations.steady
     restarted = killed + 1 + durations.failover
@@ -101,8 +101,8 @@ def life(
     ) as load:
         began = time.monotonic()
         time.sleep(arrived)
-        generators, processes = [process.pid for process in load.processes.values()], _with_children(nodes)
-        cpu = _cpu_percent([*processes, *generators], durations.steady)
+        generators, processes = [process.pid for process in load.processes.values()], with_children(nodes)
+        cpu = cpu_percent([*processes, *generators], durations.steady)
         memory = memory_after_kill = _largest_node_mb(cluster)
         connections = {"steady": _connections(cluster)}
         refusals = Counter[str]()
@@ -188,7 +188,7 @@ def _pids(cluster: Cluster) -> list[int]:
 
 
 def _largest_node_mb(cluster: Cluster) -> float:
-    return max(sum(map(memory_mb, _with_children([node]))) for node in _pids(cluster))
+    return max(sum(map(memory_mb, with_children([node]))) for node in _pids(cluster))
 
 
 def _connections(cluster: Cluster) -> list[int]:
@@ -219,7 +219,8 @@ def _refusals(system: str, cluster: Cluster, node: str) -> Counter[str]:
     return refusals
 
 
-def _with_children(pids: Iterable[int]) -> list[int]:
+def with_children(pids: Iterable[int]) -> list[int]:
+    """These processes and their descendants."""
     found = list(pids)
     for status in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # the process has ended
@@ -228,7 +229,7 @@ def _with_children(pids: Iterable[int]) -> list[int]:
     return found
 
 
-def _cpu_percent(pids: list[int], seconds: float) -> dict[int, float]:
+def cpu_percent(pids: list[int], seconds: float) -> dict[int, float]:
     """The CPU use of each process during the next ``seconds``."""
     before, began = {pid: processor_us(pid) for pid in pids}, time.monotonic()
     time.sleep(seconds)

@@ -12,6 +12,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollecto
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
+from artemis.api.server.stderr import dropped_lines
+
 STALLED_S = 60.0
 """How long the event loop may be blocked before the liveness probe fails."""
 
@@ -70,6 +72,7 @@ class BaseStatus:
         self.synced = self.gauge("synced", "Instances or endpoints that are kept up to date.", "direction")
         self.gauge("ready", "1 if /readyz returns 200.").set_function(lambda: self.is_ready)
         self.gauge("standby", "1 while another replica holds the lock.").set_function(lambda: self.role == "standby")
+        self.count("log_lines_dropped", "Log lines that stderr did not accept.", dropped_lines)
         self.writes = Counter(
             f"{self._prefix}_writes",
             "Instances and objects that were written.",

@@ -63,6 +63,7 @@ class RaftCore(TypedSyncObj):
         send_snapshot: Callable[[str], None],
         on_members_committed: Callable[[], None] = lambda: None,
         before_large_entry: Callable[[], None] = lambda: None,
+        is_sync_late: Callable[[], bool] = lambda: False,
         work: Callable[[], int],
     ) -> None:
         """``members`` are the bootstrap members, used while the log has no configuration entry.
@@ -71,7 +72,7 @@ class RaftCore(TypedSyncObj):
         raises, the node stops. ``may_campaign`` is False while this node must not lead. ``on_role`` gets each new role.
         ``send_snapshot`` gets a follower that needs entries which the log no longer holds. ``on_members_committed`` is
         called when a configuration may have been committed. ``before_large_entry`` is called before an entry that may
-        take long is applied. ``work`` gives ``Registry.work``.
+        take long is applied. ``is_sync_late`` is ``Durability.is_sync_late``. ``work`` gives ``Registry.work``.
         """
         self.journal = journal
         self._founders = members
@@ -92,7 +93,7 @@ class RaftCore(TypedSyncObj):
         self._elected_alone = False
         self._apply_bytes = limits.apply_bytes
         self.elections = Elections(self, journal, outbox, clock, timing)
-        self.follower = Follower(self, journal, outbox, clock, self.elections, staleness)
+        self.follower = Follower(self, journal, outbox, clock, self.elections, staleness, is_sync_late)
         self.replication = Replication(self, journal, outbox, clock, staleness, self._leader_age_us, timing, limits)
         super().__init__(node_id, journal, timing, limits, self._outgoing)
         self.apply_configuration()
@@ -170,14 +171,27 @@ class RaftCore(TypedSyncObj):
         """Run the library: elections, commitment, applying, heartbeats. Raises what ``apply`` raises."""
         now = self._clock()
         if self.unfinished or now >= self.due_at(now):
+            # The library would make up for missed seconds in quick succession, and the journal would think it is idle.
+            self._SyncObj__startTime = max(self._SyncObj__startTime, now - self._SyncObj__numOneSecondDumps - 0.1)
             is_waiting = now < self._followers_busy_until
-            self.set_quorum_timeout(float("inf") if is_waiting else self._timing.election_timeout_ms_min / 1000)
+            self.set_quorum_timeout(float("inf") if is_waiting else self.elections.timeout)
             self._onTick(0.0)
             if self._elected_alone:
                 self._elected_alone = False
                 super()._SyncObj__onBecomeLeader()
             self.replication.rewind_closed_windows()
             self._staleness.on_applied(self._SyncObj__raftLastApplied)
+
+    def set_slack(self, own: float, peers: dict[str, float]) -> None:
+        """Lengthen the timeouts by the slack of the fastest quorum that includes this node, in seconds.
+
+        Healthy members that form a quorum thus replace a stalling leader as quickly as a dead one.
+        """
+        others = sorted([seconds for peer, seconds in peers.items() if peer in self.voters])
+        slack = max([own, *others[: self.quorum - 1]])
+        if slack != self.elections.slack:
+            self.elections.set_slack(slack)
+            self._quorum_until = float("-inf")
 
     def wait_for_followers(self, seconds: float) -> None:
         """As leader, do not step down for a lack of responses during the next ``seconds``."""
@@ -187,7 +201,7 @@ class RaftCore(TypedSyncObj):
         """Allow the other members the ``seconds`` that an entry took here, and a whole election timeout after that."""
         self.elections.on_slow_entry(seconds)
         if self.role == "leader":
-            self.wait_for_followers(seconds + self._timing.election_timeout_ms_min / 1000)
+            self.wait_for_followers(seconds + self.elections.timeout)
 
     def on_stalled(self) -> None:
         """As leader, send the overdue heartbeat at once, and give the followers time to respond to it."""
@@ -218,7 +232,7 @@ class RaftCore(TypedSyncObj):
         if now >= self._quorum_until:
             times = [at for node, at in self._SyncObj__lastResponseTime.items() if node.name in self.voters]
             answered = sorted(times, reverse=True)[: self.quorum - 1]
-            fallback = self._timing.election_timeout_ms_min / 1000
+            fallback = self.elections.timeout
             self._quorum_until = answered[-1] + fallback if answered else float("inf")
         return min(second, self._SyncObj__newAppendEntriesTime, max(self._quorum_until, self._followers_busy_until))
 

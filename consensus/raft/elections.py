@@ -5,13 +5,16 @@ their terms (hazard G2), and each voter counts once (hazard J2).
 
 With pre-vote (Raft dissertation 9.6), a node checks that it could win before it increments its term. Otherwise a
 partitioned node would return with a high term and depose a healthy leader.
+
+An election takes as long as the disks need. A node whose vote is still being written neither requests nor grants
+pre-votes, and a candidate then waits for the disks of its voters. So a new election does not overtake a slow one.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from artemis.consensus.durability import Outbox
+from artemis.consensus.durability import HUNG_SECONDS, Outbox
 from artemis.consensus.environment import Clock
 from artemis.consensus.messages import PreVoteGranted, PreVoteRequest, TermHint, VoteGranted, VoteRequest
 from artemis.consensus.raft.syncobj import TypedSyncObj
@@ -34,14 +37,30 @@ class Elections:
     _prevote_round: int = 0  # a round of pre-votes belongs to one term and allows one election
     _prevote_term: int = -1
     _prevote_at: float = float("-inf")
+    _prevote_sent_at: float = float("-inf")
+    _campaign_started_at: float | None = None  # until the candidate's own vote is synced
+    _votes_due_at: float = float("-inf")
     _prevotes: set[str] = field(default_factory=set)
     transfer: bool = False
     """True while this node campaigns because of a leadership transfer."""
+    slack: float = 0.0
+    """Seconds that are added to every timeout while members are short of CPU."""
 
     def __post_init__(self) -> None:
         self._prevote_seconds = self.timing.election_timeout_ms_min / 1000 / 2
         self._voters: tuple[int, set[str]] = (0, set())
         self._leader_busy_until = self._campaign_from = float("-inf")
+
+    @property
+    def timeout(self) -> float:
+        """The minimum election timeout in seconds, including the slack."""
+        return self.timing.election_timeout_ms_min / 1000 + self.slack
+
+    def set_slack(self, seconds: float) -> None:
+        """Change the slack, also for the timeout that is running."""
+        self.raft.election_deadline += seconds - self.slack
+        self.slack = seconds
+        self.raft.set_election_timeouts(self.timeout, self.timing.election_timeout_ms_max / 1000 + seconds)
 
     @property
     def has_live_leader(self) -> bool:
@@ -51,7 +70,7 @@ class Elections:
         return self._had_live_leader(self.clock())
 
     def _had_live_leader(self, at: float) -> bool:
-        return (at - self.leader_heard_at) * 1000 < self.timing.election_timeout_ms_min or at < self._leader_busy_until
+        return at - self.leader_heard_at < self.timeout or at < self._leader_busy_until
 
     def on_slow_entry(self, seconds: float) -> None:
         """Restart the election timeout after an entry took ``seconds`` to apply, and extend it by as much.
@@ -60,7 +79,7 @@ class Elections:
         """
         now = self.clock()
         if self.raft.role == "follower" and self._had_live_leader(now - seconds):
-            self._leader_busy_until = now + seconds + self.timing.election_timeout_ms_min / 1000
+            self._leader_busy_until = now + seconds + self.timeout
             self._campaign_from = now + seconds + self.raft.random_timeout()
 
     def on_role(self, role: Role) -> None:
@@ -77,20 +96,45 @@ class Elections:
         pre-votes."""
         if not self.raft.has_vote:
             return False
-        return self.raft.alone or self.transfer or (self.clock() >= self._campaign_from and self._has_prevotes())
+        if self.raft.alone or (self.transfer and self.raft.role == "follower"):
+            return True
+        # A transfer allows one election without pre-votes. More would keep overtaking the votes of slow members.
+        self.transfer = False
+        if self._is_election_under_way():
+            self.raft.election_deadline = self.clock() + self.raft.random_timeout()
+            return False
+        return self.clock() >= self._campaign_from and self._has_prevotes()
+
+    def _is_election_under_way(self) -> bool:
+        """Whether this node is writing its vote, or is a candidate whose voters may be writing theirs."""
+        if not self.journal.is_vote_synced:
+            return True
+        return self.raft.role == "candidate" and self.clock() < self._votes_due_at
+
+    def on_synced(self) -> None:
+        """Allow the voters twice the time that the candidate's own vote took: theirs may wait for another sync."""
+        if self._campaign_started_at is not None and self.journal.is_vote_synced:
+            now = self.clock()
+            self._votes_due_at = now + min(2 * (now - self._campaign_started_at), HUNG_SECONDS)
+            self._campaign_started_at = None
 
     def _has_prevotes(self) -> bool:
         """Return True once per granted round. Start a new round if there is none, or the last one timed out."""
-        fresh = self.clock() - self._prevote_at < self._prevote_seconds
-        if fresh and self._prevote_term == self.raft.term:
-            if len(self._prevotes & self.raft.voters) + 1 < self.raft.quorum:
-                return False
+        now = self.clock()
+        fresh = now - self._prevote_at < self._prevote_seconds + self.slack
+        if not fresh or self._prevote_term != self.raft.term:
+            self._prevote_round += 1
+            self._prevote_term = self.raft.term
+            self._prevote_at = now
+            self._prevotes = set()
+        elif len(self._prevotes & self.raft.voters) + 1 >= self.raft.quorum:
             self._end_prevote()
+            self._campaign_started_at = now
             return True
-        self._prevote_round += 1
-        self._prevote_term = self.raft.term
-        self._prevote_at = self.clock()
-        self._prevotes = set()
+        elif now - self._prevote_sent_at < self._prevote_seconds:
+            return False
+        # A round that the slack prolongs repeats its request, because a voter may have lost its leader since.
+        self._prevote_sent_at = now
         request = PreVoteRequest(
             self._prevote_term, self.journal.last_index, self.journal.last_term, self._prevote_round
         )
@@ -135,6 +179,8 @@ class Elections:
 
     def on_prevote_request(self, peer: str, request: PreVoteRequest) -> None:
         """Grant a pre-vote if no leader is alive and the sender's log is at least as up to date as ours."""
+        if self._is_election_under_way():
+            return
         if request.term < self.raft.term:
             self.outbox.send(peer, TermHint(self.raft.term))
             return
@@ -142,7 +188,10 @@ class Elections:
         if self.has_live_leader or (request.last_term, request.last_index) < last:
             return
         # Give the sender time to win. Two nodes that start elections together split the votes.
-        wait_until = self.clock() + self._prevote_seconds / 2
+        # The wait is random, or all voters would start together if the sender's disk delays its request.
+        wait_until = self.clock() + (self.raft.random_timeout() - self.slack) / 4
+        if peer < self.raft.node_id:
+            wait_until += self.slack  # the rounds of slow members overlap, and only one of them may give way
         self.raft.election_deadline = max(self.raft.election_deadline, wait_until)
         self.outbox.send(peer, PreVoteGranted(request.term, request.round))
 

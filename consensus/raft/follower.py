@@ -6,6 +6,7 @@ reply is replaced, because it claims more than the message verified.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from artemis.consensus.durability import Outbox
@@ -31,6 +32,8 @@ class Follower:
     clock: Clock
     elections: Elections
     staleness: StalenessBound
+    is_sync_late: Callable[[], bool]
+    """Whether the disk works, but keeps replies waiting."""
     _reply: ReplyFields = NO_REPLY  # replaces the library's next reply
     _suppress_reply: bool = False  # the leader asked for no reply
 
@@ -79,3 +82,6 @@ class Follower:
         if not self._suppress_reply:
             proof = self.staleness.proof(peer, self.clock())
             self.outbox.send_when_durable(peer, AppendReply(self.raft.term, *self._reply, proof))
+            if self.is_sync_late():
+                # The leader must not take a slow disk for a dead member. This reply acknowledges nothing.
+                self.outbox.send(peer, AppendReply(self.raft.term, *NO_REPLY, proof))

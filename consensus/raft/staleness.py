@@ -48,7 +48,8 @@ class StalenessBound:
         """Record, as leader, a reply from ``peer`` in this term. ``votes`` is False for a learner."""
         self._stamps[peer] = proof.stamp
         if self._is_own_stamp(proof.echo, now):
-            self._echoes[peer] = proof.echo
+            # A reply that waited for the disk arrives after later ones that did not.
+            self._echoes[peer] = max(self._echoes.get(peer, 0), proof.echo)
             if votes:
                 self._confirmed[peer] = max(self._confirmed.get(peer, 0), proof.echo)
 

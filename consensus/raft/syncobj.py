@@ -328,6 +328,11 @@ class TypedSyncObj(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         """Set how long a leader continues without responses from a quorum."""
         self._conf.leaderFallbackTimeout = seconds
 
+    def set_election_timeouts(self, shortest: float, longest: float) -> None:
+        """Set the range from which election timeouts are drawn, in seconds."""
+        self._conf.raftMinTimeout = shortest
+        self._conf.raftMaxTimeout = longest
+
     def random_timeout(self) -> float:
         """Draw a randomized election timeout, in seconds."""
         timeout: float = self._SyncObj__generateRaftTimeout()

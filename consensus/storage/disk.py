@@ -1,4 +1,9 @@
-"""``environment.Disk`` on a real directory, and ``environment.DiskQueue`` on a thread."""
+"""``environment.Disk`` on a real directory, and ``environment.DiskQueue`` on a thread.
+
+An open file can be written and synced after it was deleted, and a restart would then find nothing. So each sync checks
+that the file is still in its place, and ``FileDisk.verify`` checks the others that a restart needs. After a failed
+check the directory is never changed again: it may hold other data by now.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +11,7 @@ import asyncio
 import errno
 import fcntl
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable
@@ -18,6 +24,7 @@ from artemis.consensus.environment import AppendFile
 T = TypeVar("T")
 
 _LOCK: Final = "lock"
+_DATA_FILE: Final = re.compile(r"journal-.*[.]log|snapshot-.*[.]bin")
 
 
 def _sync_data(descriptor: int) -> None:
@@ -28,19 +35,37 @@ def _sync_data(descriptor: int) -> None:
         os.fdatasync(descriptor)
 
 
+def _is_in_place(path: str, known: os.stat_result, size: int) -> bool:
+    """Whether ``path`` still leads to the file ``known``, and that has at least ``size`` bytes."""
+    try:
+        found = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return os.path.samestat(found, known) and found.st_size >= size
+
+
 class _File:
     """``environment.AppendFile`` on a descriptor."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, path: str, on_lost: Callable[[str], None]) -> None:
+        """``on_lost`` gets the path if a sync finds that it does not lead to the written bytes, and raises."""
         self._descriptor = descriptor
+        self._path = path
+        self._on_lost = on_lost
+        self._opened = os.fstat(descriptor)
+        self._size = self._opened.st_size
 
     def write(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:  # a signal or a nearly full disk makes a write short
-            rest = rest[os.write(self._descriptor, rest) :]
+            written = os.write(self._descriptor, rest)
+            self._size += written
+            rest = rest[written:]
 
     def sync(self) -> None:
         _sync_data(self._descriptor)
+        if not _is_in_place(self._path, self._opened, self._size):
+            self._on_lost(self._path)
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -54,12 +79,40 @@ class FileDisk:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path)
         self._lock = -1
+        self._data_files: dict[str, os.stat_result] = {}
+        """The segments and snapshots by path, while the directory is locked."""
+        self._lost: str | None = None
         if not self.path.is_dir():
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             _sync_directory(self.path.parent)
 
+    def verify(self) -> None:
+        """Raise ``OSError`` if another program has ever taken away a segment or a snapshot."""
+        if self._lost is not None:
+            raise OSError(self._lost)
+        for path, known in self._data_files.copy().items():
+            # The other disk thread may remove a file meanwhile. It forgets the file first.
+            if not _is_in_place(path, known, known.st_size) and self._data_files.get(path) is known:
+                self._on_lost(path)
+
+    def _on_lost(self, path: str) -> None:
+        message = f"{path} was deleted, moved, replaced or truncated while this node was running"
+        if path in self._data_files:  # a temporary file can be written again
+            message += ". Unless a quorum still has its data, run artemis snapshot save --stale before any restart"
+            self._lost = message
+        raise OSError(message)
+
+    def _remember(self, name: str) -> None:
+        if self._lock >= 0 and _DATA_FILE.fullmatch(name):
+            path = self._file(name)
+            self._data_files[str(path)] = path.stat()
+
+    def _forget(self, name: str) -> None:
+        self._data_files.pop(str(self._file(name)), None)
+
     def names(self) -> list[str]:
         """List all files except the lock."""
+        self.verify()
         return sorted(entry.name for entry in os.scandir(self.path) if entry.name != _LOCK)
 
     def read(self, name: str) -> bytes:
@@ -79,23 +132,32 @@ class FileDisk:
     def append(self, name: str) -> AppendFile:
         """Open the file for appending. Create it if necessary."""
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-        return _File(os.open(self._file(name), flags, 0o600))
+        path = str(self._file(name))
+        self.verify()
+        return _File(os.open(path, flags, 0o600), path, self._on_lost)
 
     def truncate(self, name: str, size: int) -> None:
         """Cut the file to ``size`` bytes, durably."""
         descriptor = os.open(self._file(name), os.O_WRONLY | os.O_CLOEXEC)
         try:
+            self._forget(name)
             os.ftruncate(descriptor, size)
+            self._remember(name)
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file."""
+        self._forget(old)
+        self._forget(new)
         self._file(old).rename(self._file(new))
+        self._remember(new)
 
     def remove(self, name: str) -> None:
         """Delete a file."""
+        self.verify()
+        self._forget(name)
         self._file(name).unlink()
 
     def sync_directory(self) -> None:
@@ -119,9 +181,12 @@ class FileDisk:
             os.close(descriptor)
             raise
         self._lock = descriptor
+        for name in self.names():
+            self._remember(name)
 
     def unlock(self) -> None:
         """Release the lock."""
+        self._data_files.clear()
         if self._lock >= 0:
             descriptor, self._lock = self._lock, -1
             os.close(descriptor)

@@ -5,9 +5,9 @@ then writes all queued records with one fdatasync, outside the event loop (group
 sequence number, ``lsn``. A vote or acknowledgement is held back until ``synced_lsn`` has reached its ``lsn``
 (``durability``), so a crash loses only what no other node has been told.
 
-Limits: the journal stores no commit index, because one that is ahead of the log would let a node commit alone. It does
-not notice that its newest segment was deleted by hand; ``rollback_detection`` does. The last batch is confirmed by the
-next one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn write and is
+Limits: the journal stores no commit index, because one that is ahead of the log would let a node commit alone. At
+start, only ``rollback_detection`` notices that the newest segment was deleted by hand. The last batch is confirmed by
+the next one, or by a mark after one to two idle seconds. Until then a flipped bit in it looks like a torn write and is
 truncated.
 """
 
@@ -96,6 +96,7 @@ class Journal:
         """Log sequence number: how many records this process has queued."""
         self.synced_lsn = 0
         """The ``lsn`` up to which all records are durable."""
+        self._vote_lsn = 0
         self.syncing = False
         self.failure: OSError | None = None
         """The disk error that prevents further writes, or None. Only ``repair`` clears it."""
@@ -221,6 +222,7 @@ class Journal:
             )
         self._term, self._voted_for = term, votedForNodeId
         self._enqueue(Vote(term, votedForNodeId), low=_NO_INDEX)
+        self._vote_lsn = self.lsn
 
     def getCurrentTerm(self) -> int:
         """Return the current term."""
@@ -237,7 +239,7 @@ class Journal:
         self._idle = True
         if idle and self._queue is not None and self.failure is None and not self._marked:
             self._marked = True
-            self._queue.submit(self._writer.write_mark, self._on_maintenance_done)
+            self._queue.submit(self._writer.write_mark, self.on_maintenance_done)
 
     # -- for the engine ----------------------------------------------------------------------------------------------
 
@@ -289,6 +291,11 @@ class Journal:
         """Index of the last entry that is durable, or 0."""
         last, low = self.last_index, min(self._pending_low, self._in_flight_low)
         return last if last < low else max(0, low - 1)
+
+    @property
+    def is_vote_synced(self) -> bool:
+        """True if the current term and vote are durable."""
+        return self.synced_lsn >= self._vote_lsn
 
     @property
     def in_step(self) -> bool:
@@ -371,7 +378,10 @@ class Journal:
     def close(self) -> None:
         """Write pending records if nothing failed, and unlock the directory. Close the disk queue first."""
         try:
-            if self.failure is None and self._pending:
+            if self.failure is not None:
+                self._writer.abandon()
+                return
+            if self._pending:
                 self._writer.append(self._pending)
             self._writer.close()
         finally:
@@ -384,6 +394,7 @@ class Journal:
 
     def _synced(self, lsn: int, done: Callable[[OSError | None], None], result: int | BaseException) -> None:
         self.syncing = False
+        self._idle = False  # or a mark would follow every slow sync, and delay the next one
         if isinstance(result, BaseException):
             self._fail(result)
             done(self.failure)
@@ -392,10 +403,11 @@ class Journal:
         self._in_flight_low = _NO_INDEX
         del self._dropped[-FREE_ENTRIES_MAX:]
         if result and self._queue is not None:
-            self._queue.submit(self._writer.drop_obsolete_segments, self._on_maintenance_done)
+            self._queue.submit(self._writer.drop_obsolete_segments, self.on_maintenance_done)
         done(None)
 
-    def _on_maintenance_done(self, result: BaseException | None) -> None:
+    def on_maintenance_done(self, result: BaseException | None) -> None:
+        """Record the result of a disk job other than a sync. After an error, the journal needs a repair."""
         if isinstance(result, BaseException):
             self._fail(result)
 

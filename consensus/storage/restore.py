@@ -5,11 +5,12 @@ A restored member is not admitted yet: it bootstraps a new cluster with the othe
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from artemis import snapshot
 from artemis.backup import InitialState
-from artemis.commands import decode_entry
+from artemis.commands import LOG_FORMAT, decode_entry
 from artemis.consensus.environment import Disk, Random
 from artemis.consensus.storage.formats import REGULAR
 from artemis.consensus.storage.journal import Journal
@@ -19,6 +20,19 @@ from artemis.registry import Registry
 
 OURS: Final = ("journal-", "snapshot-", "acknowledged.")
 """Name prefixes of the files that hold a member's Raft state."""
+
+
+class EntryFailed(Exception):
+    """The state machine raised on a log entry. The state may be half changed, and must not be used."""
+
+    def __init__(self, index: int, cause: Exception, unapplied: Sequence[tuple[int, bytes]] = ()) -> None:
+        """``unapplied``: the index and the payload of this entry and of all later ones, if the whole log was read."""
+        super().__init__(
+            f"log entry {index} cannot be applied ({type(cause).__name__}: {cause}); "
+            'see "An entry that cannot be applied" in docs/recovery.md'
+        )
+        self.index = index
+        self.unapplied = unapplied
 
 
 def restore(disk: Disk, beginning: InitialState, *, node_id: str, cluster: str, rng: Random, wall_ms: int) -> Registry:
@@ -43,11 +57,16 @@ def restore(disk: Disk, beginning: InitialState, *, node_id: str, cluster: str, 
     return snapshot.decode(SnapshotStore.open(disk, cluster).stream()[1])
 
 
-def read_survivor(disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_ms: int) -> Registry:
+def read_survivor(
+    disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_ms: int, before: int | None = None
+) -> Registry:
     """Return the registry after the last entry in the log, committed or not. Blocks.
 
     The commit index is not stored, and any entry may have been acknowledged, so all of them are applied.
-    Raises ``InvalidInput`` if there is no data or the member runs, else ``DataDamaged`` or ``OSError``.
+    ``before``: leave out the entry with this index, which must be later than the snapshot, and all that follow it.
+
+    Raises ``InvalidInput`` if there is no data or the member runs, else ``EntryFailed``, ``DataDamaged`` or
+    ``OSError``.
     """
     if not any(name.startswith(OURS) for name in disk.names()):
         raise InvalidInput("data_dir", "has no data of a member")
@@ -61,9 +80,18 @@ def read_survivor(disk: Disk, *, node_id: str, cluster: str, rng: Random, wall_m
             raise DataDamaged(f"entries {index + 1} to {journal.first_index - 1} are missing")
         # A log that does not match the snapshot is stale: the process died after installing the snapshot.
         is_contiguous = not index or journal.term_at(index) == header.term
-        for command, at, _term in journal[:] if is_contiguous else ():
-            if at > index and command[:1] == REGULAR and command[1:]:
-                registry.apply(at, decode_entry(command[1:]))
+        log = journal[:] if is_contiguous else []
+        entries = ((at, data[1:]) for data, at, _term in log if at > index and data[:1] == REGULAR and len(data) > 1)
+        for at, payload in entries:
+            if at == before:
+                break
+            try:
+                registry.apply(at, decode_entry(payload))
+            except Exception as exc:
+                # A newer version or a larger machine can apply this entry, so it need not be given up.
+                if payload[0] > LOG_FORMAT or isinstance(exc, MemoryError):
+                    raise
+                raise EntryFailed(at, exc, [(at, payload), *entries]) from exc
         return registry
     finally:
         journal.close()

@@ -11,10 +11,13 @@ import math
 import ssl
 from collections import defaultdict
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from artemis.consensus.tls.validation import client_error, link_error
 from artemis.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +57,7 @@ class Contexts(NamedTuple):
     """Accepts other members. Neither it nor ``dialer`` checks names: the handshake between members does."""
     dialer: ssl.SSLContext
     not_after: float
-    """Unix time at which the certificate or the longest-lived CA expires, whichever is earlier."""
+    """Unix time at which the certificate or its CA expires, whichever is earlier."""
     leaf: bytes
     """The node's own certificate, in DER."""
 
@@ -204,8 +207,35 @@ def _build_contexts(files: TlsFiles, contents: list[bytes], clients: ClientCerti
     if files.crl_file is not None:
         server.sslobject_class = listener.sslobject_class = dialer.sslobject_class = _crl_checker(contents[3])
     ca_expiries = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in listener.get_ca_certs()]
-    not_after = min(*(each.not_valid_after_utc.timestamp() for each in chain), max(ca_expiries, default=math.inf))
+    not_after = min(
+        *(each.not_valid_after_utc.timestamp() for each in chain),
+        _issuers_not_after(chain[-1], listener.get_ca_certs(binary_form=True)),
+        max(ca_expiries, default=math.inf),  # the CAs may be only for the certificates of clients
+    )
     return Contexts(server, listener, dialer, not_after, chain[0].public_bytes(Encoding.DER))
+
+
+def _issuers_not_after(certificate: x509.Certificate, cas: list[bytes]) -> float:
+    """Return the Unix time until which ``cas`` (DER) can verify ``certificate``. Infinite if none of them signed it.
+
+    While a CA is being replaced, the file also holds its successor, which often has the same name. So only the
+    signature tells which of them counts.
+    """
+    from cryptography import x509
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+    expiries = []
+    for der in cas:
+        try:
+            ca = x509.load_der_x509_certificate(der)
+            certificate.verify_directly_issued_by(ca)
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+            continue
+        expiry = ca.not_valid_after_utc.timestamp()
+        if ca.issuer != ca.subject:  # an intermediate CA depends on its own issuer
+            expiry = min(expiry, _issuers_not_after(ca, [other for other in cas if other != der]))
+        expiries.append(expiry)
+    return max(expiries, default=math.inf)
 
 
 def _crl_checker(lists: bytes) -> type[ssl.SSLObject]:

@@ -27,7 +27,8 @@ ROLES = ("leader", "follower")
 WRITES = 100
 LEADER_S = 5.0
 """An election timeout until the leader gives way, one for the election, and a busy machine."""
-NOTICED_S = 5.0
+NOTICED_S = 20.0
+"""A write counts as hung after 5 s. That takes up to 15 s on a node whose disk has just recovered from a hang."""
 BACK_S = 30.0
 POLL_S = 0.02
 
@@ -57,8 +58,8 @@ async def _one(cluster: ImageCluster, fault: str, victim: str, writes: Writes) -
     async with writing(cluster, writes, [*others, *others, victim]):
         await writes.more(WRITES)
         with full(cluster, victim) if fault == "full" else stuck(cluster, victim):
-            reason = await asyncio.to_thread(complaint, cluster, victim)
             leader = await asyncio.to_thread(_leader_among, cluster, others)
+            reason = await asyncio.to_thread(complaint, cluster, victim)
             await writes.more(WRITES)
             if cluster.nodes[victim].state != "running":
                 raise ClusterError(f"{victim} ended: {cluster.nodes[victim].log_tail(3)}")

@@ -177,14 +177,14 @@ class _LeaseRun:
             names = None if answer is None else ids_looked_up(answer)
             if answer is not None and names is not None:
                 self._leases.heard(answer)
-                self._observe(frozenset(names), called_at, self._clock())
+                self._observe(names, called_at, self._clock())
             await asyncio.sleep(READ_S)
 
-    def _observe(self, names: frozenset[str], called_at: float, returned_at: float) -> None:
-        """A linearizable read between these times saw these."""
+    def _observe(self, names: Mapping[str, bool], called_at: float, returned_at: float) -> None:
+        """A linearizable read between these times saw these instances, held or not."""
         leaderships = len(self._leases.terms)
         for name, lease in self._leases.by_name.items():
             if name in names:
-                lease.seen(called_at)
+                lease.seen(called_at, is_held=names[name])
             elif lease.gone_at is None and lease.registered_at <= called_at:
                 lease.gone(returned_at, leaderships)

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from jepsen_lite.cluster import Cluster, ClusterError
 
-TIMEOUT_S = 5.0
+TIMEOUT_S = 30.0
+"""Generous, because tests read the metrics of overloaded nodes on shared machines."""
 
 
 def value_of(cluster: Cluster, node: str, name: str) -> float:
     """The metric ``name``, summed over its labels; 0 if it has no sample yet. Raises ``ClusterError``."""
+    began = time.monotonic()
     text = cluster.text(node, "/metrics", TIMEOUT_S)
+    if not text:
+        took_s = time.monotonic() - began
+        raise ClusterError(f"{node} sent no metrics after {took_s:.1f} s; running: {cluster.running()}")
     if f"# TYPE {name} " not in text:
         raise ClusterError(f"the metrics of {node} lack {name}: {text[:200]!r}")
     samples = (line.rpartition(" ") for line in text.splitlines() if not line.startswith("#"))

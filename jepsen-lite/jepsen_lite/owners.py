@@ -71,10 +71,12 @@ class Lease:
     renewing: bool = True
     missed_while_renewing: bool = False
 
-    def seen(self, called_at: float) -> None:
+    def seen(self, called_at: float, *, is_held: bool = False) -> None:
         if self.gone_at is not None and called_at > self.gone_at:
             self.faults.append(f"seen again {called_at - self.gone_at:.3f} s after it was gone")
-        self.seen_at = max(self.seen_at, called_at)
+        # A lease that an overloaded member holds is not late (P5). It must still end before the run does.
+        if not is_held:
+            self.seen_at = max(self.seen_at, called_at)
 
     def gone(self, returned_at: float, leaderships: int) -> None:
         if self.gone_at is None:

@@ -145,14 +145,15 @@ def instance_ids(answer: Answer) -> list[str] | None:
     return None if found is None else [str(item.get("instanceId")) for item in found]
 
 
-def ids_looked_up(answer: Answer) -> set[str] | None:
-    """The instance ids of a look-up of several services. None when it did not succeed."""
+def ids_looked_up(answer: Answer) -> dict[str, bool] | None:
+    """The instance ids of a lookup of several services, each with whether it is held. None if it did not succeed."""
     if evidence_of(answer).code != "success" or answer.status != 200:
         return None
     services = _mapping(answer.json()).get("services")
     if not isinstance(services, list):
         return None
-    return {str(item["instanceId"]) for service in services for item in service["instances"] or ()}
+    items = [item for service in services for item in service["instances"] or ()]
+    return {str(item["instanceId"]): bool(item.get("held")) for item in items}
 
 
 def number(answer: Answer, header: str) -> int | None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.etcd import Etcd
-from benchmarks.fleet import load, scenarios
+from benchmarks.fleet import brownout, load, scenarios
 from benchmarks.fleet.command import life_table
 from jepsen_lite.cluster import Cluster
 
@@ -32,3 +32,14 @@ def test_a_small_fleet_arrives_and_renews_on_both_systems(tmp_path: Path, monkey
         assert life.steady.latencies["renew"].count > 0
         assert life.steady_cpu > 0
     assert "| leases lost | 0 | 0 |  |" in life_table(50, lives)
+
+
+@pytest.mark.parametrize("client", ["python", "eureka", "consul"])
+def test_a_small_fleet_keeps_renewing_under_a_cpu_limit(tmp_path, client):
+    program = load.build(tmp_path)
+    limit = brownout.Limit(amount=0.7, is_relative=True, seconds=9, kills_leader=False)
+    with Cluster(tmp_path / "cluster", arguments=["--consul"]) as cluster:
+        run = brownout.brownout(program, "artemis", cluster, 200, limit, ramp_s=2, ttl_s=6, client=client)
+    assert run.goodput > 0
+    assert run.allowed_cpu < run.needed_cpu
+    assert dict(zip(*brownout.rows(200, {"Artemis": [run]}), strict=True))["leases lost"] == "0"

@@ -2,6 +2,7 @@
 
 import pytest
 
+from artemis.api.service.reports.health import HealthFinding
 from tests.support.console import HOSTILE, Console
 from tests.support.http import ADMIN, snake_instance
 
@@ -113,7 +114,8 @@ def test_a_warning_is_shown_as_a_warning_on_every_page():
 
 def test_the_overview_shows_the_warnings_of_the_node(monkeypatch):
     console = Console()
-    monkeypatch.setattr("artemis.api.protocols.common.deployment.Deployment.warnings", lambda _: ["too many clients"])
+    found = [HealthFinding("capacity", "warning", "too many clients")]
+    monkeypatch.setattr("artemis.api.protocols.common.deployment.Deployment.collect_job_findings", lambda _: found)
     assert '<p class="warning">too many clients</p>' in console.source("")
 
 

@@ -1,9 +1,12 @@
 """``/v1/session``, and locks on keys."""
 
+import asyncio
+
 import pytest
 
 from artemis import backup, snapshot
 from artemis.api.config.settings import HttpSettings
+from artemis.leases.overload import ReportOverload
 from tests.support.consul_keys import Consul
 from tests.support.coordination import Caller
 from tests.support.http import Api
@@ -173,3 +176,15 @@ def test_after_a_restore_nobody_locks_until_former_holders_have_stopped(cluster,
     assert [consul.put(f"{key}?acquire={waiter}") for key in "abc"] == [False] * 3
     cluster.advance(42_000)
     assert [consul.put(f"{key}?acquire={waiter}") for key in "abc"] == [True] * 3
+
+
+@pytest.mark.parametrize("service_id", ["", "api"])
+def test_an_overload_holds_a_ttl_check_but_no_session(cluster, consul, service_id):
+    consul.write("agent/service/register", {"Name": "api", "Address": "10.0.0.1", "Port": 80})
+    consul.write("agent/check/register", {"Name": "beat", "ServiceID": service_id, "TTL": "30s", "Status": "passing"})
+    sessions = [consul.session(TTL="", Checks=["beat"]), consul.session(TTL="10s")]
+    for _ in range(16):
+        asyncio.run(cluster["n1"].propose(ReportOverload("n2"), request=None, timeout_ms=1_000))
+        cluster.advance(2_000)
+    assert len(consul.get("health/service/api?passing").json()) == 1
+    assert [consul.is_alive(session) for session in sessions] == [False, False]

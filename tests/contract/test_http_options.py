@@ -55,6 +55,7 @@ def test_every_answer_names_its_state_and_who_gave_it() -> None:
             "x-artemis-node": "n2",
             "x-artemis-leader": "n1",
             "x-artemis-known-leader": "true",
+            "x-artemis-cluster-id": "",
             "x-artemis-apply-lag-ms": "7",
             "x-artemis-consistency": consistency,
         }, path

@@ -52,6 +52,7 @@ class Actions:
             "stop": lambda args: cluster.stop(args.node()),
             "pause": lambda args: cluster.pause(args.node()),
             "resume": lambda args: cluster.resume(args.node()),
+            "throttle": lambda args: cluster.throttle(args.node(), args.number("seconds") or 0.0),
             "resign": self._resign,
             "power-cut": lambda args: cluster.power_cut(*args.nodes()),
             "crash-in-disk-job": self._crash_in_disk_job,

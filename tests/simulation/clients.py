@@ -74,7 +74,8 @@ class Door:
         waiting[number] = answered
 
         def answer(value: Answer) -> None:
-            if isinstance(value, Unavailable) and str(value).startswith("overtaken"):
+            is_overtaken = isinstance(value, Unavailable) and str(value).startswith("overtaken")
+            if is_overtaken and not self.cluster.watch.may_have_dropped_forwards:
                 world.violate(f"{node} answers: {value}. Proposals of one node are ordered as it made them")
             world.after(HOP, partial(self._close, node, number, value))
 

@@ -43,6 +43,8 @@ class Machine:
         offset = self.rng.uniform(-settings.clock_offset_max, settings.clock_offset_max)
         self.usual_rate = 1 + self.rng.uniform(-settings.clock_drift, settings.clock_drift)
         self.clock = NodeClock(world, offset, self.usual_rate)
+        self.throttle: object | None = None
+        """Identifies the CPU limit that is in force."""
         self.lives = 0
         self.process: Process | None = None
         self.engine: ObservedEngine | None = None
@@ -345,6 +347,23 @@ class Cluster:
             self.world.note(f"{name} is continued")
             process.resume()
 
+    def throttle(self, name: str, stop_max: float) -> None:
+        """A CPU limit: the node runs for 5 to 15 ms between stops of 0.1 to ``stop_max`` seconds. 0 lifts the limit."""
+        machine = self.machines[name]
+        limit = machine.throttle = object()
+
+        def stop() -> None:
+            if machine.throttle is limit:
+                self.pause(name)
+                self.world.after(machine.rng.uniform(0.1, stop_max), run)
+
+        def run() -> None:
+            self.resume(name)
+            self.world.after(machine.rng.uniform(0.005, 0.015), stop)
+
+        if stop_max:
+            stop()
+
     def take_snapshot(self, name: str) -> None:
         engine = self.machines[name].engine
         process = self.machines[name].process
@@ -409,6 +428,7 @@ class Cluster:
         for machine in self.machines.values():
             machine.backup = None  # a copy that nobody has put back by now never is
             machine.speed.stalled = 0.0
+            machine.throttle = None
             machine.disk.disarm()
             machine.clock.set_rate(
                 min(1 + self.settings.clock_drift, max(1 - self.settings.clock_drift, machine.clock.rate))

@@ -79,6 +79,8 @@ class Nemesis:
             "members": self._members,
             "foreign-node": self._foreign_node,
             "new-address": self._new_address,
+            "slow-disks": partial(self._slow_down, "disk-delay", 2.0),
+            "slow-members": partial(self._slow_down, "throttle", 1.5),
         }
 
     def start(self) -> None:
@@ -250,6 +252,15 @@ class Nemesis:
         victim = self._victim()
         self._actions.do("disk-delay", node=victim, seconds=log_uniform(self._rng, 0.02, 2.0))
         self._actions.later(self._duration(), "disk-delay", node=victim, seconds=0.0)
+
+    def _slow_down(self, verb: str, seconds_max: float) -> None:
+        """Make one member or several, up to all, slow for long enough that their timeouts adapt."""
+        members = self._cluster.members
+        seconds = self._rng.uniform(0.2, seconds_max)
+        duration = 3.0 + self._duration()
+        for name in self._rng.sample(members, self._rng.randint(1, len(members))):
+            self._actions.do(verb, node=name, seconds=seconds)
+            self._actions.later(duration, verb, node=name, seconds=0.0)
 
     def _failing_disk(self) -> None:
         self._actions.do("disk-fail", node=self._victim(), operation=self._rng.choice(("write", "sync")))

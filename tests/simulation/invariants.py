@@ -69,6 +69,8 @@ class Invariants:
         """Called with every state that a node comes to."""
         self.on_turn: list[Callable[[], None]] = []
         """Called after every turn of a node."""
+        self.may_have_dropped_forwards = False
+        """A leader has kept its term through a long stall (``Leadership.on_forward``)."""
         self.situations: Counter[str] = Counter()
         """What the run has met; counted by ``situations``."""
         self._revision = 0
@@ -329,6 +331,8 @@ class Invariants:
             self._positions(engine, node, term, commit_index, applied_index)
         if self.age_drift is not None and applied_index < self.highest_committed:
             self._age(engine, applied_index, self.age_drift)
+        if core.role == "leader" and engine.timer.stalls.busy_until > float("-inf"):
+            self.may_have_dropped_forwards = True
         differs = engine.digests.reason()
         if differs is not None and not self.damaged:
             self._violate(name, f"calls its state wrong, which nobody damaged: {differs}")

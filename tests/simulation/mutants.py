@@ -36,6 +36,7 @@ from tests.simulation import (
     mutants_of_regions,
     mutants_of_registry,
     mutants_of_requests,
+    mutants_of_slowness,
     mutants_of_stalls,
 )
 from tests.simulation.mutant import MUTANTS, Named, Seeds, Verdict, judge
@@ -59,6 +60,7 @@ __all__ = [
     "mutants_of_regions",
     "mutants_of_registry",
     "mutants_of_requests",
+    "mutants_of_slowness",
     "mutants_of_stalls",
     "run",
 ]

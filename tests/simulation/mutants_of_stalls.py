@@ -51,7 +51,8 @@ def take_a_slow_entry_for_a_paused_process(patch: pytest.MonkeyPatch) -> None:
 )
 def take_a_slow_entry_for_a_stuck_disk(patch: pytest.MonkeyPatch) -> None:
     def hasty(self: Durability) -> str | None:
-        return "stuck" if self.clock() >= self.due_at else None
+        started_at = self._sync_started_at
+        return "stuck" if started_at is not None and self.clock() - started_at >= 0.5 else None
 
     patch.setattr(Durability, "reason", hasty)
 

@@ -25,9 +25,14 @@ class DiskSpeed:
         self._rng = rng
         self._bounds = (seconds_min, seconds_max)
         self.stalled = 0.0
+        self.jitter = 0.0
+        """The share by which ``stalled`` varies from job to job, in both directions."""
 
     def job(self) -> float:
-        return self._rng.uniform(*self._bounds) + self.stalled
+        stalled = self.stalled
+        if self.jitter:
+            stalled *= 1 + self._rng.uniform(-self.jitter, self.jitter)
+        return self._rng.uniform(*self._bounds) + stalled
 
     def telling(self) -> float:
         return self._rng.random() * self._bounds[0]

@@ -3,7 +3,8 @@
 Without ``--seed`` seeds are drawn for as long as ``--minutes`` says. The seed is printed first: with it the same run
 happens again, on any machine. ``--record FILE`` writes the run as a plan, ``--plan FILE`` runs one (``plans``).
 With ``--http`` the clients come over HTTP (``http_scenario``), and with ``--regions`` two clusters import each other
-(``regions``). With ``--locks`` the clients compete for locks (``locks``). Of such runs there are no plans.
+(``regions``). With ``--locks`` the clients compete for locks (``locks``), and with ``--slow`` a slow quorum must make
+progress (``slowness``). Of such runs there are no plans.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from tests.simulation import http_scenario, locks, plans, regions
 from tests.simulation.plants import planted
 from tests.simulation.scenario import Report, Run
 from tests.simulation.settings import swarm
+from tests.simulation.slowness import SlowReport, SlowRun
 from tests.simulation.world import Violation, World
 
 
@@ -59,6 +61,15 @@ def simulate_locks(seed: int, seconds: float, *, echo: bool = False) -> Report:
         return run.run(seconds)
 
 
+def simulate_slow(seed: int, seconds: float, *, echo: bool = False) -> SlowReport:
+    """Raises ``Violation``, with the last of the trace in its notes."""
+    run = SlowRun(seed)
+    if echo:
+        run.world.trace.echo = _print
+    with explained(run, f"--slow --seed {seed} --seconds {seconds:g}"):
+        return run.run(seconds)
+
+
 def replay(plan: plans.Plan, name: str, *, echo: bool = False) -> Report:
     """With the plan's planted bug, if it names one. Raises ``Violation``."""
     with planted(plan.plant):
@@ -70,7 +81,7 @@ def replay(plan: plans.Plan, name: str, *, echo: bool = False) -> Report:
 
 
 @contextlib.contextmanager
-def explained(run: Run | regions.RegionsRun, arguments: str) -> Iterator[None]:
+def explained(run: Run | regions.RegionsRun | SlowRun, arguments: str) -> Iterator[None]:
     try:
         yield
     except Violation as violation:
@@ -125,8 +136,9 @@ def main() -> int:
     parser.add_argument("--http", action="store_true", help="clients come over HTTP, and lose answers")
     parser.add_argument("--regions", action="store_true", help="two clusters that import each other")
     parser.add_argument("--locks", action="store_true", help="clients compete for locks and a primary")
+    parser.add_argument("--slow", action="store_true", help="slow disks and members, which must make progress")
     options = parser.parse_args()
-    kind = next((name for name in ("http", "regions", "locks") if getattr(options, name)), None)
+    kind = next((name for name in ("http", "regions", "locks", "slow") if getattr(options, name)), None)
     if kind is not None and (options.plan is not None or options.record is not None):
         parser.error(f"--{kind}: there are no plans of such runs")
     if options.plan is not None:
@@ -138,8 +150,8 @@ def main() -> int:
     if options.record is not None:
         _print(f"seed {seed}")
         return _record(seed, options.seconds, options.record)
-    simulate_plain = simulate_locks if options.locks else partial(simulate, over_http=options.http)
-    simulate_one = simulate_regions if options.regions else simulate_plain
+    special = {"regions": simulate_regions, "locks": simulate_locks, "slow": simulate_slow}
+    simulate_one = special.get(kind, partial(simulate, over_http=options.http))
     while True:
         _print(f"seed {seed}")
         try:

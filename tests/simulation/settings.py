@@ -32,9 +32,11 @@ FaultKind = Literal[
     "members",
     "foreign-node",
     "new-address",
+    "slow-disks",
+    "slow-members",
 ]
 FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
-_NOT_MIXED_IN = ("members", "foreign-node", "new-address")
+_NOT_MIXED_IN = ("members", "foreign-node", "new-address", "slow-disks", "slow-members")
 
 
 RARE_STEPS = Timing(lease_step_ms=2000)
@@ -152,6 +154,8 @@ def swarm(rng: Random, *, lulls: bool = True) -> Settings:
         drawn.upgraded_at = rng.uniform(0.0, 15.0)
     if rng.random() < 0.25:
         drawn.faults += ("foreign-node",)
+    if rng.random() < 0.25:
+        drawn.faults += ("slow-disks", "slow-members")
     return drawn
 
 

@@ -26,6 +26,7 @@ from pathlib import Path
 from tests.simulation import http_scenario, plans, regions, situations, sweep
 from tests.simulation.scenario import Run
 from tests.simulation.settings import swarm
+from tests.simulation.slowness import SlowRun
 from tests.simulation.world import Violation, World
 
 CORPUS = Path(__file__).parent / "corpus"
@@ -53,7 +54,9 @@ class Outcome:
 def one_seed(seed: int, seconds: float) -> Outcome:
     """Run in a worker process: a drawn run, one over HTTP, one of two regions, or a schedule of the corpus."""
     if has_two_regions(seed):
-        return _two_regions(seed, seconds)
+        return _special_run(regions.drawn(seed), seed, seconds)
+    if is_slow(seed):
+        return _special_run(SlowRun(seed), seed, seconds)
     started = time.process_time()
     schedule = schedule_of(seed)
     if schedule is not None:
@@ -87,8 +90,8 @@ def one_seed(seed: int, seconds: float) -> Outcome:
     return outcome
 
 
-def _two_regions(seed: int, seconds: float) -> Outcome:
-    started, run = time.process_time(), regions.drawn(seed)
+def _special_run(run: regions.RegionsRun | SlowRun, seed: int, seconds: float) -> Outcome:
+    started = time.process_time()
     violation, summary = None, ""
     try:
         summary = str(run.run(seconds))
@@ -101,6 +104,11 @@ def _two_regions(seed: int, seconds: float) -> Outcome:
 def has_two_regions(seed: int) -> bool:
     """One run in sixteen has two clusters that import each other."""
     return seed % 16 == 7
+
+
+def is_slow(seed: int) -> bool:
+    """One run in sixteen checks the progress of a slow quorum."""
+    return seed % 16 == 15
 
 
 def over_http(seed: int) -> bool:
@@ -121,6 +129,8 @@ def how_to_replay(seed: int, seconds: float) -> str:
     again = f"--seed {seed} --seconds {seconds:g}" if schedule is None else f"--plan {schedule} --seed {seed}"
     if has_two_regions(seed):
         return f"  replay: python -m tests.simulation.run --regions {again} --trace"
+    if is_slow(seed):
+        return f"  replay: python -m tests.simulation.run --slow {again} --trace"
     if schedule is None and over_http(seed):
         return f"  replay: python -m tests.simulation.run --http {again} --trace"
     return (

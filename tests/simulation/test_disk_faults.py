@@ -63,6 +63,8 @@ def test_a_leader_whose_write_does_not_return_makes_way(cluster: Cluster) -> Non
     assert write(cluster, other, "during")
     assert leader_of(cluster) != leader
     assert cluster.world.now - started < 3.0
+    assert engine_of(cluster, leader).readiness.status().slow_disk
+    assert cluster.world.run_until_true(lambda: not engine_of(cluster, leader).readiness.status().ready, within=5)
     assert any("has not returned" in reason for reason in engine_of(cluster, leader).readiness.status().reasons)
     cluster.machines[leader].speed.stalled = 0.0
     converge(cluster, "during")

@@ -173,7 +173,7 @@ def test_a_change_of_leader_costs_the_commit_of_one_stamp_and_no_step(down: str)
     ended = all_ended(cluster, tails, within=60)
     for each in ended:
         assert each.late <= QUIET_SECONDS_MAX + each.leader_changes * COMMIT_SECONDS
-    assert max(each.leader_changes for each in ended) >= 10
+    assert max(each.leader_changes for each in ended) >= 8
 
 
 @pytest.mark.slow

@@ -86,6 +86,7 @@ def test_a_small_entry_that_deletes_many_keys_causes_no_election(monkeypatch):
 
 
 def test_a_journal_write_that_returned_during_a_slow_entry_is_not_stuck(monkeypatch):
+    monkeypatch.setattr("artemis.consensus.durability.HUNG_SECONDS", 0.5)
     cluster = slow_cluster(monkeypatch, "sync", 0.7, 0.7)
     before, leader = terms(cluster), engine_of(cluster, leader_of(cluster))
     announce = leader.leadership.announce

@@ -55,7 +55,7 @@ def test_a_node_whose_apply_raises_stops(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(Registry, "apply", broken)
     propose(cluster, cluster.leader() or "n1", "x")
-    with pytest.raises(Violation, match="stops itself: KeyError"):
+    with pytest.raises(Violation, match=r"stops itself: EntryFailed: .*KeyError"):
         cluster.world.run_for(5)
 
 

@@ -8,6 +8,7 @@ the coroutines that were waiting are closed at that moment, not whenever the gar
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
@@ -17,6 +18,15 @@ from typing import Any, TypeVarTuple, Unpack
 from tests.simulation.process import Process
 
 Ts = TypeVarTuple("Ts")
+
+
+def _close(coroutine: Coroutine[Any, Any, Any]) -> None:
+    """Close a coroutine. If it has not started, close the coroutines that it was given too: nothing else would."""
+    if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+        for argument in inspect.getcoroutinelocals(coroutine).values():
+            if isinstance(argument, Coroutine):
+                _close(argument)
+    coroutine.close()
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
@@ -48,7 +58,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             coroutine = task.get_coro()
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             if isinstance(coroutine, Coroutine):
-                self.run(coroutine.close)
+                self.run(partial(_close, coroutine))
 
     @property
     def open_tasks(self) -> int:

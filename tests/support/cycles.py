@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from inspect import isframe, isfunction
 
 
 @contextmanager
@@ -22,3 +24,31 @@ def freed_at_once(*kinds: type) -> Iterator[None]:
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
+
+
+@contextmanager
+def cyclic_garbage() -> Iterator[Callable[[], Counter[str]]]:
+    """Yield a function that counts, by name, the objects that have ended up in cycles since it was last called."""
+    gc.freeze()  # so that a collection walks only what the block creates
+    gc.disable()
+    try:
+        yield _collect_names
+    finally:
+        gc.enable()
+        gc.unfreeze()
+
+
+def _collect_names() -> Counter[str]:
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    gc.set_debug(0)
+    names = Counter(map(_name_of, gc.garbage))
+    gc.garbage.clear()
+    gc.freeze()  # or the next call would find the same objects again
+    return names
+
+
+def _name_of(value: object) -> str:
+    if isframe(value):
+        return value.f_code.co_qualname
+    return value.__qualname__ if isfunction(value) else type(value).__name__

@@ -66,3 +66,5 @@ class ResultBatch(msgspec.Struct, array_like=True):
     """How long the most overdue probe has been waiting to start."""
     skipped: int = 0
     """Probes that were left out since the last batch, because the process does not keep up."""
+    dropped_log_lines: int = 0
+    """Since the process started."""

@@ -160,6 +160,7 @@ class ProbingProcess:
 
     def _on_batch(self, batch: ResultBatch) -> None:
         self.child.mark_up()
+        self.child.note_dropped_lines(batch.dropped_log_lines)
         self._up.set()
         self._heard_at, self._ticks_left, self.delay_ms = time.monotonic(), SILENT_TICKS_MAX, batch.delay_ms
         self.skipped += batch.skipped

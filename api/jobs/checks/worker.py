@@ -33,6 +33,8 @@ from artemis.api.jobs.checks.resolver import Resolver
 from artemis.api.jobs.checks.resumption import FULL_HANDSHAKE_SECONDS
 from artemis.api.jobs.checks.schedule import OPEN_PROBES_MAX, ProbeSchedule
 from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.server import stderr
+from artemis.api.server.interpreter import GrowthCollector
 from artemis.api.service.checks.networks import CheckNetworks
 from artemis.api.service.checks.results import ProbeResult
 
@@ -82,6 +84,7 @@ class Worker:
                 batch, self._batch = self._batch, ResultBatch()
                 batch.delay_ms = self._schedule.delay_ms(now_ms)
                 batch.skipped, self._schedule.skipped = self._schedule.skipped, 0
+                batch.dropped_log_lines = stderr.dropped_lines()
                 heartbeat_due_ms = now_ms + HEARTBEAT_MS
                 writer.write(frame(batch))
                 await writer.drain()  # backpressure: no probe starts while the node does not read
@@ -169,15 +172,18 @@ def _sockets_max() -> int:
 async def serve(node_fd: int) -> NoReturn:
     """Work for the node at the other end of ``node_fd``, and exit when it closes the connection."""
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=node_fd))
+    GrowthCollector().start()
     sockets = _sockets_max()
     closing_max = max(1, sockets * CLOSING_MAX // (OPEN_PROBES_MAX + CLOSING_MAX))
     worker = Worker(ProbeSchedule(sockets - closing_max), Closer(closing_max))
     with suppress(asyncio.IncompleteReadError, ConnectionError):
         await asyncio.gather(worker.receive(reader), worker.run(writer))
+    stderr.drain()
     os._exit(0)  # a normal exit would wait for name lookups that hang
 
 
 if __name__ == "__main__":
+    stderr.install()
     # Each batch of probes would otherwise trigger a collection, although reference counting frees nearly all of it.
     gc.set_threshold(*GC_THRESHOLDS)
     gc.freeze()

@@ -25,7 +25,7 @@ from artemis.api.http.routing import ProtectedRoute
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.service import operations
-from artemis.api.service.reports.service import StateSummary
+from artemis.api.service.reports.health import warning_texts
 from artemis.consensus.status import NO_LEADER, UNKNOWN_MS, NodeStatus
 from artemis.errors import Unavailable
 
@@ -54,7 +54,7 @@ def operation_routes(
         else:
             ready = is_ready(status, request_timeout_ms, deployment.children)
         text = (
-            "".join(_report(status, ready, deps.layer.reports.summary(), deployment))
+            "".join(_report(status, ready, deps, deployment))
             if _flag(request, "verbose")
             else ("ok" if ready else "not ready")
         )
@@ -148,7 +148,7 @@ def _child_state(child: ChildState) -> str:
     return f"the {child.name} process is " + (f"down, because {child.problem}" if child.problem else "running")
 
 
-def _report(status: NodeStatus, ready: bool, state: StateSummary, deployment: Deployment) -> list[str]:
+def _report(status: NodeStatus, ready: bool, deps: Dependencies, deployment: Deployment) -> list[str]:
     """Return the lines of ``/readyz?verbose``: one per check, as in etcd and Kubernetes."""
     lines = [
         f"[{'+' if status.ready else '-'}]caught up since start\n",
@@ -157,10 +157,9 @@ def _report(status: NodeStatus, ready: bool, state: StateSummary, deployment: De
         *(f"[-]{reason}\n" for reason in status.reasons),
         *(f"[!]not yet connected in both directions with {peer}, which is running\n" for peer in status.unreached),
         *(f"[{_child_mark(child)}]{_child_state(child)}\n" for child in deployment.children),
-        *(f"[!]{warning}\n" for warning in (*status.warnings, *state.quota_warnings, *deployment.warnings())),
-        *(f"[!]insecure: {weakness}\n" for weakness in deployment.weaknesses),
+        *(f"[!]{warning}\n" for warning in warning_texts(deployment.findings(deps, services=False), status.node_id)),
         f"role {status.role}, applied {status.applied_index} of {status.commit_index} committed, {_age(status)}\n",
-        f"log format {state.log_format}\n",
+        f"log format {deps.layer.reports.summary().log_format}\n",
     ]
     return [*lines, "readyz check passed\n" if ready else "readyz check failed\n"]
 

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from artemis.api.service.reports.health import HealthFinding
 from artemis.auth.tokens import TokenPermission
 from artemis.health.definitions import Outcome
 from artemis.model import Verdict
@@ -142,6 +143,7 @@ class Report(Struct, kw_only=True):
     ready: bool
     reasons: Annotated[Sequence[str], Meta(description="Why the node is not ready.")]
     warnings: list[str]
+    findings: list[HealthFinding]
     healthy_peers: Annotated[
         list[str], Meta(description="The other members that the node reaches, and whose state is correct and current.")
     ]

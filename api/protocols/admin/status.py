@@ -32,6 +32,7 @@ from artemis.api.protocols.common.responses import respond
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.server.logs import RECENT_LINES, recent
 from artemis.api.service.cluster import healthy_peers
+from artemis.api.service.reports.health import warning_texts
 from artemis.consensus.status import UNKNOWN_MS
 
 VERSION = version("artemis-registry")
@@ -54,14 +55,15 @@ class NodeRoutes:
     async def report(self, request: DialectRequest) -> ApiResponse:
         """The machine-readable form of ``/readyz?verbose``, for ``artemis status``."""
         state, status = self._deps.layer.reports.summary(), self._deps.node.status()
-        insecure = [f"insecure: {weakness}" for weakness in self._deployment.weaknesses]
+        findings = self._deployment.findings(self._deps)
         report = Report(
             node_id=status.node_id,
             cluster_id=status.cluster_id or None,
             version=VERSION,
             ready=is_ready(status, self._deps.settings.request_timeout_ms),
             reasons=status.reasons,
-            warnings=[*status.warnings, *state.quota_warnings, *self._deployment.warnings(), *insecure],
+            warnings=warning_texts(findings, status.node_id),
+            findings=findings,
             healthy_peers=healthy_peers(status),
             role=status.role,
             leader_id=status.leader_id if status.known_leader else None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar, get_args
+from typing import TypeVar, get_args, get_type_hints
 
 import msgspec
 
@@ -45,9 +45,8 @@ def decode_body(content: bytes, schema: type[S]) -> S:
         problem, _, path = str(exc).partition(" - at `$")
         where = path.strip("`.")
         if "unknown field" in problem:
-            inner = next(
-                (field.type for field in msgspec.structs.fields(schema) if field.name == where.partition("[")[0]), None
-            )
+            # Each call of msgspec.structs.fields would leave a reference cycle.
+            inner = get_type_hints(schema, include_extras=True).get(where.partition("[")[0])
             names = (_struct_in(inner) or schema).__struct_encode_fields__
             problem += f"; the fields are {', '.join(names)}"
         raise bad_request(f"{where or 'body'}: {problem[0].lower()}{problem[1:]}") from exc

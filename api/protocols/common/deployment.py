@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
@@ -12,10 +12,12 @@ from artemis.api.config.rules import weaknesses
 from artemis.api.config.settings import Config, HttpSettings
 from artemis.api.config.sources import ReloadResult
 from artemis.api.config.table import flatten, format_value
+from artemis.api.http.dependencies import Dependencies
 from artemis.api.jobs.supervisor import ChildState
 from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
 from artemis.api.service.regions.links import Links
+from artemis.api.service.reports.health import HealthFinding
 
 HIDDEN = "(hidden)"
 _SECRET = re.compile(r"secret|password|token|key")
@@ -35,7 +37,7 @@ class Deployment:
     weaknesses: Sequence[str] = ()
     """Warnings about insecure settings."""
     children: list[ChildState] = field(default_factory=list)
-    job_warnings: list[Callable[[], Sequence[str]]] = field(default_factory=list)
+    job_findings: list[Callable[[], Iterable[HealthFinding]]] = field(default_factory=list)
     """For each background job, a function that returns what currently needs an operator."""
 
     reload: Callable[[], Awaitable[ReloadResult]] | None = None
@@ -45,13 +47,20 @@ class Deployment:
     links: Links | None = None
     """The job that follows other regions."""
 
-    def warnings(self) -> list[str]:
-        """Return the warnings of child processes and background jobs."""
-        return [*(child.warning for child in self.children if child.warning), *self.collect_job_warnings()]
+    def findings(self, deps: Dependencies, *, services: bool = True) -> list[HealthFinding]:
+        """Return everything that needs an operator, as far as this node knows. ``services``: include lost ones."""
+        node_id = deps.node.status().node_id
+        found = list(deps.layer.reports.findings(services=services))
+        for child in self.children:
+            if child.warning:
+                found.append(HealthFinding("child-process", "warning", child.warning, node_id))
+        found += self.collect_job_findings()
+        found += [HealthFinding("insecure", "warning", f"insecure: {each}", node_id) for each in self.weaknesses]
+        return found
 
-    def collect_job_warnings(self) -> list[str]:
-        """Return the warnings of background jobs, such as failing backups."""
-        return [warning for current in self.job_warnings for warning in current()]
+    def collect_job_findings(self) -> list[HealthFinding]:
+        """Return the findings of background jobs, such as failing backups."""
+        return [finding for current in self.job_findings for finding in current()]
 
     def become(self, other: Deployment) -> None:
         """Take the values of ``other`` after the settings were reloaded."""

@@ -47,6 +47,7 @@ class QueryBatch(msgspec.Struct, frozen=True, array_like=True):
     """Queries that were dropped, refused or redirected to TCP, by reason."""
     connections: int = 0
     cache_bytes: int = 0
+    dropped_log_lines: int = 0
 
 
 class Host(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -103,6 +103,7 @@ class DnsProcess:
         while True:
             self.report = await read_frame(reader, _batch_decoder)
             self.child.mark_up()
+            self.child.note_dropped_lines(self.report.dropped_log_lines)
             self._ticks_left = SILENT_TICKS_MAX
             for lookup in self.report.lookups:
                 writer.write(frame(await self._directory.find(lookup)))

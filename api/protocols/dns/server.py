@@ -18,6 +18,8 @@ from artemis.api.protocols.dns.tcp import CONNECTIONS_MAX, TcpServer
 from artemis.api.protocols.dns.udp import UdpServer
 from artemis.api.protocols.dns.wire import QUESTION_BYTES_MAX
 from artemis.api.protocols.dns.zone import Zone
+from artemis.api.server import stderr
+from artemis.api.server.interpreter import GrowthCollector
 from artemis.api.service.limits import ResourceLimits
 
 
@@ -30,7 +32,8 @@ async def serve(setup: DnsServerSettings) -> None:
 
     def report(lookups: list[NameQuery]) -> QueryBatch:
         codes = {code.name: count for code, count in responder.counts.items()}
-        return QueryBatch(lookups, codes, dict(ignored), connections.used, responder.size_bytes + node.size_bytes)
+        cache_bytes = responder.size_bytes + node.size_bytes
+        return QueryBatch(lookups, codes, dict(ignored), connections.used, cache_bytes, stderr.dropped_lines())
 
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=setup.node_fd))
     node = NodeClient(reader, writer, report)
@@ -40,6 +43,7 @@ async def serve(setup: DnsServerSettings) -> None:
     handler = TcpServer(responder, policy, connections, ignored).serve
     server = await asyncio.start_server(handler, sock=tcp, limit=QUESTION_BYTES_MAX)
     asyncio.get_running_loop().add_reader(udp, UdpServer(udp, responder, policy, ignored).read)
+    GrowthCollector().start()
     try:
         await node.run()
     finally:
@@ -51,6 +55,7 @@ async def serve(setup: DnsServerSettings) -> None:
 
 def main() -> None:
     """Run with ``DnsServerSettings``, in JSON, as the only argument."""
+    stderr.install()
     uvloop.run(serve(msgspec.json.decode(sys.argv[1], type=DnsServerSettings)))
 
 

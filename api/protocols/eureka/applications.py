@@ -166,7 +166,8 @@ class Applications:
             async for batch in encode_lines(self._views.line_cache, cached, whole):
                 yield [each for each in batch if each[1]]
             # Passing a filter keeps the results of this one-off encoder out of the cache.
-            one_off = _encoder(rows)
+            # It is not made by ``with_rule``, whose variants form a reference cycle with their base.
+            one_off = ServiceEncoder(rows, lists_hidden=True, rule=CANARY)
             async for batch in encode_lines(self._views.line_cache, one_off, mixed, lambda _: True):
                 yield [each for each in batch if each[1]]
 

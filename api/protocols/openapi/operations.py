@@ -576,6 +576,7 @@ OPERATIONS: Mapping[str, tuple[DocumentedOperation, ...]] = {
                 "ready": True,
                 "reasons": [],
                 "warnings": [],
+                "findings": [],
                 "healthy_peers": [],
                 "role": "leader",
                 "leader_id": "n1",

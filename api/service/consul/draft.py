@@ -71,7 +71,8 @@ class Draft(Reading):
         self._layer = layer
         self._settings = settings
         self._expected_revision = write.expected_revision
-        self.call = write.call
+        # A copy, because ``describe`` of the original refers to this draft. That cycle would keep the request's values.
+        self.call = replace(write.call, describe=dict)
         self.steps: list[Command] = []
         self.is_renewal = False
         self.outcome: Transacted | None = None

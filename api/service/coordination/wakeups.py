@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Literal, NamedTuple
 
 from artemis.api.service.discovery.feed import TIMER_SECONDS, WAKE_BATCH_SIZE
+from artemis.api.service.overload import CpuShare
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.registry import Registry
 from artemis.ring import Compacted
@@ -63,8 +64,9 @@ class _Waiter:
 class Wakeups:
     """The waiting requests of one process."""
 
-    def __init__(self, node: ReplicatedRegistry) -> None:
+    def __init__(self, node: ReplicatedRegistry, cpu_share: CpuShare) -> None:
         self._node = node
+        self._cpu_share = cpu_share
         self._waiters: dict[Topic, dict[_Waiter, None]] = {}
         self._prefix_lengths = Counter[int]()
         """Number of waiters for prefixes of each length."""
@@ -140,7 +142,7 @@ class Wakeups:
 
     def _wake_batch(self) -> None:
         self._match()
-        for _ in range(min(len(self._to_wake), WAKE_BATCH_SIZE)):
+        for _ in range(min(len(self._to_wake), self._cpu_share.scale(WAKE_BATCH_SIZE))):
             self._to_wake.popleft().wake()
         self._scheduled = self._loop.call_soon(self._wake_batch) if self._to_wake else None
 

@@ -24,8 +24,7 @@ from operator import attrgetter
 from sys import getsizeof
 from typing import Literal, NamedTuple
 
-from artemis.api.config.settings import HELD_BYTES_MAX
-from artemis.api.service.limits import Client, ResourceLimit
+from artemis.api.service.limits import Client, ResourceLimits
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import chunks
 from artemis.changes import ALL_SOURCES, IMPORTED, LOCAL, Change, Compacted, Sources
@@ -86,8 +85,8 @@ class ChangeIndex:
         return found
 
 
-WAKE_BATCH_SIZE = 128
-"""Subscribers that are woken per event-loop iteration: a few milliseconds of work."""
+WAKE_BATCH_SIZE = 16
+"""Subscribers that are woken per event-loop iteration: a few milliseconds of work. Fewer under a CPU limit."""
 TIMER_SECONDS = 0.001
 """Precision of the event loop's timers."""
 GRID_SECONDS = 0.25
@@ -128,10 +127,12 @@ class Behind(NamedTuple):
 class ChangeFeed:
     """The change feed of one node. Not thread-safe."""
 
-    def __init__(self, node: ReplicatedRegistry, memory: ResourceLimit | None = None) -> None:
-        """``memory``: the limit that the service ids of all subscriptions count towards."""
+    def __init__(self, node: ReplicatedRegistry, resources: ResourceLimits | None = None) -> None:
+        """The service ids of all subscriptions count towards the memory limit of ``resources``."""
+        resources = resources or ResourceLimits()
         self._node = node
-        self._memory = memory or ResourceLimit("held_bytes_max", HELD_BYTES_MAX)
+        self._memory = resources.memory
+        self._cpu_share = resources.cpu_share
         self._revision = node.registry.revision
         self._indexes: dict[Sources, ChangeIndex] = {}
         """For ``LOCAL`` and ``IMPORTED``. Each is built when the first subscriber of specific services needs it."""
@@ -205,7 +206,7 @@ class ChangeFeed:
     def _wake_batch(self) -> None:
         self._advance()
         try:
-            for _ in range(min(len(self._to_wake), WAKE_BATCH_SIZE)):
+            for _ in range(min(len(self._to_wake), self._cpu_share.scale(WAKE_BATCH_SIZE))):
                 self._to_wake.popleft()._notify()
         finally:
             # Runs after the subscribers that were just woken.

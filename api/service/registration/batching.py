@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import copy
 from math import log
 from typing import Generic, TypeVar
 
@@ -48,7 +49,8 @@ class Batch(Generic[Item, Result]):
     def result(self) -> Result:
         """The outcome of the finished batch. Raises its error."""
         if isinstance(self._outcome, ArtemisError):
-            raise self._outcome.with_traceback(None)
+            # A copy, because the traceback refers to this batch, which would form a cycle with the stored error.
+            raise copy(self._outcome)
         return self._outcome
 
 

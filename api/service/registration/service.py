@@ -34,7 +34,7 @@ from artemis.api.service.registration.validation import (
     WriteValidator,
 )
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer
 from artemis.catalog.commands import Condition, Register, Registration, Unregister
 from artemis.deduplication import RequestId
 from artemis.errors import Unavailable
@@ -131,7 +131,7 @@ class RegistrationService:
         call.describe = partial(_audit_details, accepted, failures)
         if not accepted:
             return self._nothing_accepted(failures)
-        key = _idempotency_key(call.request_id, "register", specs, expected_revision)
+        key = await _idempotency_key(call.request_id, "register", specs, expected_revision)
         conditions = _conditions(accepted, expected_revision)
         if checked_count:
             await wait_for_log_format(self._node, call.deadline)
@@ -172,7 +172,7 @@ class RegistrationService:
         call.describe = partial(_audit_details, accepted, failures)
         if not accepted:
             return self._nothing_accepted(failures)
-        key = _idempotency_key(call.request_id, "unregister", items, expected_revision)
+        key = await _idempotency_key(call.request_id, "unregister", items, expected_revision)
         command = Unregister(tuple(map(_key_of, accepted)), _conditions(accepted, expected_revision))
         outcome = await propose(self._node, command, Unregistered, call.deadline.remaining_ms(), call.address, key)
         failures += _conflicts(accepted, outcome.refused)
@@ -341,7 +341,7 @@ def _conflicts(items: Sequence[WriteItem], conflicts: Iterable[Conflict]) -> Ite
         yield ItemFailure(items[each.position], "condition-failed", f"condition failed: the instance {found}", each)
 
 
-def _idempotency_key(
+async def _idempotency_key(
     request_id: str | None, operation: str, items: Sequence[WriteItem], expected_revision: int | None
 ) -> RequestId | None:
     """Fingerprints the request, not the command: a retry may use another dialect, or reach a node with other TTLs."""
@@ -355,7 +355,13 @@ def _idempotency_key(
     expected = [(item.expected_revision, item.expected_epoch) for item in items]
     if expected_revision is not None or any(each != (None, None) for each in expected):
         content = (*content, expected_revision, expected)
-    health = [(bool(item.permanent), _definitions(item)) for item in items if isinstance(item, InstanceSpec)]
+    health: list[tuple[bool, list[str]]] = []
+    slicer = Slicer(MEDIUM_BATCH_SIZE)
+    for item in items:
+        if isinstance(item, InstanceSpec):
+            health.append((bool(item.permanent), _definitions(item)))
+            if item.checks:
+                await slicer.spend(len(item.checks))
     if any(permanent or checks for permanent, checks in health):
         content = (*content, health)
     return idempotency_key(request_id, content)

@@ -206,7 +206,7 @@ class Diagnosis:
             elif not found:
                 found.append(("listed", f"It is listed at {_address(instance)}, and is imported from {region}."))
         elif self._registry.is_held(record.lease_id):
-            text = f"{listed}but silent since {renewed}. Protection against mass eviction keeps it for now."
+            text = f"{listed}but silent since {renewed}. Protection against mass eviction or overload keeps it for now."
             found.append(("held", text))
         elif key in moves:
             found.append(("replaced", f"{listed}but not by the process at {moves[key]}"))
@@ -237,8 +237,8 @@ class Diagnosis:
             elif status.verdict == "held":
                 yield (
                     "held",
-                    f"{subject} has been failing since {since}: {why}. Protection against mass failure holds it for "
-                    "now.",
+                    f"{subject} has been failing since {since}: {why}. Protection against mass failure or "
+                    "overload holds it for now.",
                 )
             elif status.verdict == "warning":
                 yield "check-warning", f"{subject} has been warning since {since}: {why}. That does not hide it."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -12,12 +12,14 @@ from artemis.api.service.registration.validation import is_legacy
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.reports.checks import CheckPage, CheckQuery, list_checks
 from artemis.api.service.reports.diagnosis import Diagnosis, Finding
+from artemis.api.service.reports.health import HealthFinding, lost_services, member_findings, service_findings
 from artemis.api.service.reports.history import History, HistoryQuery, read_history
 from artemis.api.service.reports.inventory import InventoryQuery
 from artemis.api.service.reports.machines import MachineCounts, list_machines
 from artemis.api.service.reports.region_findings import region_findings
 from artemis.api.service.reports.sorting import Cursor
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer, weight
+from artemis.api.service.text import region_warnings
 from artemis.leases.protection import ProtectedScope
 from artemis.leases.table import LeaseTerm
 from artemis.model import Instance
@@ -80,6 +82,25 @@ class ReportService:
             failover_count=len(registry.failover.in_use),
             failover_services=list(islice(registry.failover.in_use, FAILOVER_SERVICES_MAX)),
         )
+
+    def findings(self, *, services: bool) -> Iterator[HealthFinding]:
+        """Yield the findings that follow from the node's status and state. ``services``: include lost services."""
+        status = self._node.status()
+        state = self.summary()
+        yield from member_findings(status, self._node.members())
+        if services:
+            yield from service_findings(self._node.registry, self._clock.now_ms())
+        for text in state.quota_warnings:
+            yield HealthFinding("quota", "warning", text, status.node_id)
+        if state.protection is not None:
+            text = "protection holds instances that may be dead: many failed at once, or a member was overloaded"
+            yield HealthFinding("protection", "warning", text)
+        for code, text in region_warnings(state.stale_imports or (), state.failover_count, state.failover_services):
+            yield HealthFinding(code, "warning", text)
+
+    def lost_services(self) -> list[str]:
+        """The ids of the services with the finding ``service-lost``, spelled as they were registered if known."""
+        return [loss.spelling for loss in lost_services(self._node.registry, self._clock.now_ms())]
 
     async def leases(
         self, service_ids: Iterable[str], *, legacy: bool

@@ -23,7 +23,7 @@ const requestTimeout = 3 * time.Second
 
 var (
 	system  = flag.String("system", "artemis", "artemis or etcd")
-	kind    = flag.String("client", "python", "for artemis: python (the default Python client) or websocket (a minimal one)")
+	kind    = flag.String("client", "python", "for artemis: python (the default Python client), websocket (a minimal one), eureka or consul")
 	caFile  = flag.String("ca", "", "PEM file of the nodes' CA; enables TLS")
 	count   = flag.Int("n", 1000, "applications in this process")
 	first   = flag.Int("first", 0, "number of the first application")
@@ -167,8 +167,10 @@ func main() {
 	credentials, newClient := loadCredentials(*caFile, os.Getenv("ARTEMIS_TOKEN")), newPython
 	if *kind == "websocket" {
 		newClient = newSocketClient
+	} else if *kind == "eureka" || *kind == "consul" {
+		newClient = newForeignClient
 	} else if *kind != "python" {
-		log.Fatalf("-client: must be python or websocket, not %q", *kind)
+		log.Fatalf("-client: must be python, websocket, eureka or consul, not %q", *kind)
 	}
 	if *system == "etcd" {
 		newClient = newEtcd

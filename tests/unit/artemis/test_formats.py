@@ -155,7 +155,7 @@ def test_older_formats_are_still_read(number: int, later: set[type]) -> None:
     assert (restored.instance_count, restored.clock_ms) == (1, 5_000)
 
 
-@pytest.mark.parametrize("number", [5, 6])
+@pytest.mark.parametrize("number", [5, 6, 7])
 def test_a_released_log_gives_the_digest_and_snapshot_that_its_release_gave(number: int) -> None:
     golden, registry = stored(), filled(number)
     assert registry.state_digest().to_bytes(8) == golden["log", number, "digest"]
@@ -168,7 +168,9 @@ def test_the_released_versions_ignore_the_addresses_and_the_load_in_a_report() -
         digest: int
         format: int
 
-    data = messages.encode(messages.StateDigest(1, 2, 7, {"n2": "10.0.0.2"}, example(messages.MemberLoad)))
+    data = messages.encode(
+        messages.StateDigest(1, 2, 7, {"n2": "10.0.0.2"}, example(messages.MemberLoad), None, ("n3",))
+    )
     assert msgspec.msgpack.decode(data, type=Released) == Released(1, 2, 7)
     assert messages.decode(msgspec.msgpack.encode(Released(1, 2, 6))) == messages.StateDigest(1, 2, 6, {})
 

@@ -63,6 +63,9 @@ FIRING = {
     "ArtemisKubernetesSyncProblem": {"artemis_kubernetes_problems": "0 1x200"},
     "ArtemisNoSpareCapacity": {'artemis_limit_projected_ratio{setting="connections_max",of="node"}': "0.5 0.95x30"},
     "ArtemisFewFilesLeft": {"process_open_fds": "5 95x30", "process_max_fds": "100x30"},
+    "ArtemisServiceLost": {'artemis_finding{code="service-lost",severity="error",service="orders"}': "_ 1x30"},
+    "ArtemisMemberProblem": {'artemis_finding{code="member-silent",severity="critical",member="n2"}': "_ 1x30"},
+    "ArtemisMemberWarning": {'artemis_finding{code="cpu-headroom",severity="warning",member="n1"}': "_ 1x30"},
 }
 """Samples every ``STEP_S`` seconds after which an alert fires."""
 

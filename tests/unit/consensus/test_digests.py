@@ -58,7 +58,9 @@ def test_a_checkpoint_is_told_to_every_peer_and_other_entries_to_none() -> None:
     node = Node()
     told = node.checkpoint()
     assert [peer for peer, _ in node.sent] == ["n2", "n3"]
-    assert told == StateDigest(node.state.registry.applied_index, node.state.registry.state_digest(), LOG_FORMAT)
+    assert told == StateDigest(
+        node.state.registry.applied_index, node.state.registry.state_digest(), LOG_FORMAT, unheard=("n2", "n3")
+    )
     node.replica.step(node.replica.clock_ms + 999)
     node.digests.on_applied()
     assert len(node.sent) == 2

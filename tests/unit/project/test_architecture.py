@@ -63,6 +63,7 @@ SYNC_MAY_IMPORT = {
     "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
     "artemis.api.config.text_files": "the sync reads a token file as the command ``artemis`` does",
     "artemis.api.server.logs": "the sync logs in the formats of a node",
+    "artemis.api.server.stderr": "the sync counts the log lines that it drops",
 }
 """What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""
 
@@ -143,7 +144,8 @@ LAYERS = {
         "consul.reading context registration.validation",
         "access checks regions.imports spelling",
         "clock consul.model limits pacing placement slicing",
-        "bounded_cache coordination.limits endpoints errors operations processes replicated_registry text work",
+        "bounded_cache coordination.limits endpoints errors operations overload processes "
+        "replicated_registry text work",
         "json_depth",
     ),
     CLIENT: (

@@ -30,7 +30,7 @@ from artemis.api.service.access.auth import Principal
 from artemis.api.service.access.rate_limits import LIMITED
 from artemis.api.service.context import CallContext, Deadline
 from artemis.api.service.limits import Client, LimitReached
-from artemis.errors import ArtemisError
+from artemis.errors import ArtemisError, Unavailable
 
 WAITING_MAX = 4
 """Maximum number of queued heartbeats per session. A client sends one every 5 s."""
@@ -111,6 +111,8 @@ class HeartbeatSocket:
             call = CallContext(deadline, principal, idle_s=idle_s)
             result = await self._registration.renew(call, body.items, JAVA_POLICY)
         except ArtemisError as exc:
+            if isinstance(exc, Unavailable):
+                self._resources.pressure.on_heartbeat_failed(self._settings.heartbeat_timeout_ms)
             refusal = refusal_for(self._deps, exc, "registry")
             return self._failed(refusal.code, refusal.message)
         self._sessions.heartbeats["partial_fail" if result.failures else "success"] += 1

@@ -2,7 +2,8 @@
 
 import asyncio
 import re
-from functools import wraps
+from functools import partial, wraps
+from unittest.mock import patch
 
 import orjson
 import pytest
@@ -13,6 +14,7 @@ from uvicorn.server import ServerState
 from artemis.api.app import create_app
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.http.repeats import ANSWERED_PER_ITERATION
+from artemis.api.server.backlog import ITERATION_SECONDS
 from artemis.api.server.http_protocol import HttpProtocol
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
@@ -44,7 +46,12 @@ class Server:
         self.app = create_app(self.node, self.settings, now_ms=lambda: NOW_MS, metrics=self.metrics)
         tracker = RequestAgeTracker(asyncio.get_running_loop().time)  # error messages name the time that was left
         self.config = uvicorn_config(
-            self.app, connections_max=1_000, keep_alive_s=60, shutdown_timeout_s=1, age_tracker=tracker
+            self.app,
+            connections_max=1_000,
+            keep_alive_s=60,
+            shutdown_timeout_s=1,
+            age_tracker=tracker,
+            clock=tracker.now,
         )
         self.connections = []
 
@@ -225,4 +232,32 @@ async def test_the_timeout_of_a_repeat_counts_from_its_arrival(monkeypatch):
     await asyncio.sleep(0.01)
     assert b"x-artemis-outcome: not-applied" in connection.transport.written
     assert server.node.proposed == []
+    await server.close()
+
+
+@pytest.mark.parametrize(("stall_s", "code"), [(0.5, b"success"), (2.0, b"service-unavailable")])
+@virtual
+async def test_a_stall_ages_a_repeat_but_does_not_send_it_to_the_handler(stall_s, code):
+    server = Server()
+    connection = await server.connect(heartbeat("a"), "a")
+    cycle = connection.cycle
+    await asyncio.sleep(IDLE_S)
+    server.config.age_tracker.rewind(server.config.age_tracker.now() - stall_s)
+    assert b'"errorCode":"%b"' % code in await server.send(connection, heartbeat("a"))
+    assert connection.cycle is cycle
+    assert server.app.resources.pressure.failed_heartbeats == (0 if code == b"success" else 1)
+    await server.close()
+
+
+@pytest.mark.parametrize(("operation", "code"), [(b"heartbeat", b"success"), (b"unregister", b"service-unavailable")])
+@virtual
+async def test_only_a_heartbeat_outlasts_its_timeout_in_the_backlog(operation, code):
+    server = Server()
+    connection = await server.connect(LOOKUP, "a")
+    loop, backlog = asyncio.get_running_loop(), server.config.scheduler.backlog
+    with patch.object(loop, "call_soon", partial(loop.call_later, 5)):  # the next iteration is that far away
+        backlog.record_step(ITERATION_SECONDS)
+    connection.data_received(heartbeat("a").replace(b"heartbeat", operation))
+    await asyncio.sleep(6)
+    assert b'"errorCode":"%b"' % code in connection.transport.written
     await server.close()

@@ -12,7 +12,7 @@ import uvloop
 from artemis.api.app import create_app
 from artemis.api.config.settings import HttpSettings
 from artemis.api.server import acceptor
-from artemis.api.server.acceptor import ADMITTED_PER_ITERATION, SHED_SECONDS, TRIAGE_SECONDS, Acceptor
+from artemis.api.server.acceptor import SHED_SECONDS, WAITING_MIN, Acceptor
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import RequestAgeTracker
 from tests.support.loopback import LoopbackCluster
@@ -111,29 +111,30 @@ def test_a_connection_is_admitted_with_its_request_and_not_before(monkeypatch):
     uvloop.run(story())
 
 
-def test_under_overload_the_newest_are_served_and_the_rest_are_told_to_retry():
+def test_under_overload_mostly_the_newest_are_served_and_the_rest_are_told_to_retry():
     server = Server(SHED_SECONDS / 20)
     responses = server.responses([REGISTER] * 100)
     served = len(server.admitted)
-    assert 20 <= served <= 20 + 3 * ADMITTED_PER_ITERATION
-    assert responses[-served:] == [b"admitted"] * served
-    for response in responses[:-served]:
+    assert 20 <= served <= 20 + 3
+    assert server.admitted[:8] == [0, 99, 98, 1, 97, 96, 95, 2]
+    for response in set(responses) - {b"admitted"}:
         assert response.startswith(b"HTTP/1.1 503 ")
         assert b"\r\nretry-after: 1\r\n" in response
         assert b"\r\nx-artemis-outcome: not-applied\r\n" in response
     assert server.config.scheduler.resources.shed == 100 - served
+    assert len(server.config.scheduler.resources.pressure.turned_away) == 2
 
 
 def test_the_holder_of_a_consul_lock_is_shed_with_a_status_that_it_retries():
     responses = Server(SHED_SECONDS / 20).responses([b"GET /v1/kv/lock?consistent HTTP/1.1\r\n\r\n"] * 50)
-    assert responses[0].startswith(b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: text/plain")
+    assert responses[20].startswith(b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: text/plain")
 
 
 def test_probes_and_heartbeats_of_every_protocol_are_served_under_overload():
     urgent = [*HEARTBEATS, "GET /livez", "GET /readyz?verbose"]
     ordinary = ["GET /eureka/apps/ORDERS/o-1", "GET /api/watch?since=now"]
-    responses = Server(TRIAGE_SECONDS / 2).responses([*urgent, *ordinary, *[REGISTER] * 100])
-    admitted = [response == b"admitted" for response in responses[: len(urgent) + len(ordinary)]]
+    responses = Server(SHED_SECONDS / 14).responses([*[REGISTER] * 50, *urgent, *ordinary, *[REGISTER] * 50])
+    admitted = [response == b"admitted" for response in responses[50:-50]]
     assert admitted == [True] * len(urgent) + [False] * len(ordinary)
 
 
@@ -152,7 +153,7 @@ def test_waiting_connections_stay_in_the_kernel_when_file_descriptors_are_short(
 def test_listeners_share_the_file_descriptors():
     server = Server(0.0, connections_max=60)
     assert server.responses([REGISTER] * 180, listeners=3) == [b"admitted"] * 180
-    assert server.accepted_at_once <= 60 + 3 * 2 * ADMITTED_PER_ITERATION
+    assert server.accepted_at_once <= 60 + 3 * WAITING_MIN
     assert server.config.limiter.free_connections == 60
 
 
@@ -160,7 +161,9 @@ def test_listeners_share_the_file_descriptors():
 def test_an_address_that_floods_does_not_get_others_shed(flood):
     hosts = [*[1] * 100, *range(2, 12), *[1] * 100]
     requests = [flood if host == 1 else REGISTER for host in hosts]
-    responses = Server(SHED_SECONDS / 60).responses(requests, hosts)
+    server = Server(SHED_SECONDS / 60)
+    responses = server.responses(requests, hosts)
+    assert len(server.config.scheduler.resources.pressure.turned_away) < 2, "it must not count as an overload"
     assert responses[100:110] == [b"admitted"] * 10
     assert responses.count(b"admitted") < 100
 
@@ -172,8 +175,32 @@ def test_a_busy_address_is_served_while_others_overload_the_node():
 
 def test_an_address_that_floods_does_not_keep_others_in_the_kernel(monkeypatch):
     monkeypatch.setattr(acceptor, "WAITING_MAX", 250)
-    monkeypatch.setattr(acceptor, "SURPLUS_MAX", 60)
     server = Server(0.0)
     assert server.responses([REGISTER] * 301, [*[1] * 300, 2])[-1] == b"admitted"
-    assert server.admitted.index(300) < 4 * ADMITTED_PER_ITERATION
+    assert server.admitted.index(300) < 16
     assert server.config.scheduler.resources.shed > 0
+
+
+@pytest.mark.parametrize("is_flood", [False, True])
+def test_the_kernel_turns_connections_away_while_shedding_would_take_most_of_the_time(monkeypatch, is_flood):
+    monkeypatch.setattr(acceptor, "BATCH_SIZE", 16)
+    server, backlogs = Server(1.0), []
+    monkeypatch.setattr(socket.socket, "listen", recording(socket.socket.listen, backlogs))
+    hosts = [1] * 200 if is_flood else None
+    server.responses([REGISTER] * 200, hosts)
+    assert (WAITING_MIN in backlogs) != is_flood
+    assert backlogs[-1] > WAITING_MIN, "it ends with the storm"
+
+
+def recording(listen, backlogs):
+    def record(listener, backlog):
+        backlogs.append(backlog)
+        listen(listener, backlog)
+
+    return record
+
+
+def test_a_single_probe_is_admitted_however_busy_the_node_is():
+    server = Server(0.0)
+    server.config.scheduler.backlog.is_congested = True
+    assert server.responses(["GET /livez"]) == [b"admitted"]

@@ -10,6 +10,7 @@ from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
 from artemis.api.server import slow_clients
+from artemis.api.server.backlog import ITERATION_SECONDS, SHED_SECONDS
 from artemis.api.server.connection_limiter import ALWAYS_SERVED
 from artemis.api.server.http_cycle import COPIED_BYTES_MAX, WHOLE_RESPONSE, RequestCycle
 from artemis.api.server.http_protocol import (
@@ -43,7 +44,9 @@ class Scene:
         self.answer = asyncio.Event()
         self.answer.set()
         self.clock = WorkClock()
-        config = uvicorn_config(self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock)
+        config = uvicorn_config(
+            self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock, worked=self.clock
+        )
         config.load()
         self._config = config
         self.scheduler = config.scheduler
@@ -445,5 +448,26 @@ def test_a_client_that_is_asked_to_move_gets_its_response_and_then_the_connectio
         head = scene.transport.written.partition(END)[0].split(b"\r\n")
         assert head[0] == b"HTTP/1.1 200 OK"
         assert head.count(b"connection: close") == head.count(b"x-artemis-move-to: http://n3:8080") == 1
+
+    play(story)
+
+
+@pytest.mark.parametrize(("waited_s", "order"), [(0.0, "012345"), (SHED_SECONDS, "53021")])
+def test_a_congested_server_prefers_probes_and_requests_that_can_still_succeed(waited_s, order):
+    async def story(scene):
+        scene.scheduler.backlog.record_step(ITERATION_SECONDS)
+        connections = []
+        for path in [*"012345", "livez"]:
+            scene.connect()
+            scene.sent(b"GET /%b HTTP/1.1\r\n\r\n" % path.encode(), PIECE)
+            connections.append(scene.protocol)
+        connections[4].eof_received()
+        scene.clock.work(waited_s)
+        await until(lambda: all(connection.transport.written for connection in connections))
+        assert scene.requests == [f"/{path}" for path in ("livez", *order)]
+        assert (b"not-applied" in connections[4].transport.written) == ("4" not in order)
+        assert bool(scene.resources.pressure.turned_away) == bool(waited_s)
+        for connection in connections[:-1]:
+            connection.connection_lost(None)
 
     play(story)

@@ -7,13 +7,15 @@ import selectors
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from artemis.api.server.backlog import ITERATION_SECONDS
 from artemis.api.server.handshakes import Handshakes
 from artemis.api.server.scheduler import (
     BURST_SECONDS,
-    ITERATION_SECONDS,
+    FAIR_SHARE,
     MINIMUM_SHARE,
     RESUMED_MAX,
     SLICE_SECONDS,
@@ -377,5 +379,58 @@ def test_the_first_handshake_of_a_greedy_address_does_not_wait_for_its_requests(
         await scene.slowest(100)
         assert begun.is_set()
         assert not any(task.done() for task in greedy)
+
+    play(story)
+
+
+def test_a_client_is_not_charged_for_the_time_in_which_the_process_was_stopped():
+    async def story(scene):
+        def interrupted():
+            scene.work(SHORT_S)
+            scene.loop.now += 1.0
+
+        scene.share(HONEST).run(interrupted)
+        assert scene.scheduler.backlog.is_iteration_full, "the other members have waited long enough"
+        scene.share(GREEDY).run(scene.work, LONG_S)
+        await scene.task("192.0.2.3", SHORT_S, 1)
+        assert await scene.slowest(1) <= 2 * STEPS * SHORT_S
+
+    play(story)
+
+
+def test_a_long_backlog_costs_a_few_wakeups_per_step_and_does_not_delay_a_probe():
+    async def story(scene):
+        with patch.object(scene.loop, "call_soon", wraps=scene.loop.call_soon) as call_soon:
+            waiting = [scene.task(BALANCER, ITERATION_SECONDS / 20, 1) for _ in range(1_000)]
+            await asyncio.sleep(4 * ITERATION_SECONDS)
+            await scene.task(HONEST, SHORT_S, 0)
+            assert sum(task.done() for task in waiting) < 500
+            await asyncio.gather(*waiting)
+        assert call_soon.call_count < 8 * len(waiting)
+
+    play(story)
+
+
+@pytest.mark.parametrize("connections", [1, 3 * RESUMED_MAX])
+def test_probes_get_a_fair_share_and_no_more_while_heavy_clients_fill_the_queue(connections):
+    """A scrape takes long enough to count as heavy, and is needed most when the node is overloaded."""
+    step_s, steps = 0.004, 10
+
+    async def story(scene):
+        async def keep_contending():
+            while True:
+                await scene.slowest(1)
+
+        load = [scene.task(f"198.51.100.{number}", LONG_S, 1000) for number in range(50)]
+        load.append(asyncio.ensure_future(keep_contending()))
+        await asyncio.sleep(2)
+        probes = scene.scheduler.account((GREEDY, 1), probes=True)
+        began = scene.loop.now
+        await asyncio.gather(*(probes.run_coroutine(scene.steps(step_s, steps)) for _ in range(connections)))
+        at_fair_share_s = connections * steps * step_s / FAIR_SHARE
+        assert scene.loop.now - began >= at_fair_share_s / 2
+        if connections == 1:
+            assert scene.loop.now - began <= 5 * at_fair_share_s  # the iterations of a busy loop are long
+        assert not any(task.done() for task in load)
 
     play(story)

@@ -50,7 +50,9 @@ class Scene:
         self.ended = False
         self.transport = Transport()
         self.clock = WorkClock()
-        config = uvicorn_config(self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock)
+        config = uvicorn_config(
+            self._app, connections_max=10, keep_alive_s=5, shutdown_timeout_s=1, clock=self.clock, worked=self.clock
+        )
         config.load()
         self.scheduler = config.scheduler
         self.memory = config.limiter.memory

@@ -12,7 +12,7 @@ from artemis.api.http.cache import EncodedChanges
 from artemis.api.service.bounded_cache import ENTRY_OVERHEAD_BYTES
 from artemis.api.service.discovery import feed as feed_module
 from artemis.api.service.discovery.feed import Behind, ChangeBatch, ChangeFeed, Subscription
-from artemis.api.service.limits import LimitReached, ResourceLimit
+from artemis.api.service.limits import LimitReached, ResourceLimits
 from artemis.changes import LOCAL, Change
 from artemis.model import canonical
 from artemis.part import StateLimits
@@ -51,8 +51,9 @@ async def turns(number: int = 10) -> None:
 
 def test_the_services_of_all_readers_take_a_bounded_part_of_memory() -> None:
     async def story(scene: Scene) -> None:
-        memory = ResourceLimit("held_bytes_max", 100_000)
-        feed = ChangeFeed(scene.node, memory)
+        resources = ResourceLimits(bytes_max=100_000)
+        memory = resources.memory
+        feed = ChangeFeed(scene.node, resources)
         long = ["x" * 10_000, "y" * 10_000, "z" * 10_000]
         with feed.subscribe(services=long) as reader:
             with pytest.raises(LimitReached):
@@ -478,5 +479,20 @@ def test_a_sink_gets_changes_and_bookmarks_without_waking_the_subscriber() -> No
             assert not waiting.done()
             is_open = False
             assert await waiting == ChangeBatch((), 1)
+
+    play(story)
+
+
+def test_a_starved_process_serves_one_watcher_per_iteration_and_misses_none() -> None:
+    async def story(scene: Scene) -> None:
+        resources = ResourceLimits()
+        resources.cpu_share.on_lag(late_s=0.2, worked_s=0.005)
+        feed = ChangeFeed(scene.node, resources)
+        watchers = [asyncio.ensure_future(feed.subscribe(services=["orders"]).next()) for _ in range(100)]
+        await turns()
+        await scene.register("orders")
+        await turns(15)  # as many as the commit of a heartbeat needs
+        assert 0 < sum(watcher.done() for watcher in watchers) < 20
+        assert [shown(batch) for batch in await asyncio.gather(*watchers)] == [[(1, "new", "orders")]] * 100
 
     play(story)

@@ -33,6 +33,7 @@ def test_who_hears_a_leader_neither_votes_nor_takes_over_the_term() -> None:
 def test_a_prevote_is_granted_to_an_up_to_date_log_once_the_leader_is_silent() -> None:
     member = Member()
     member.follow(2, (1, 0), [(2, 2)])
+    member.sync()
     member.time += 1
     member.core.elections.on_prevote_request("n3", PreVoteRequest(2, 1, 0, 1))
     assert not any(isinstance(message, PreVoteGranted) for _, message in member.take_sent())

@@ -271,6 +271,17 @@ def test_the_end_is_that_of_the_certificate_or_of_its_authority(files: Files, da
     assert left_days == pytest.approx(min(days, CA_DAYS), abs=1)
 
 
+def test_the_successor_of_a_ca_does_not_hide_its_expiry(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("artemis.api.cli.authority.CA_DAYS", 3)
+    expiring = CertificateAuthority.create("test CA")  # the same name as its successor
+    assert files.node.ca_file is not None
+    for issuer, days in ((expiring, 3), (CA, 365)):
+        files.put(issuer)
+        files.node.ca_file.write_bytes(expiring.issued.certificate + CA.issued.certificate)
+        left_days = (Certificates(files.node).current.not_after - time.time()) / 86_400
+        assert left_days == pytest.approx(days, abs=1)
+
+
 def test_new_certificates_are_valid_for_a_clock_that_is_a_time_zone_behind() -> None:
     for issued in (CA.issued, CA.issue("n1")):
         begins = x509.load_pem_x509_certificate(issued.certificate).not_valid_before_utc

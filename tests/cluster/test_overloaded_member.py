@@ -1,0 +1,67 @@
+"""A follower gets so little CPU that it serves no heartbeat in time. The instance stays listed, in every protocol."""
+
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+
+from benchmarks.fleet.scenarios import with_children
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.registry import HEARTBEAT, REGISTER, instance
+from tests.support import eureka
+from tests.support.waiting import until_equal
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+TTL_S = 8
+NATIVE = {"instances": [instance("orders", "a", ttl_ms=TTL_S * 1000)]}
+EUREKA = {"instance": {**eureka.INSTANCE, "leaseInfo": {"durationInSecs": TTL_S, "renewalIntervalInSecs": 1}}}
+CONSUL = {"Name": "orders", "Address": "10.0.0.9", "Port": 80, "Check": {"TTL": f"{TTL_S}s", "Status": "passing"}}
+REQUESTS = {
+    "artemis": [("POST", REGISTER, NATIVE), ("POST", HEARTBEAT, NATIVE)],
+    "eureka": [("POST", eureka.ORDERS, EUREKA), ("PUT", f"{eureka.ORDERS}/{eureka.ID}", None)],
+    "consul": [("PUT", "/v1/agent/service/register", CONSUL), ("PUT", "/v1/agent/check/pass/service:orders", None)],
+}
+
+
+@pytest.mark.parametrize(("protocol", "workers"), [("artemis", 0), ("eureka", 1), ("consul", 0)])
+def test_an_instance_is_held_while_its_heartbeats_fail_and_expires_afterwards(tmp_path, protocol, workers):
+    registration, heartbeat = REQUESTS[protocol]
+    with (
+        Cluster(tmp_path, arguments=["--consul", f"--readers={workers}"]) as cluster,
+        httpx.Client(timeout=30) as http,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        leader, slow = cluster.leader(), cluster.followers()[0]
+        pids = with_children([cluster.nodes[slow].pid])
+
+        def send(method, path, body, timeout_ms):
+            headers = {"x-artemis-timeout-ms": str(timeout_ms)}
+            return http.request(method, cluster.addresses[slow].url + path, json=body, headers=headers)
+
+        def held_marks():
+            url = f"{cluster.addresses[leader].url}/api/discovery/service?serviceId=orders"
+            service = http.get(url, headers={"x-artemis-consistency": "stale"}).json().get("service") or {}
+            return [each.get("held", False) for each in service.get("instances") or ()]
+
+        send(*registration, 10_000).raise_for_status()
+        until_equal(held_marks, [False])
+        deadline = time.monotonic() + 120
+        while (marks := held_marks()) == [False] and time.monotonic() < deadline:
+            try:
+                for pid in pids:
+                    os.kill(pid, signal.SIGSTOP)
+                pool.submit(send, *heartbeat, 200)
+                time.sleep(0.4)  # the heartbeat has outlived its timeout when the node reads it
+            finally:
+                for pid in pids:
+                    os.kill(pid, signal.SIGCONT)
+            time.sleep(0.1)
+        assert marks == [True]
+        metrics = cluster.text(slow, "/metrics", 30)
+        assert 'artemis_overloaded{cause="cpu"} 1.0' in metrics
+        assert f'artemis_finding{{code="overloaded",member="{slow}"' in metrics
+        until_equal(held_marks, [])

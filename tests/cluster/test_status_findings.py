@@ -1,0 +1,83 @@
+"""``artemis status``, the overview and the metrics of real nodes show the same findings."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import orjson
+import pytest
+
+from artemis.api.cli.authority import CertificateAuthority
+from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.registry import REGISTER, instance, instances_body
+from tests.support.waiting import until, until_equal
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+HEALTHY = "All members and services are healthy"
+
+
+def status(cluster, node):
+    """The exit code, and the code and subject of each finding."""
+    command = [Path(sys.executable).with_name("artemis"), "status", "--json", "--server", cluster.addresses[node].url]
+    done = subprocess.run(command, capture_output=True, timeout=120, check=False)
+    findings = orjson.loads(done.stdout or "{}").get("findings", ())
+    return done.returncode, {(each["code"], each["member"] or each["service"]) for each in findings}
+
+
+def await_finding(cluster, node, exit_code, finding):
+    def observe():
+        code, findings = status(cluster, node)
+        return code, findings & {finding}
+
+    until_equal(observe, (exit_code, {finding}))
+
+
+def test_a_frozen_member_is_marked_until_it_resumes(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        frozen, other = cluster.followers()
+        until(lambda: HEALTHY in cluster.text(other, "/ui/", 30))
+        cluster.pause(frozen)
+        until(lambda: "<span>silent</span>" in cluster.text(other, "/ui/", 30))
+        assert HEALTHY not in cluster.text(other, "/ui/", 30)
+        until(lambda: f'artemis_finding{{code="member-silent",member="{frozen}"' in cluster.text(other, "/metrics", 30))
+        await_finding(cluster, other, 1, ("no-report", frozen))
+        cluster.resume(frozen)
+        until(lambda: HEALTHY in cluster.text(other, "/ui/", 30))
+
+
+def test_a_lost_service_is_shown_by_workers_and_does_not_fail_the_gate(tmp_path):
+    with Cluster(tmp_path, arguments=["--readers=1"]) as cluster:
+        body = instances_body([instance("Orders", "a", ttl_ms=5000)])
+        headers = {"content-type": "application/json", "x-artemis-timeout-ms": "10000"}
+        httpx.post(cluster.addresses["n1"].url + REGISTER, content=body, headers=headers, timeout=30)
+        series = 'artemis_registry_service_instances{service="Orders"}'
+        until(lambda: f"{series} 1.0" in cluster.text("n1", "/metrics", 30))
+        until(lambda: f"{series} 0.0" in cluster.text("n1", "/metrics", 30))
+        await_finding(cluster, "n2", 0, ("service-lost", "orders"))
+        until(lambda: "A service has lost all instances" in cluster.text("n3", "/ui/", 30))
+        assert "orders" not in cluster.text("n1", "/readyz?verbose", 30), "it needs no token"
+
+
+@pytest.mark.parametrize(("days", "exit_code", "code"), [(3, 0, "certificate-expiring"), (0, 1, "certificate-expired")])
+def test_only_an_expired_certificate_fails_the_gate(tmp_path, days, exit_code, code):
+    issued = CertificateAuthority.create("test").issue("n1", [HOST], days)
+    (tmp_path / "cert").write_bytes(issued.certificate)
+    (tmp_path / "key").touch(mode=0o600)
+    (tmp_path / "key").write_bytes(issued.key)
+    listen = f"{HOST}:{free_ports(1)[0]}"
+
+    class OneWithTls(Cluster):
+        def command_of(self, node):
+            command = super().command_of(node)
+            if node == "n1":
+                command += ["--plain-listen", command[command.index("--listen") + 1]]
+                command += ["--listen", listen, "--advertise", f"https://{listen}"]
+                command += [f"--tls-{name}-file={tmp_path / name}" for name in ("cert", "key")]
+            return command
+
+    with OneWithTls(tmp_path) as cluster:
+        await_finding(cluster, "n1", exit_code, (code, "n1"))
+        # The command cannot connect to n1 with TLS, and relies on what n2 has heard.
+        await_finding(cluster, "n2", exit_code, ("not-ready", "n1") if exit_code else ("not-asked", None))
