@@ -1,4 +1,4 @@
-"""``artemis bridge``. The work is done in ``artemis.client.bridge``, which is imported late to keep --help fast."""
+"""``artemis bridge``. The work is done in ``artemis.api.bridge``, which is imported late to keep --help fast."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from artemis.api.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, prin
 from artemis.model import canonical
 
 if TYPE_CHECKING:
-    from artemis.client.bridge.bridge import Bridge, Report
-    from artemis.client.bridge.settings import Settings, Status
+    from artemis.api.bridge.bridge import Bridge, Report
+    from artemis.api.bridge.settings import Settings, Status
 
 KINDS = ("eureka", "consul", "artemis")
 TTL_S_MIN, TTL_S_MAX = 3, 86_400
@@ -74,8 +74,8 @@ def bridge(**given: Any) -> int:
     """
     import asyncio
 
+    from artemis.api.bridge.adapter import SourceError
     from artemis.api.server.logs import configure as configure_logging
-    from artemis.client.bridge.adapter import SourceError
 
     if given["dry_run"] + given["check"] + given["clean"] > 1:
         raise click.UsageError("give only one of --dry-run, --check and --clean")
@@ -91,7 +91,7 @@ def bridge(**given: Any) -> int:
 
 
 def _settings(given: dict[str, Any]) -> Settings:
-    from artemis.client.bridge.settings import Settings
+    from artemis.api.bridge.settings import Settings
 
     if given["interval"] < 0.01:
         raise click.UsageError("--interval must be at least 10ms")
@@ -110,9 +110,9 @@ def _settings(given: dict[str, Any]) -> Settings:
 
 
 async def _run(given: dict[str, Any]) -> int:
-    from artemis.client.bridge.connections import OldCredentials, old_registry, open_bridge, serve
-    from artemis.client.bridge.settings import Status
-    from artemis.client.mirror.connections import artemis_client, listen_address
+    from artemis.api.bridge.connections import OldCredentials, old_registry, open_bridge, serve
+    from artemis.api.bridge.settings import Status
+    from artemis.api.mirror.connections import artemis_client, listen_address
 
     settings, common = _settings(given), options()
     try:

@@ -8,7 +8,7 @@ It is an ordinary client of ``artemis.client`` and needs the ``kubernetes`` extr
   ``services`` and ``slices`` decide what to write, without IO.
 - ``informer`` and ``writer`` use ``api_server``, which ``kubeconfig`` and ``credential_plugin`` connect.
 - ``status`` names the problems and metrics.
-- ``artemis.client.mirror`` has what the sync shares with the bridge, including all writes to Artemis.
+- ``artemis.api.mirror`` has what the sync shares with the bridge, including all writes to Artemis.
 
 Both directions compare the desired state with the actual one and keep nothing on disk, so a restart changes nothing.
 """

@@ -19,8 +19,8 @@ from lightkube.resources.core_v1 import Service
 from lightkube.resources.discovery_v1 import EndpointSlice
 from msgspec.structs import replace
 
+from artemis.api.mirror.backoff import retry_after_s
 from artemis.client.kubernetes.labels import MANAGER, meta_of, name_of
-from artemis.client.mirror.backoff import retry_after_s
 
 PAGE_SIZE = 100
 WATCH_S = 30

@@ -10,12 +10,12 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from artemis.api.mirror.registry import Registry, instance_of
 from artemis.client import ArtemisError, Instance, WatchChanges, WatchEvent, WatchInterrupted, WatchState
 from artemis.client.kubernetes.instances import is_from
 from artemis.client.kubernetes.settings import Settings
 from artemis.client.kubernetes.slices import Exported, endpoints_of
 from artemis.client.kubernetes.status import Problem, Status
-from artemis.client.mirror.registry import Registry, instance_of
 from artemis.model import InstanceKey, canonical, is_available
 from artemis.weights import CANARY
 

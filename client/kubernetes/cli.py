@@ -11,13 +11,13 @@ from typing import Any
 
 import click
 
+from artemis.api.mirror.connections import artemis_client, listen_address
+from artemis.api.mirror.probes import serve_probes
 from artemis.api.server.logs import configure as configure_logging
 from artemis.client.kubernetes.connections import api_server
 from artemis.client.kubernetes.settings import DNS_LABEL, DNS_LABEL_RULE, ExportRule, Settings
 from artemis.client.kubernetes.status import Status
 from artemis.client.kubernetes.sync import Sync
-from artemis.client.mirror.connections import artemis_client, listen_address
-from artemis.client.mirror.probes import serve_probes
 
 logger = logging.getLogger("artemis.kubernetes")
 

@@ -17,6 +17,9 @@ from typing import NamedTuple
 from lightkube.resources.core_v1 import Service
 from lightkube.resources.discovery_v1 import EndpointSlice
 
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.registry import Registry
+from artemis.api.mirror.wakeup import Wakeup
 from artemis.client import ArtemisError, LockLost
 from artemis.client.kubernetes.api_server import API_ERRORS, ApiError, ApiServer, describe_error, requested_pause_s
 from artemis.client.kubernetes.catalog import HIDDEN_RELOAD_S, Catalog
@@ -28,9 +31,6 @@ from artemis.client.kubernetes.settings import Settings
 from artemis.client.kubernetes.slices import Exported, plan_slices, slice_labels
 from artemis.client.kubernetes.status import Problem, Status
 from artemis.client.kubernetes.writer import Writer
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.registry import Registry
-from artemis.client.mirror.wakeup import Wakeup
 
 RETRY_S = 1.0
 RETRY_MAX_S = 15.0

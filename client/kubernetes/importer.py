@@ -11,6 +11,10 @@ from typing import NamedTuple
 from lightkube.resources.core_v1 import Service
 from lightkube.resources.discovery_v1 import EndpointSlice
 
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.reconciler import Owned, Reconciler
+from artemis.api.mirror.registry import Registry, instance_of
+from artemis.api.mirror.wakeup import Wakeup
 from artemis.client import ArtemisError, Instance
 from artemis.client.kubernetes.api_server import ApiServer
 from artemis.client.kubernetes.informer import Informer, by_service
@@ -19,10 +23,6 @@ from artemis.client.kubernetes.labels import NAMESPACE_KEY, SERVICE_KEY, entry_o
 from artemis.client.kubernetes.selection import ImportSpec, ServiceRef, select
 from artemis.client.kubernetes.settings import Settings
 from artemis.client.kubernetes.status import Problem, Status, left_out_problems
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.reconciler import Owned, Reconciler
-from artemis.client.mirror.registry import Registry, instance_of
-from artemis.client.mirror.wakeup import Wakeup
 from artemis.model import InstanceKey
 
 RELOAD_S = 300.0

@@ -10,12 +10,12 @@ from typing import Generic
 
 from lightkube.resources.discovery_v1 import EndpointSlice
 
+from artemis.api.mirror.backoff import Backoff
 from artemis.client.kubernetes.api_server import API_ERRORS, ApiError, ApiServer, R, describe_error, requested_pause_s
 from artemis.client.kubernetes.labels import SERVICE_NAME_LABEL, label_of, meta_of, name_of
 from artemis.client.kubernetes.ownership import foreign_managers
 from artemis.client.kubernetes.settings import Direction
 from artemis.client.kubernetes.status import Problem, Status
-from artemis.client.mirror.backoff import Backoff
 
 WATCH_MIN_S = 1.0
 """A watch that the server ends sooner is not reopened at once, but after a backoff and a new list."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Literal, get_args
 
+from artemis.api.mirror.status import BaseStatus, Problem, left_out_problems
 from artemis.client.kubernetes.settings import Direction
-from artemis.client.mirror.status import BaseStatus, Problem, left_out_problems
 
 __all__ = ["Problem", "Reason", "Status", "left_out_problems"]
 

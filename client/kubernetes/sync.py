@@ -11,6 +11,8 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
+from artemis.api.mirror.leadership import Leadership
+from artemis.api.mirror.registry import DryRunRegistry, Registry
 from artemis.client import ArtemisError, AsyncArtemisClient
 from artemis.client.kubernetes.api_server import ApiServer
 from artemis.client.kubernetes.exporter import Exporter
@@ -19,8 +21,6 @@ from artemis.client.kubernetes.informer import Informer
 from artemis.client.kubernetes.settings import Settings
 from artemis.client.kubernetes.status import Status
 from artemis.client.kubernetes.writer import DryRunWriter, Writer
-from artemis.client.mirror.leadership import Leadership
-from artemis.client.mirror.registry import DryRunRegistry, Registry
 
 logger = logging.getLogger("artemis.kubernetes")
 

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from artemis.client.bridge import bridge, outbound
-from artemis.client.bridge.adapter import MARKER
-from artemis.client.mirror.backoff import Backoff
+from artemis.api.bridge import bridge, outbound
+from artemis.api.bridge.adapter import MARKER
+from artemis.api.mirror.backoff import Backoff
 from tests.support.bridge import bridged, eventually
 from tests.support.old_registries import MockEureka, MockJava
 

@@ -7,14 +7,14 @@ import time
 
 import pytest
 
+from artemis.api.bridge.bridge import Bridge
+from artemis.api.bridge.connections import adapter_for
+from artemis.api.bridge.http import Http
+from artemis.api.bridge.settings import Settings, Status
+from artemis.api.mirror import leadership, wakeup
+from artemis.api.mirror.registry import Registry, Write
 from artemis.client import Instance
-from artemis.client.bridge.bridge import Bridge
-from artemis.client.bridge.connections import adapter_for
-from artemis.client.bridge.http import Http
-from artemis.client.bridge.settings import Settings, Status
 from artemis.client.coordination import locks
-from artemis.client.mirror import leadership, wakeup
-from artemis.client.mirror.registry import Registry, Write
 from artemis.client.testing import registry
 
 TIMEOUT_S = 60

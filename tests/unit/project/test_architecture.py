@@ -52,14 +52,12 @@ ARROWS = {
 }
 """What each folder may import of this package."""
 
-COMMANDS = f"{API}/cli/"
-"""The command ``artemis`` is a client as well: it also imports the Python client."""
+USERS_OF_THE_CLIENT = (f"{API}/cli/", f"{API}/bridge/", f"{API}/mirror/")
+"""These programs run outside a node, and reach it through the Python client."""
 
-BRIDGE = f"{CLIENT}/bridge/"
-"""``artemis bridge`` needs the server extra anyway, and converts registrations with the codecs of a node."""
-
-SYNC = (f"{CLIENT}/kubernetes/", f"{CLIENT}/mirror/")
+SYNC = f"{CLIENT}/kubernetes/"
 SYNC_MAY_IMPORT = {
+    "artemis.api.mirror": "the sync shares reconciliation, standby and status with the bridge",
     "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
     "artemis.api.config.text_files": "the sync reads a token file as the command ``artemis`` does",
     "artemis.api.server.logs": "the sync logs in the formats of a node",
@@ -112,6 +110,8 @@ LAYERS = {
     ),
     API: (
         "cli",
+        "bridge",
+        "mirror",
         "process",
         "reload",
         "workers",
@@ -149,8 +149,7 @@ LAYERS = {
         "json_depth",
     ),
     CLIENT: (
-        "bridge kubernetes",
-        "mirror",
+        "kubernetes",
         "__init__",
         "testing transports",
         "asgi sync",
@@ -176,7 +175,7 @@ LAYERS = {
 A dotted name gives one file another layer than the rest of its package. ``__init__`` stands for what a folder exports.
 """
 
-INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "Collector", "Dialect", "Java"}
+INTERFACES = {"Generic", "Protocol", "asyncio.Protocol", "httpx.Auth", "Adapter", "Collector", "Dialect", "Java"}
 
 BROAD_EXCEPTS = {
     "api/jobs/supervisor.py:_run_once": "it is logged, and no error may leave a child process down for good",
@@ -359,14 +358,11 @@ MARKER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "H
 @pytest.mark.parametrize("folder", PRODUCT)
 def test_imports_go_one_way(folder: str) -> None:
     wrong = {name_of(path): found for path in sources(folder) if (found := wrong_arrows(folder, parsed(path)))}
-    for name in [name for name in wrong if name.startswith(COMMANDS)]:
+    for name in [name for name in wrong if name.startswith(USERS_OF_THE_CLIENT)]:
         if all(room_of(module) == CLIENT for module in wrong[name]):
             del wrong[name]
     for name in [name for name in wrong if name.startswith(SYNC)]:
-        if set(wrong[name]) <= SYNC_MAY_IMPORT.keys():
-            del wrong[name]
-    for name in [name for name in wrong if name.startswith(BRIDGE)]:
-        if not any(module.startswith((".", "artemis.api.cli", "artemis.consensus")) for module in wrong[name]):
+        if all(module.startswith(tuple(SYNC_MAY_IMPORT)) for module in wrong[name]):
             del wrong[name]
     assert wrong.keys() == {name for name in ABOVE_ALL if name.startswith(f"{folder}/")}
     modules = {f"artemis.{name.removesuffix('.py').replace('/', '.')}" for name in ABOVE_ALL}

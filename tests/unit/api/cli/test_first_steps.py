@@ -22,9 +22,9 @@ from artemis.api.cli import status as status_command
 from artemis.api.cli import tools
 from artemis.api.config import sources
 from artemis.api.config.table import ConfigError
+from artemis.api.mirror.connections import artemis_client
 from artemis.api.server.handshakes import TLS_REQUIRED
 from artemis.client import ArtemisClient, AsyncArtemisClient, InvalidInput, Refused, RetryPolicy, Unavailable
-from artemis.client.mirror.connections import artemis_client
 from artemis.consensus.tls.connection import TlsConnection
 from tests.support.access import SERVICES, Site
 from tests.support.client_tls import both_clients, server_side, trusting

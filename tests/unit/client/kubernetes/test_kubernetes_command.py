@@ -13,10 +13,10 @@ import pytest
 from click.testing import CliRunner
 from prometheus_client import generate_latest
 
+from artemis.api.mirror import connections
+from artemis.api.mirror.connections import TokenFile
 from artemis.client.kubernetes import cli, launcher
 from artemis.client.kubernetes.status import Reason, Status
-from artemis.client.mirror import connections
-from artemis.client.mirror.connections import TokenFile
 from tools.releases import ROOT, uv
 
 KUBECONFIG = {

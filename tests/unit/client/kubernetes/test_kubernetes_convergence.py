@@ -9,9 +9,9 @@ import random
 
 import pytest
 
+from artemis.api.mirror.leadership import Leadership
 from artemis.client import InvalidInput, Refused
 from artemis.client.kubernetes import sync
-from artemis.client.mirror.leadership import Leadership
 from tests.support.fake_kubernetes import failure
 from tests.support.sync_world import IMPORT, NAMESPACE, hurry, new_world, until
 

@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 from lightkube.resources.core_v1 import Service
 from lightkube.resources.discovery_v1 import EndpointSlice
 
+from artemis.api.mirror.registry import Registry
 from artemis.client import Instance
 from artemis.client.kubernetes.importer import Importer
 from artemis.client.kubernetes.instances import assign_ids, instances_of
 from artemis.client.kubernetes.selection import select
 from artemis.client.kubernetes.settings import Settings
 from artemis.client.kubernetes.status import Status
-from artemis.client.mirror.registry import Registry
 from artemis.client.testing import registry
 
 SETTINGS = Settings(cluster="prod", import_namespaces=("shop", "lab"))

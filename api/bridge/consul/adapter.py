@@ -8,11 +8,11 @@ from collections.abc import Mapping
 
 from msgspec import Raw
 
-from artemis.client.bridge.adapter import Adapter, Copy, Entry, Key, Listing, SourceError
-from artemis.client.bridge.consul.catalog import Catalog
-from artemis.client.bridge.consul.copies import CatalogWrite, Copies, Json, Unsupported
-from artemis.client.bridge.consul.originals import identify
-from artemis.client.bridge.http import BODY_BYTES_MAX, Http
+from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, Listing, SourceError
+from artemis.api.bridge.consul.catalog import Catalog
+from artemis.api.bridge.consul.copies import CatalogWrite, Copies, Json, Unsupported
+from artemis.api.bridge.consul.originals import identify
+from artemis.api.bridge.http import BODY_BYTES_MAX, Http
 
 OPERATIONS_MAX = 64
 """Consul's limit for a transaction. A copy takes three operations."""

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from artemis.client.bridge.adapter import Adapter, Copy, Entry, Key, Listing, SourceError
-from artemis.client.bridge.settings import Settings
+from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, Listing, SourceError
+from artemis.api.bridge.settings import Settings
 
 READS_MAX = 50
 """Direct reads for each poll."""

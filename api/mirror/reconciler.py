@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from artemis.api.mirror.registry import Registry, Write
+from artemis.api.mirror.status import BaseStatus
 from artemis.client import ArtemisError, Instance
-from artemis.client.mirror.registry import Registry, Write
-from artemis.client.mirror.status import BaseStatus
 from artemis.model import InstanceKey, NativeRegistration
 
 TAKEN = "somebody else has registered an instance with this id"

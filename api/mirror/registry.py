@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
+from artemis.api.mirror.leadership import Fence, Leadership
 from artemis.client import AsyncArtemisClient, Instance, InvalidInput, LockLost, Refused
-from artemis.client.mirror.leadership import Fence, Leadership
 from artemis.model import InstanceKey, NativeRegistration, identity
 
 PAGE_SIZE = 1_000

@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from artemis.client.bridge.adapter import Adapter, Copy, Entry, Key, SourceError, digest_of
-from artemis.client.bridge.artemis_view import ArtemisView
-from artemis.client.bridge.old_view import OldView
-from artemis.client.bridge.settings import Settings, Status
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.status import Problem
-from artemis.client.mirror.wakeup import Wakeup
+from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, SourceError, digest_of
+from artemis.api.bridge.artemis_view import ArtemisView
+from artemis.api.bridge.old_view import OldView
+from artemis.api.bridge.settings import Settings, Status
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.status import Problem
+from artemis.api.mirror.wakeup import Wakeup
 
 RETRY_S_MAX = 30.0
 FAILURE_PAUSE_S = 0.25

@@ -6,11 +6,11 @@ import httpx
 import orjson
 import pytest
 
-from artemis.client.bridge.adapter import Entry, Key, SourceError
-from artemis.client.bridge.consul import catalog
-from artemis.client.bridge.consul.adapter import ConsulAdapter
-from artemis.client.bridge.consul.copies import Copies
-from artemis.client.bridge.http import Http
+from artemis.api.bridge.adapter import Entry, Key, SourceError
+from artemis.api.bridge.consul import catalog
+from artemis.api.bridge.consul.adapter import ConsulAdapter
+from artemis.api.bridge.consul.copies import Copies
+from artemis.api.bridge.http import Http
 from artemis.model import Instance
 from artemis.nodes.registrations import Node, Registration, Service
 

@@ -16,13 +16,13 @@ import msgspec
 from msgspec import Raw, Struct, field
 from msgspec.structs import asdict, astuple
 
+from artemis.api.bridge.adapter import DIGEST, MARKER, Adapter, Copy, Entry, Key, Listing, SourceError, valid_digest
+from artemis.api.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
 from artemis.api.protocols.dialects.snake import camel
 from artemis.api.service.discovery.routing import metadata_of
 from artemis.api.service.endpoints import address_of, endpoint_of
 from artemis.api.service.registration.renewals import COPY_PROTOCOL
 from artemis.api.service.registration.validation import JAVA_REGISTRY_METADATA, TTL_METADATA
-from artemis.client.bridge.adapter import DIGEST, MARKER, Adapter, Copy, Entry, Key, Listing, SourceError, valid_digest
-from artemis.client.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
 from artemis.model import Instance, NativeRegistration, canonical, is_available
 
 PREFIXES = ("/artemis/api", "/api")

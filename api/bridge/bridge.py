@@ -9,19 +9,19 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
+from artemis.api.bridge.adapter import Adapter, Key, SourceError
+from artemis.api.bridge.artemis_view import ArtemisView
+from artemis.api.bridge.inbound import Inbound
+from artemis.api.bridge.old_view import OldView
+from artemis.api.bridge.outbound import Outbound, renew_copies
+from artemis.api.bridge.settings import Settings, Status
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.leadership import TTL_S_MAX, Leadership
+from artemis.api.mirror.registry import DryRunRegistry, Registry
+from artemis.api.mirror.status import Problem
+from artemis.api.mirror.wakeup import Wakeup
 from artemis.api.service.endpoints import address_of
 from artemis.client import ArtemisError, AsyncArtemisClient, LockTimeout
-from artemis.client.bridge.adapter import Adapter, Key, SourceError
-from artemis.client.bridge.artemis_view import ArtemisView
-from artemis.client.bridge.inbound import Inbound
-from artemis.client.bridge.old_view import OldView
-from artemis.client.bridge.outbound import Outbound, renew_copies
-from artemis.client.bridge.settings import Settings, Status
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.leadership import TTL_S_MAX, Leadership
-from artemis.client.mirror.registry import DryRunRegistry, Registry
-from artemis.client.mirror.status import Problem
-from artemis.client.mirror.wakeup import Wakeup
 
 TICK_S = 1.0
 CLEAN_WAIT_S = TTL_S_MAX + 2

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Literal, get_args
 
-from artemis.client.bridge.adapter import Key
-from artemis.client.mirror.status import BaseStatus, Problem
+from artemis.api.bridge.adapter import Key
+from artemis.api.mirror.status import BaseStatus, Problem
 
 Direction = Literal["in", "out"]
 Reason = Literal["source", "registry", "keys", "settling", "skipped", "rejected", "pulled-out"]

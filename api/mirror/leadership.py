@@ -11,10 +11,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.status import BaseStatus, Problem, Role
 from artemis.client import ArtemisError, AsyncArtemisClient, InvalidInput, LockLost, Refused
 from artemis.client.coordination.locks import AsyncLock
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.status import BaseStatus, Problem, Role
 
 TTL_S_MIN, TTL_S_MAX = 2.0, 10.0
 ALONE_RETRY_S = 30.0

@@ -18,13 +18,13 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
+from artemis.api.bridge.adapter import SourceError
+from artemis.api.bridge.consul.catalog import LIST_TIMEOUT_S, escape_path, index_of
+from artemis.api.bridge.http import BODY_BYTES_MAX, Http
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.registry import Registry
+from artemis.api.mirror.status import BaseStatus, Problem
 from artemis.client import ArtemisError, InvalidInput, LockLost, Refused
-from artemis.client.bridge.adapter import SourceError
-from artemis.client.bridge.consul.catalog import LIST_TIMEOUT_S, escape_path, index_of
-from artemis.client.bridge.http import BODY_BYTES_MAX, Http
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.registry import Registry
-from artemis.client.mirror.status import BaseStatus, Problem
 
 RECEIPTS = "_bridge/"
 DIRECTION = "in"

@@ -6,13 +6,13 @@ import base64
 import httpx
 import pytest
 
+from artemis.api.mirror import leadership as leadership_module
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.leadership import Leadership
+from artemis.api.mirror.reconciler import TAKEN, Owned, Reconciler
+from artemis.api.mirror.registry import Registry, Write, instance_of
+from artemis.api.mirror.status import BaseStatus
 from artemis.client import AsyncArtemisClient, Instance, LockLost, RetryPolicy, testing
-from artemis.client.mirror import leadership as leadership_module
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.leadership import Leadership
-from artemis.client.mirror.reconciler import TAKEN, Owned, Reconciler
-from artemis.client.mirror.registry import Registry, Write, instance_of
-from artemis.client.mirror.status import BaseStatus
 from artemis.model import NativeRegistration
 from artemis.nodes.registrations import Check, Node, Registration, Service
 from tests.support.bridge import eventually, in_memory

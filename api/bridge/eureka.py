@@ -22,15 +22,15 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 
+from artemis.api.bridge.adapter import DIGEST, MARKER, Adapter, Copy, Entry, Key, Listing, SourceError, valid_digest
+from artemis.api.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
+from artemis.api.mirror.backoff import Backoff
 from artemis.api.protocols.common.warnings import WarningCollector
 from artemis.api.protocols.eureka.decoding import decode_instance
 from artemis.api.protocols.eureka.instances import ListedInstance, describe
 from artemis.api.service.discovery.routing import State
 from artemis.api.service.endpoints import endpoint_of
 from artemis.api.service.eureka.fields import derived_fields, native_fields, with_common_fields
-from artemis.client.bridge.adapter import DIGEST, MARKER, Adapter, Copy, Entry, Key, Listing, SourceError, valid_digest
-from artemis.client.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
-from artemis.client.mirror.backoff import Backoff
 from artemis.model import Record, canonical
 
 RENEW_S = 30

@@ -8,13 +8,13 @@ import tracemalloc
 import httpx
 import pytest
 
+from artemis.api.bridge import connections, eureka, java
+from artemis.api.bridge import http as http_module
+from artemis.api.bridge.adapter import SourceError
+from artemis.api.bridge.http import Http
 from artemis.api.cli import tools
+from artemis.api.mirror import connections as mirror_connections
 from artemis.client import AsyncArtemisClient
-from artemis.client.bridge import connections, eureka, java
-from artemis.client.bridge import http as http_module
-from artemis.client.bridge.adapter import SourceError
-from artemis.client.bridge.http import Http
-from artemis.client.mirror import connections as mirror_connections
 from artemis.client.testing import registry
 from tests.support.bridge import bridged, eventually
 from tests.support.old_registries import MockEureka, MockJava

@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 import httpx
 import msgspec
 
+from artemis.api.bridge.adapter import SourceError
+from artemis.api.mirror.backoff import retry_after_s
 from artemis.api.service.json_depth import decode_json
-from artemis.client.bridge.adapter import SourceError
-from artemis.client.mirror.backoff import retry_after_s
 
 BODY_BYTES_MAX = 64 * 1024 * 1024
 """Bound of a decompressed listing. Eureka needs about 1.2 kB for an instance."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from artemis.client.mirror.status import BaseStatus
+from artemis.api.mirror.status import BaseStatus
 
 CONNECTIONS_MAX = 32
 TEXT = "text/plain; charset=utf-8"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from artemis.api.bridge.adapter import DIGEST, MARKER, Entry, Key, digest_of
+from artemis.api.bridge.artemis_view import ArtemisView, digest_in
+from artemis.api.bridge.old_view import OldView
+from artemis.api.bridge.settings import Settings, Status
+from artemis.api.mirror.status import Problem
 from artemis.client import Instance
-from artemis.client.bridge.adapter import DIGEST, MARKER, Entry, Key, digest_of
-from artemis.client.bridge.artemis_view import ArtemisView, digest_in
-from artemis.client.bridge.old_view import OldView
-from artemis.client.bridge.settings import Settings, Status
-from artemis.client.mirror.status import Problem
 from artemis.model import InstanceKey, NativeRegistration
 
 PULLED_OUT = "its copy is pulled out in Artemis, but callers of the old registry still find it; drain it there"

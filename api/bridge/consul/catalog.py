@@ -17,10 +17,10 @@ from urllib.parse import quote
 
 from msgspec import Raw
 
-from artemis.client.bridge.adapter import Copy, Key, SourceError
-from artemis.client.bridge.consul.copies import CHECK_ID, Copies
-from artemis.client.bridge.consul.originals import CheckJson, HealthJson, Original, original_of
-from artemis.client.bridge.http import BODY_BYTES_MAX, Http, Response
+from artemis.api.bridge.adapter import Copy, Key, SourceError
+from artemis.api.bridge.consul.copies import CHECK_ID, Copies
+from artemis.api.bridge.consul.originals import CheckJson, HealthJson, Original, original_of
+from artemis.api.bridge.http import BODY_BYTES_MAX, Http, Response
 from artemis.model import canonical
 
 SERVERS = "consul"

@@ -13,19 +13,19 @@ from typing import NamedTuple
 import click
 import httpx
 
+from artemis.api.bridge.adapter import Adapter
+from artemis.api.bridge.bridge import Bridge
+from artemis.api.bridge.consul.adapter import ConsulAdapter
+from artemis.api.bridge.consul.keys import KeyCopier
+from artemis.api.bridge.eureka import EurekaAdapter
+from artemis.api.bridge.http import Http
+from artemis.api.bridge.java import JavaAdapter
+from artemis.api.bridge.settings import Settings, Status
 from artemis.api.config.text_files import decode_text
+from artemis.api.mirror.connections import TokenFile
+from artemis.api.mirror.probes import serve_probes
 from artemis.client import AsyncArtemisClient, InvalidInput
-from artemis.client.bridge.adapter import Adapter
-from artemis.client.bridge.bridge import Bridge
-from artemis.client.bridge.consul.adapter import ConsulAdapter
-from artemis.client.bridge.consul.keys import KeyCopier
-from artemis.client.bridge.eureka import EurekaAdapter
-from artemis.client.bridge.http import Http
-from artemis.client.bridge.java import JavaAdapter
-from artemis.client.bridge.settings import Settings, Status
 from artemis.client.certificates import tls_context
-from artemis.client.mirror.connections import TokenFile
-from artemis.client.mirror.probes import serve_probes
 
 
 class OldCredentials(NamedTuple):

@@ -6,9 +6,9 @@ import time
 import httpx
 import pytest
 
+from artemis.api.bridge import bridge as bridge_module
+from artemis.api.bridge.adapter import MARKER, Key
 from artemis.client import AsyncArtemisClient, LockTimeout, RetryPolicy, testing
-from artemis.client.bridge import bridge as bridge_module
-from artemis.client.bridge.adapter import MARKER, Key
 from tests.support.bridge import bridged, eventually
 from tests.support.old_registries import MockEureka, MockJava, MockRust
 

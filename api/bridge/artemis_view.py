@@ -10,13 +10,13 @@ import time
 from base64 import b64decode
 from collections.abc import Callable, Collection
 
+from artemis.api.bridge.adapter import DIGEST, MARKER, Entry, Key
+from artemis.api.bridge.settings import Settings, Status
+from artemis.api.mirror.backoff import Backoff
+from artemis.api.mirror.reconciler import Owned, Reconciler
+from artemis.api.mirror.registry import Registry, Row, instance_of
+from artemis.api.mirror.status import Problem
 from artemis.client import ArtemisError, Instance, Refused, WatchChanges, WatchEvent, WatchInterrupted, WatchState
-from artemis.client.bridge.adapter import DIGEST, MARKER, Entry, Key
-from artemis.client.bridge.settings import Settings, Status
-from artemis.client.mirror.backoff import Backoff
-from artemis.client.mirror.reconciler import Owned, Reconciler
-from artemis.client.mirror.registry import Registry, Row, instance_of
-from artemis.client.mirror.status import Problem
 from artemis.model import InstanceKey, NativeRegistration, canonical, identity
 
 RELOAD_S = 60.0
