@@ -4,35 +4,26 @@ Each operation is written once, as a coroutine. ``AsyncArtemisClient`` awaits it
 its coroutines never suspend and need no event loop. Generated code would keep a second copy in the tree, and an event
 loop in a background thread would cost two thread switches per call and not survive a fork.
 
-The clients are built in layers, each a subclass of the one before:
+A client is composed of these parts (``parts``), each of which uses only those above it:
 
-- ``base``: the httpx client pool and the retry loop.
-- ``registrar``: registration requests and their conflicts.
-- ``keepalive``: the heartbeat loop.
-- ``watcher``: the watch loop behind ``follow``.
-- ``operations``: the public methods. ``sync`` and ``aio`` add the IO.
+- ``runtime``: the clock, background tasks, forks and shutdown, for threads and for asyncio.
+- ``connection``: members, calls with retries, and the resumable watch.
+- ``registration``, ``discovery`` and ``coordination``: the features.
 
-``coordination`` has locks, primaries and keys, on top of ``base``.
-
-The layers drive state machines that do no IO:
-
-- ``core`` builds each ``call``, which retries according to ``policy`` and ``nodes`` and requests ``actions``.
-- ``wire``, ``responses`` and ``traffic`` encode requests and parse responses.
-- ``leases`` schedules heartbeats, and ``sharing`` detects other workers at the same address.
-- ``watch_cursor`` tracks one watch.
-- ``service_cache`` holds followed services. ``views`` exposes them, and ``balancer`` picks an instance.
-
-``sync_http``, ``async_http``, ``resolver`` and ``certificates`` connect to nodes, and ``disk_cache`` persists followed
-services. ``transports``, ``asgi``, ``exits`` and ``testing`` are helpers for applications.
+``base`` and ``operations`` have the public methods, and ``sync`` and ``aio`` the two clients. ``transports``, ``asgi``,
+``exits`` and ``testing`` are adapters for applications.
 """
 
-from artemis.client.aio import AsyncArtemisClient, AsyncRegistration
+from artemis.client.aio import AsyncArtemisClient
 from artemis.client.checks import Check
+from artemis.client.connection.policy import RetryPolicy
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.coordination.campaigns import AsyncCampaign
-from artemis.client.coordination.key_watch import KeyChange, KeyChanges, KeyEntry, KeyEvent, KeyState, KeyView
+from artemis.client.coordination.key_view import KeyView
+from artemis.client.coordination.key_watch import KeyChange, KeyChanges, KeyEntry, KeyEvent, KeyState
 from artemis.client.coordination.keys import AsyncKeys, Delete, Put
 from artemis.client.coordination.locks import AsyncLock, AsyncSession
+from artemis.client.discovery.views import ServiceView
 from artemis.client.errors import (
     Attempt,
     ClientClosed,
@@ -44,7 +35,7 @@ from artemis.client.errors import (
     Refused,
 )
 from artemis.client.exits import exit_on_sigterm
-from artemis.client.policy import RetryPolicy
+from artemis.client.registration.registrations import AsyncRegistration, Registration
 from artemis.client.results import (
     Consistency,
     ImportStatus,
@@ -59,10 +50,9 @@ from artemis.client.results import (
     WatchInterrupted,
     WatchState,
 )
-from artemis.client.sync import ArtemisClient, Registration
+from artemis.client.sync import ArtemisClient
 from artemis.client.traffic import CoveredService, Effect, EffectWarning, Event, Group, History, Machine, Reason, Zone
 from artemis.client.transports import AsyncServiceTransport, ServiceTransport
-from artemis.client.views import ServiceView
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused, Unavailable
 from artemis.model import Instance, Member
 

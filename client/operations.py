@@ -6,24 +6,27 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 
 from artemis.client import traffic
-from artemis.client.base import HttpT, RegistrationT, TransportT
+from artemis.client.base import BaseClient, CampaignT, KeysT, LockT, RegistrationT, SessionT, TransportT
 from artemis.client.checks import Check
-from artemis.client.errors import ClientClosed
-from artemis.client.keepalive import CLOSE_STEP_S
-from artemis.client.responses import reply_parser
+from artemis.client.connection.cursor import WAIT_S
+from artemis.client.connection.factory import checked_ttl
+from artemis.client.connection.responses import reply_parser
+from artemis.client.connection.watch import watch_events
+from artemis.client.connection.wire import Precondition
+from artemis.client.coordination.campaigns import Callback
+from artemis.client.coordination.keeper import DEFAULT_TTL_MS, SessionKeeper, process_name
+from artemis.client.discovery.views import ServiceView
+from artemis.client.discovery.watch_cursor import WatchCursor
+from artemis.client.registration.registrations import RegistrationView
 from artemis.client.results import Consistency, Reply, Service, Services, WatchEvent
 from artemis.client.traffic import Effect, History, Reason, Target
-from artemis.client.views import ServiceView
-from artemis.client.watch_cursor import WAIT_S, WatchCursor
-from artemis.client.watcher import ServiceWatcher
-from artemis.client.wire import UNCONDITIONAL, Precondition
-from artemis.errors import ArtemisError, InvalidInput
+from artemis.errors import InvalidInput
 from artemis.model import Instance, Member
 
 
-class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
-    """The public operations. They may use only members of ``ServiceWatcher``, because ``ArtemisClient`` wraps them
-    without inheriting from this class."""
+class ClientOperations(BaseClient[TransportT, RegistrationT, LockT, CampaignT, KeysT, SessionT]):
+    """The public operations. They may use only members of ``BaseClient``, because ``ArtemisClient`` wraps them without
+    inheriting from this class."""
 
     async def register(
         self,
@@ -60,16 +63,16 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         Raises ``InvalidInput``, ``ConditionFailed``, ``Refused`` or ``Unavailable``. After an ``Unavailable`` that is
         not definite, the instance may still appear. It then expires with its TTL, unless it is permanent.
         """
-        self._check_usable()
+        parts = self._for_handle()
         expected = Precondition(expected_revision, expected_epoch)
-        lease = self._core.new_lease(
+        lease = parts.registration_calls.new_lease(
             instance, ttl_ms, expected, shared=shared, wait=wait, checks=checks, permanent=permanent
         )
-        registration = self._registration_type(lease, self, on_lease_lost, on_reregistered)
+        registration = self._registration_type(lease, parts.leases, on_lease_lost, on_reregistered)
         if permanent:
-            await self._write_permanent(lease, expected)
+            await parts.leases.register_permanent(lease, expected)
         else:
-            await self._register([lease], expected, wait=wait)
+            await parts.leases.register([lease], expected, wait=wait)
         return registration
 
     async def register_all(
@@ -87,22 +90,15 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
 
         If one is refused, its error is raised, and those that were already registered are unregistered.
         """
-        self._check_usable()
+        parts = self._for_handle()
         leases = [
-            self._core.new_lease(instance, ttl_ms, shared=shared, wait=wait, checks=checks) for instance in instances
+            parts.registration_calls.new_lease(instance, ttl_ms, shared=shared, wait=wait, checks=checks)
+            for instance in instances
         ]
-        registrations = [self._registration_type(lease, self, on_lease_lost, on_reregistered) for lease in leases]
-        size = self._core.scheduler.batch_max
-        try:
-            for begin in range(0, len(leases), size):
-                await self._register(leases[begin : begin + size], UNCONDITIONAL, wait=wait)
-        except ArtemisError:
-            registered = [lease for lease in leases if lease.was_registered]
-            with self._lock:
-                for lease in registered:
-                    self._core.scheduler.close(lease)
-            await self._unregister_all(registered, self._clock() + CLOSE_STEP_S)
-            raise
+        registrations = [
+            self._registration_type(lease, parts.leases, on_lease_lost, on_reregistered) for lease in leases
+        ]
+        await parts.leases.register_all(leases, wait=wait)
         return registrations
 
     async def lookup(
@@ -125,13 +121,14 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         ``versions=True`` fills in ``Service.versions``. With ``rule``, the node leaves out the instances to which that
         route rule gives no share. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
-        self._check_usable()
-        return await self._read(self._core.lookup(service_id, consistency, max_stale_ms, versions=versions, rule=rule))
+        parts = self._for_call()
+        call = parts.service_calls.lookup(service_id, consistency, max_stale_ms, versions=versions, rule=rule)
+        return await parts.connection.read(call)
 
     async def services(self, consistency: Consistency = "linearizable", max_stale_ms: int | None = None) -> Services:
         """Look up all services that have instances. Consistency and errors are as in ``lookup``."""
-        self._check_usable()
-        return await self._read(self._core.services(consistency, max_stale_ms))
+        parts = self._for_call()
+        return await parts.connection.read(parts.service_calls.services(consistency, max_stale_ms))
 
     def watch(
         self,
@@ -144,14 +141,16 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         """Yield every change of ``services`` once and in order, until the client is closed. None means all services.
 
         The watch continues after revision ``since``. Without it, the first event is a ``WatchState``. A new
-        ``WatchState`` also follows if the nodes no longer keep the missed changes. With ``reloads``, a change
-        of type ``reload`` tells that the route rules of a service have changed; its instance only names the service.
+        ``WatchState`` also follows if the nodes no longer keep the missed changes, or the cluster was rebuilt. With
+        ``reloads``, a change of type ``reload`` tells that the route rules of a service have changed; its instance only
+        names the service.
 
         There is an event at least every ``wait_s`` seconds. While no node responds, a ``WatchInterrupted`` comes at
         least every ``policy.budget_s`` plus twice ``wait_s``. Raises ``InvalidInput`` or ``Refused``.
         """
-        self._check_usable()
-        return self._watch_events(WatchCursor(self._core, services, since, wait_s, reloads=reloads))
+        parts = self._for_handle()
+        cursor = WatchCursor(parts.service_calls, services, since, wait_s, reloads=reloads)
+        return watch_events(parts.connection, cursor)
 
     async def follow(self, service_id: str, *, any_status: bool = False) -> ServiceView:
         """Cache the instances of a service and keep them up to date until the client is closed.
@@ -161,7 +160,38 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
 
         Raises ``InvalidInput``.
         """
-        return await self._follow(service_id, any_status)
+        return await self._for_handle().followed.follow(service_id, any_status=any_status)
+
+    async def campaign(
+        self,
+        registration: RegistrationView,
+        *,
+        on_elected: Callback = None,
+        on_deposed: Callback = None,
+        ttl_ms: int = DEFAULT_TTL_MS,
+        standby: bool = False,
+    ) -> CampaignT:
+        """Let a registered instance compete to be the primary of its service, until it resigns or is unregistered.
+
+        - ``on_elected``, ``on_deposed``: called in turn, with the campaign if they take an argument. They may be
+          ``async def``. The lock is released after ``on_deposed`` has returned. A blocking ``on_elected`` must return
+          promptly, because ``on_deposed`` waits for it; with asyncio, it is cancelled.
+        - ``ttl_ms``: how long the service is without a primary after this one has died.
+        - ``standby``: compete although the instance is not available yet, for a program that starts when elected.
+
+        Returns at once, also during an outage. Raises ``InvalidInput``.
+        """
+        coordinator = self._for_handle().coordinator
+        return self._campaign_type(coordinator, registration, (on_elected, on_deposed), ttl_ms=ttl_ms, standby=standby)
+
+    async def session(self, name: str | None = None, *, ttl_ms: int = DEFAULT_TTL_MS) -> SessionT:
+        """Open a session, to write keys that are deleted when this process ends. The default name is ``host:pid``.
+
+        Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
+        """
+        coordinator = self._for_handle().coordinator
+        keeper = await SessionKeeper.open(coordinator, name or process_name(), checked_ttl("ttl_ms", ttl_ms))
+        return self._session_type(keeper)
 
     async def pull_out(
         self, target: Target, *, by: str, reason: str, until: datetime | None = None, dry_run: bool = False
@@ -171,16 +201,20 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
         They keep their leases and stay out, even if they register again, until ``bring_back`` or the time ``until``.
         ``dry_run`` only reports the effect. Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
-        self._check_usable()
-        return await self._drive(self._core.override(traffic.PULL_OUT_PATH, target, by, reason, until, dry_run=dry_run))
+        parts = self._for_call()
+        body = traffic.encode_override(target, parts.region_id, by, reason, until, dry_run=dry_run)
+        call = traffic.override_call(parts.factory, traffic.PULL_OUT_PATH, target, body, dry_run=dry_run)
+        return await parts.connection.call(call)
 
     async def bring_back(self, target: Target, *, by: str, reason: str, dry_run: bool = False) -> Effect:
         """Undo all pull-outs of ``target``. Instances that another pull-out also covers stay out.
 
         Options and errors are as in ``pull_out``.
         """
-        self._check_usable()
-        return await self._drive(self._core.override(traffic.BRING_BACK_PATH, target, by, reason, dry_run=dry_run))
+        parts = self._for_call()
+        body = traffic.encode_override(target, parts.region_id, by, reason, None, dry_run=dry_run)
+        call = traffic.override_call(parts.factory, traffic.BRING_BACK_PATH, target, body, dry_run=dry_run)
+        return await parts.connection.call(call)
 
     async def history(
         self,
@@ -194,10 +228,10 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
-        self._check_usable()
+        parts = self._for_call()
         since_ms = None if since is None else int(since.timestamp() * 1000)
         query = {"service": service_id, "instance": instance_id, "since": since_ms, "limit": limit}
-        return await self._drive(self._core.get(traffic.HISTORY_PATH, query, traffic.parse_history))
+        return await parts.connection.call(parts.factory.get(traffic.HISTORY_PATH, query, traffic.parse_history))
 
     async def why(
         self, service_id: str | None = None, instance_id: str | None = None, *, ip: str | None = None
@@ -208,14 +242,14 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
 
         Raises ``InvalidInput`` or ``Unavailable``.
         """
-        self._check_usable()
+        parts = self._for_call()
         query = {"service": service_id, "instance": instance_id, "ip": ip}
-        return await self._drive(self._core.get(traffic.WHY_PATH, query, traffic.parse_reasons))
+        return await parts.connection.call(parts.factory.get(traffic.WHY_PATH, query, traffic.parse_reasons))
 
     async def members(self) -> tuple[Member, ...]:
         """List the nodes that are currently serving. Raises ``Unavailable``."""
-        self._check_usable()
-        return await self._drive(self._core.members())
+        parts = self._for_call()
+        return await parts.connection.call(parts.factory.members())
 
     async def request(
         self,
@@ -236,45 +270,20 @@ class ClientOperations(ServiceWatcher[HttpT, TransportT, RegistrationT]):
 
         Raises ``InvalidInput``, ``Refused`` or ``Unavailable``.
         """
-        self._check_usable()
+        parts = self._for_call()
         try:
             if body is None:
-                call = self._core.get(path, query or {}, reply_parser(path))
+                call = parts.factory.get(path, query or {}, reply_parser(path))
             else:
-                call = self._core.post(path, body, changes=changes, request_id=request_id)
+                call = parts.factory.post(path, body, changes=changes, request_id=request_id)
         except UnicodeEncodeError:  # such as a command-line argument that is not UTF-8
             raise InvalidInput("request", "must contain only valid Unicode") from None
-        return await self._drive(call)
+        return await parts.connection.call(call)
 
     async def close(self) -> None:
         """Release all locks, unregister all instances and close the connections. A second call does nothing.
 
         This takes at most about 2 s, and another second with locks. What could not be given up in that time is logged,
-        and expires with its TTL.
+        and expires with its TTL. Entering a ``with`` block opens a closed client again.
         """
-        try:
-            self._check_usable()
-        except ClientClosed:
-            return
-        with self._lock:
-            self._closed = self._core.session.is_closing = True
-            leases = self._core.scheduler.close_all()
-            resources = tuple(self._held_resources)
-        for lease in leases:
-            if lease.registration_done is not None:
-                lease.registration_done.set()
-        self._stopping.set()
-        self._wake.set()
-        self._interrupt_requests()
-        try:
-            await self._give_up(resources)
-            deadline = self._clock() + CLOSE_STEP_S
-            await self._join_heartbeats(CLOSE_STEP_S)
-            if self._registering:
-                # If it were applied after the unregistration, its instance would stay for a TTL without an owner.
-                await self._wait(self._registrations_drained, max(0.0, deadline - self._clock()))
-            await self._unregister_all((*leases, *self._registered_during_close), self._clock() + CLOSE_STEP_S)
-        finally:
-            while self._idle:
-                await self._close_http(self._idle.popleft()[1])
-            await self._close_transport()
+        await self._parts.close()

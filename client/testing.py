@@ -19,9 +19,8 @@ import httpx
 from artemis.api.app import create_app
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
-from artemis.client.aio import AsyncArtemisClient
+from artemis.client import ArtemisClient, AsyncArtemisClient
 from artemis.client.checks import ReportedVerdict
-from artemis.client.sync import ArtemisClient
 from artemis.commands import Entry, Proposal, decode_entry, encode_entry, encode_proposal
 from artemis.consensus.members import ConfigChange
 from artemis.consensus.status import MemberList, MemberStatus, NodeStatus, ServingStatus

@@ -7,8 +7,10 @@ from datetime import datetime
 
 import msgspec
 
-from artemis.client.responses import Parser, make_parser
-from artemis.client.wire import BaseResponse
+from artemis.client.connection.call import Call
+from artemis.client.connection.factory import CallFactory
+from artemis.client.connection.responses import Parser, make_parser
+from artemis.client.connection.wire import BaseResponse
 from artemis.errors import InvalidInput
 from artemis.model import Instance
 
@@ -136,6 +138,11 @@ class _ReasonsResponse(BaseResponse):
 parse_effect = make_parser(BaseResponse, lambda _response, _, raw: msgspec.json.decode(raw.body, type=Effect))
 parse_history = make_parser(BaseResponse, lambda _response, _, raw: msgspec.json.decode(raw.body, type=History))
 parse_reasons: Parser[tuple[Reason, ...]] = make_parser(_ReasonsResponse, lambda response, *_: response.reasons)
+
+
+def override_call(factory: CallFactory, path: str, target: Target, body: bytes, *, dry_run: bool) -> Call[Effect]:
+    """Build a pull-out or bring-back of ``target``, depending on ``path``."""
+    return factory.new_call(f"{path.rpartition('/')[2]} of {target!r}", path, parse_effect, body, changes=not dry_run)
 
 
 def encode_override(

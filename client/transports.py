@@ -3,7 +3,7 @@
 - The instance's URL supplies scheme, host and port. Its path is prepended to the request's path.
 - ``https://orders`` goes only to instances with an ``https`` URL, ``http://orders`` to any.
 - A URL with a port or an IP address is not a service name, and is called directly.
-- A request that cannot connect is retried on other instances, once each. So is a GET, HEAD or OPTIONS whose connection
+- A request that cannot connect is retried at other addresses, once each. So is a GET, HEAD or OPTIONS whose connection
   breaks before the response. No other request is sent twice.
 - Each connection attempt may use half of the remaining connect timeout.
 - ``Host`` is the instance's address, unless the caller has set another.
@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import time
@@ -24,12 +25,13 @@ from urllib.parse import unquote
 import httpx
 
 from artemis.client.aio import AsyncArtemisClient
-from artemis.client.balancer import Strategy
-from artemis.client.blocking import run_sync
+from artemis.client.connection.options import is_of_httpx2
+from artemis.client.discovery.balancer import Address, Strategy, address_of
+from artemis.client.discovery.views import ServiceView
+from artemis.client.runtime.blocking import run_sync
 from artemis.client.sync import ArtemisClient
-from artemis.client.views import ServiceView
 from artemis.errors import ArtemisError
-from artemis.model import Instance, InstanceKey, key_of
+from artemis.model import Instance
 from artemis.weights import CANARY
 
 # Idle connections are closed before uvicorn does it, after 5 s. A request sent at that moment would fail.
@@ -70,29 +72,34 @@ class ServiceTransport(httpx.BaseTransport):
         self._client = client
         self._custom_transport = transport
         self._options = _PickOptions(prefer_zone, strategy, rule)
-        self._open()
+        self._default_transports: dict[int, httpx.BaseTransport] = {}
+        """By process id. An inherited one is never closed, because the parent still uses its connections."""
 
-    def _open(self) -> None:
-        self._pid = os.getpid()
-        self._transport = self._custom_transport or httpx.HTTPTransport(limits=_LIMITS)
+    def _transport(self) -> httpx.BaseTransport:
+        """Return the transport of this process. It is created late, because gevent may have yet to patch ``ssl``."""
+        if self._custom_transport is not None:
+            return self._custom_transport
+        pid = os.getpid()
+        if pid not in self._default_transports:
+            self._default_transports.setdefault(pid, httpx.HTTPTransport(limits=_LIMITS))
+        return self._default_transports[pid]
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
-        if os.getpid() != self._pid:
-            self._inherited = self._transport  # never closed: the parent still uses its connections
-            self._open()
 
         async def follow(service_id: str) -> ServiceView:
             return self._client.follow(service_id)
 
         async def send(rewritten: httpx.Request) -> httpx.Response:
-            return self._transport.handle_request(rewritten)
+            return self._transport().handle_request(rewritten)
 
         return run_sync(_send_by_name(request, follow, send, self._options))
 
     def close(self) -> None:
         """Close the connections to services."""
-        self._transport.close()
+        transport = self._custom_transport or self._default_transports.get(os.getpid())
+        if transport is not None:
+            transport.close()
 
 
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
@@ -109,10 +116,15 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
     ) -> None:
         self._client = client
         self._transport = transport or httpx.AsyncHTTPTransport(limits=_LIMITS)
+        self._is_custom = transport is not None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._options = _PickOptions(prefer_zone, strategy, rule)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send ``request`` to an instance of the service that its URL names."""
+        if self._loop is not None and self._loop.is_closed() and not self._is_custom:
+            self._transport = httpx.AsyncHTTPTransport(limits=_LIMITS)  # the old connections have ended with their loop
+        self._loop = asyncio.get_running_loop()
         send = self._transport.handle_async_request
         return await _send_by_name(request, self._client.follow, send, self._options)
 
@@ -124,6 +136,8 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
 async def _send_by_name(
     request: httpx.Request, follow: FollowFunction, send: SendFunction, options: _PickOptions
 ) -> httpx.Response:
+    if is_of_httpx2(request):
+        raise TypeError("Artemis's service transports work with httpx, not with httpx2; use a client of httpx")
     if _is_address(request.url):
         return await send(request)
     prefer_zone, strategy, rule = options
@@ -134,15 +148,16 @@ async def _send_by_name(
         raise httpx.ConnectError(str(exc)) from exc
     connect_s = request.extensions.get("timeout", {}).get("connect")
     connect_deadline = math.inf if connect_s is None else time.monotonic() + connect_s
-    tried: set[InstanceKey] = set()
+    tried: set[Address] = set()
     while True:
-        tried.add(key_of(instance))
+        tried.add(address_of(instance))
+        began = time.monotonic()
         try:
             rewritten = _rewrite_request(request, instance, connect_deadline - time.monotonic())
             response = await send(rewritten)
         except httpx.TransportError as exc:
             if not isinstance(exc, _LOCAL_ERRORS):
-                service.report_failure(instance)
+                service.report_failure(instance, took_s=time.monotonic() - began)
             may_retry = _may_retry(request, exc) and time.monotonic() < connect_deadline
             other = service.pick_untried(prefer_zone, strategy, tried, rule) if may_retry else None
             if other is None:

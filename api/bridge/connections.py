@@ -25,7 +25,7 @@ from artemis.api.config.text_files import decode_text
 from artemis.api.mirror.connections import TokenFile
 from artemis.api.mirror.probes import serve_probes
 from artemis.client import AsyncArtemisClient, InvalidInput
-from artemis.client.certificates import tls_context
+from artemis.client.connection.certificates import tls_context
 
 
 class OldCredentials(NamedTuple):

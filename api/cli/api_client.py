@@ -97,7 +97,7 @@ def http() -> httpx.Client:
     """Return a plain HTTP client, for downloading files from one member. Prefer ``connect``, which fails over."""
     import httpx
 
-    from artemis.client.certificates import tls_context
+    from artemis.client.connection.certificates import tls_context
 
     secret = token()
     headers = {} if secret is None else {"authorization": f"Bearer {secret}"}

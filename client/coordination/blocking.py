@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Self
 
-from artemis.client.blocking import blocking, blocking_iterator, run_sync
 from artemis.client.coordination.campaigns import AsyncCampaign, CampaignHandle
 from artemis.client.coordination.keys import AsyncKeys, KeysHandle
 from artemis.client.coordination.locks import AsyncLock, AsyncSession, LockHandle, SessionHandle
+from artemis.client.runtime.blocking import blocking, blocking_iterator, run_sync
 
 
 class Session(SessionHandle):

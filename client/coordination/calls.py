@@ -13,10 +13,10 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Struct
 
-from artemis.client.call import Call
-from artemis.client.core import ClientCore
-from artemis.client.policy import RetryBudget
-from artemis.client.responses import make_plain_parser
+from artemis.client.connection.call import WAIT, Call
+from artemis.client.connection.factory import CallFactory
+from artemis.client.connection.policy import RetryBudget
+from artemis.client.connection.responses import make_plain_parser
 from artemis.errors import InvalidInput
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class Acknowledgement(Struct):
 
 
 def post(
-    core: ClientCore,
+    factory: CallFactory,
     what: str,
     path: str,
     body: Mapping[str, object],
@@ -64,7 +64,7 @@ def post(
     budget_s: float = float("inf"),
 ) -> Call[T]:
     """Build a write. Fields that are None are omitted, and bytes are sent as base64."""
-    return core.new_call(
+    return factory.new_call(
         what,
         PREFIX + path,
         make_plain_parser(response_type),
@@ -75,16 +75,16 @@ def post(
     )
 
 
-def get(core: ClientCore, what: str, path: str, query: Mapping[str, object], response_type: type[T]) -> Call[T]:
-    """Build a linearizable read. Parameters that are None are omitted."""
-    return core.new_call(what, _url(path, query), make_plain_parser(response_type))
+def get(factory: CallFactory, what: str, path: str, query: Mapping[str, object], response_type: type[T]) -> Call[T]:
+    """Build a linearizable read."""
+    return factory.new_call(what, url(path, query), make_plain_parser(response_type))
 
 
 def renewal(
-    core: ClientCore, session_id: str, budget_s: float, backoff_s_max: Callable[[float], float]
+    factory: CallFactory, session_id: str, budget_s: float, backoff_s_max: Callable[[float], float]
 ) -> Call[SessionResponse]:
     """Build a renewal. It has no request ID, because a cached outcome would not extend the session."""
-    return core.new_call(
+    return factory.new_call(
         "renewal of a session",
         f"{PREFIX}/sessions/renew",
         make_plain_parser(SessionResponse),
@@ -98,31 +98,25 @@ def renewal(
     )
 
 
-def long_poll(
-    core: ClientCore,
-    what: str,
-    path: str,
-    query: Mapping[str, object],
-    response_type: type[T],
-    *,
-    wait_s: float,
-    slack_s: float,
-) -> Call[T]:
+def session_poll(
+    factory: CallFactory, session_id: str, since: int, *, wait_s: float, slack_s: float
+) -> Call[SessionResponse]:
     """Build one attempt at a long poll, which fails if it takes ``slack_s`` seconds longer than ``wait_s``."""
     policy = replace(
-        core.policy,
+        factory.policy,
         budget_s=wait_s + slack_s,
         attempts_max=1,
         connect_timeout_s=slack_s / 4,
         read_timeout_s=wait_s + slack_s * 3 / 4,
     )
-    return core.new_call(
-        what,
-        _url(path, {**query, "wait_ms": int(wait_s * 1000)}),
-        make_plain_parser(response_type),
+    return factory.new_call(
+        "watch of a session",
+        poll_url("/sessions/watch", {"id": session_id, "since": since}),
+        make_plain_parser(SessionResponse),
         policy=policy,
         node_budget_ms=max(1, int(slack_s * 600)),
         interruptible=True,
+        wait_ms=int(wait_s * 1000),
     )
 
 
@@ -136,7 +130,13 @@ def require_text(field: str, value: object) -> None:
         raise InvalidInput(field, "must be valid Unicode") from None
 
 
-def _url(path: str, query: Mapping[str, object]) -> str:
+def poll_url(path: str, query: Mapping[str, object]) -> str:
+    """Return the path and query of a long poll, with a placeholder for its duration."""
+    return f"{url(path, query)}&wait_ms={WAIT}"
+
+
+def url(path: str, query: Mapping[str, object]) -> str:
+    """Return the path and query of a request. Parameters that are None are omitted."""
     return f"{PREFIX}{path}?{urlencode({name: value for name, value in query.items() if value is not None})}"
 
 

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import logging
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from artemis.client.coordination.keeper import Client
-from artemis.client.coordination.locks import AsyncLock, LockHandle
-from artemis.client.errors import ClientClosed
-from artemis.client.registrations import RegistrationView
-from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.locks import AsyncLock, LockHandle, contender_of
+from artemis.client.registration.registrations import RegistrationView
+from artemis.errors import ArtemisError, InvalidInput
 from artemis.model import InstanceKey, canonical
 
 logger = logging.getLogger("artemis.client")
@@ -26,7 +25,7 @@ class CampaignHandle:
 
     def __init__(
         self,
-        client: Client,
+        client: Coordinator,
         registration: RegistrationView,
         callbacks: tuple[Callback, Callback],
         *,
@@ -42,19 +41,28 @@ class CampaignHandle:
         if registration.state == "closed":
             raise InvalidInput("registration", "is closed")
         instance = registration.instance
-        key = {"service_id": instance.service_id, "instance_id": instance.instance_id, "region_id": instance.region_id}
+        # Without a region, a node would assume its own for an instance that is not registered at that moment.
+        region_id = instance.region_id or ""
+        key = {"service_id": instance.service_id, "instance_id": instance.instance_id, "region_id": region_id}
         fields = {"name": f"primary/{canonical(instance.service_id)}", "instance": key, "standby": standby}
         self.instance_key: InstanceKey | None = instance.key
         self._client = client
         self._pid = os.getpid()
         self._lock = AsyncLock(client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
+        self._contender = contender_of(self._lock)
         self._on_elected, self._on_deposed = callbacks
-        self._resigned = client._event_type()
-        self._finished = client._event_type()
+        self._resigned = client.runtime.new_event()
+        self._finished = client.runtime.new_event()
         self._runner: object = None
         """The thread or task that is running a callback."""
         self.last_error: ArtemisError | None = None
         """Why the campaign could not join the queue at its last attempt, or None. It keeps trying."""
+        client.hold(self)
+        try:
+            client.runtime.start("campaign", self._run)
+        except RuntimeError:
+            client.forget(self)
+            raise
 
     @property
     def is_primary(self) -> bool:
@@ -74,83 +82,75 @@ class CampaignHandle:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._lock.name!r} {'primary' if self.is_primary else 'not primary'}>"
 
-    def _start(self) -> None:
-        with self._client._lock:
-            self._client._held_resources.add(self)
-        self._client._start_background("campaign", self._run)
-
     async def shut_down(self, budget_s: float | None) -> None:
         """Resign, and wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
         if os.getpid() != self._pid:  # the campaign runs in the parent, so a forked child would wait for ever
             return
         self._resigned.set()
-        self._lock._abandon("it resigned")
-        if self._runner is not self._client._current_runner():  # a callback that resigns cannot wait for itself
-            await self._client._wait(self._finished, budget_s)
+        self._contender.abandon("it resigned")
+        if self._runner is not self._client.runtime.current_task():  # a callback that resigns cannot wait for itself
+            await self._client.runtime.wait(self._finished, budget_s)
 
     async def _run(self) -> None:
         client = self._client
+        failures = client.connection.failure_log(f"the campaign for {self._lock.name!r}")
         try:
-            while not self._resigned.is_set():
-                try:
-                    is_elected = await self._lock._acquire()
-                except ClientClosed:
-                    return
-                except ArtemisError as exc:
-                    self._note_error(exc)
-                    await client._wait(self._resigned, client._core.pause_s())
+            while not (self._resigned.is_set() or client.runtime.is_closed):
+                outcome = await client.runtime.attempt(self._contender.acquire())
+                if isinstance(outcome, BaseException):
+                    if client.runtime.stopping.is_set():
+                        return
+                    failures.failed(outcome)
+                    if isinstance(outcome, ArtemisError):
+                        self.last_error = outcome
+                    await client.runtime.wait(self._resigned, client.factory.pause_s())
                     continue
+                failures.succeeded()
                 self.last_error = None
-                if is_elected:
+                if outcome:
                     await self._serve()
         finally:
-            with client._lock:
-                client._held_resources.discard(self)
+            client.forget(self)
             self._finished.set()
 
     async def _serve(self) -> None:
         """Run one term. The lock is released only after ``on_deposed``, so that the successor starts after it."""
         client = self._client
         # Otherwise closing the client would release the lock while ``on_deposed`` still runs.
-        with client._lock:
-            client._held_resources.discard(self._lock._granted())
-            is_wanted = self._lock.held and not client._closed
+        with client.runtime.lock:
+            client.forget(self._contender.granted())
+            is_wanted = self._lock.held and not client.runtime.is_closed
         if not is_wanted:
-            await self._lock._release()
+            await self._contender.release()
             return
-        startup = await client._start_callback(lambda: self._notify("on_elected", self._on_elected))
+        startup = await client.runtime.start_callback(lambda: self._notify("on_elected", self._on_elected))
         try:
-            await self._lock.wait_lost()
+            await self._contender.granted().wait_ended(None)
             logger.info("no longer the primary of %r: %s", self._lock.name, self._lock.lost_reason)
         finally:
             if startup is not None:
-                startup.cancel()
-                await asyncio.wait({startup})
+                await startup.stop()
             await self._notify("on_deposed", self._on_deposed)
-            await self._lock._release()
+            await self._contender.release()
 
     async def _notify(self, name: str, callback: Callback) -> None:
         if callback is None:
             return
-        self._runner = self._client._current_runner()
+        runtime = self._client.runtime
+        if _takes_an_argument(callback):
+            callback = partial(callback, self)
+        self._runner = runtime.current_task()
         try:
-            result = callback(self) if _takes_an_argument(callback) else callback()
-            if inspect.isawaitable(result):
-                await self._client._finish_callback(result)
-        except (Exception, SystemExit):
-            logger.exception("%s raised an exception", name)
+            error = await runtime.attempt(runtime.run_callback(callback))
+            if error is None:
+                return
+            logger.error("%s raised an exception", name, exc_info=error)
             if name == "on_elected":
                 # An instance that failed to start must not stay the primary. The delay keeps it from spinning.
-                await self._client._wait(self._resigned, self._client._core.pause_s())
-                self._lock._granted().end("on_elected raised an exception")
+                await runtime.wait(self._resigned, self._client.factory.pause_s())
+                self._contender.granted().end("on_elected raised an exception")
         finally:
             self._runner = None
-
-    def _note_error(self, error: ArtemisError) -> None:
-        is_new = self.last_error is None or type(self.last_error) is not type(error)
-        if is_new and not isinstance(error, Unavailable):  # the client logs an outage once for all calls
-            logger.warning("cannot compete for %r, and will keep trying: %s", self._lock.name, error)
-        self.last_error = error
 
 
 class AsyncCampaign(CampaignHandle):

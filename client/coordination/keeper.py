@@ -12,19 +12,18 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from collections.abc import Mapping
-from typing import Any
 
-from artemis.client.base import BaseClient
+from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN
 from artemis.client.coordination import calls
 from artemis.client.coordination.calls import Claim, SessionState
+from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.errors import Refused
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import InstanceKey
 
 logger = logging.getLogger("artemis.client")
-
-Client = BaseClient[Any, Any, Any]
 
 DEFAULT_TTL_MS = 10_000
 RENEW_AFTER = 1 / 3
@@ -32,10 +31,15 @@ RENEW_AFTER = 1 / 3
 MARGIN = 1 / 10
 """Part of the TTL by which a loss is reported before the deadline: time to stop, and for clocks of different rates."""
 POLL_S_MAX = 30.0
+CANCEL_S = 1.0
+"""How long an operation that gives up tries to close its session."""
 RETRY_S = 0.1
 """Delay after a failed request. The request itself has already backed off."""
 
 _RELEASED = "it was released"
+_NOT_RENEWED = "no renewal was acknowledged in time"
+_EXPIRED = "its session has expired"
+_TOKEN_REFUSED = ("http-401", "http-403")
 _REVOCATIONS = {
     "operator": "an operator revoked it",
     "moved": "an operator moved the primary",
@@ -43,17 +47,24 @@ _REVOCATIONS = {
 }
 
 
+def process_name() -> str:
+    """The default name of a session, by which operators recognize a holder: ``host:pid``."""
+    return f"{socket.gethostname()}:{os.getpid()}"
+
+
 class SessionKeeper:
     """One session with at most one claim. Once it has ended, it stays ended."""
 
     instance_key: InstanceKey | None = None
 
-    def __init__(self, client: Client, session: SessionState, ttl_ms: int, created_at: float) -> None:
+    def __init__(self, client: Coordinator, session: SessionState, ttl_ms: int, created_at: float) -> None:
         self._client = client
         self._pid = os.getpid()
         self._ttl_s = ttl_ms / 1000
         self._revision = session.revision
         self._renewed_at = created_at
+        self._subject = f"the session {session.id}"
+        """What the log calls the session."""
         self._has_claim = False
         self._is_waiting = False
         """A waiter relies on nothing yet, so it outlasts its deadline and keeps its place through an outage."""
@@ -61,18 +72,30 @@ class SessionKeeper:
         self.id = session.id
         self.token: int | None = None
         self.end_reason: str | None = None
-        self.settled = client._event_type()
+        self.settled = client.runtime.new_event()
         """Set when the lock is granted or the session ends."""
-        self.ended = client._event_type()
+        self.ended = client.runtime.new_event()
 
     @classmethod
-    async def create(cls, client: Client, name: str, ttl_ms: int) -> SessionKeeper:
+    async def create(cls, client: Coordinator, name: str, ttl_ms: int) -> SessionKeeper:
         """Create a session. It is not renewed before ``start``."""
-        client._check_usable()
+        client.runtime.check_usable()
         body = {"name": name, "ttl_ms": ttl_ms}
-        call = calls.post(client._core, "creation of a session", "/sessions/create", body, calls.SessionResponse)
-        response = await client._drive(call)
+        call = calls.post(client.factory, "creation of a session", "/sessions/create", body, calls.SessionResponse)
+        response = await client.connection.call(call)
         return cls(client, response.session, ttl_ms, call.applied_not_before)
+
+    @classmethod
+    async def open(cls, client: Coordinator, name: str, ttl_ms: int) -> SessionKeeper:
+        """Create a session that has no claim, and start renewing it."""
+        keeper = await cls.create(client, name, ttl_ms)
+        try:
+            await keeper._discover_members()
+            keeper.start()
+        except BaseException:
+            await keeper.close(CANCEL_S)
+            raise
+        return keeper
 
     @property
     def deadline(self) -> float:
@@ -82,7 +105,7 @@ class SessionKeeper:
     @property
     def remaining_s(self) -> float:
         """Seconds until the session counts as lost, unless it is renewed."""
-        return self.deadline - MARGIN * self._ttl_s - self._client._clock()
+        return self.deadline - MARGIN * self._ttl_s - self._client.runtime.clock()
 
     @property
     def is_inherited(self) -> bool:
@@ -94,9 +117,9 @@ class SessionKeeper:
         """Whether the session can be relied on. Reads the clock, so it is right even if the keeper was paused."""
         if self.is_inherited:
             return False
-        with self._client._lock:
+        with self._client.runtime.lock:
             if not self._is_waiting and self.remaining_s <= 0:
-                self.end("no renewal was acknowledged in time")
+                self.end(_NOT_RENEWED)
             return self.end_reason is None
 
     @property
@@ -106,12 +129,14 @@ class SessionKeeper:
 
     async def claim(self, fields: Mapping[str, object]) -> bool:
         """Acquire a lock or join its queue. Return False if the lock is taken and ``fields`` forbid queueing."""
+        await self._discover_members()  # now, because the only known node may fail as soon as the lock is held
         body = {**fields, "session": self.id, "attempt": 1}
         what = f"acquisition of {fields['name']!r}"
-        call = calls.post(self._client._core, what, "/locks/acquire", body, calls.ClaimResponse, idempotent=True)
-        claim = (await self._client._drive(call)).claim
+        call = calls.post(self._client.factory, what, "/locks/acquire", body, calls.ClaimResponse, idempotent=True)
+        claim = (await self._client.connection.call(call)).claim
         if claim is None:
             return False
+        self._subject = f"the lock {fields['name']!r}"
         self._has_claim = self._is_waiting = True
         self._observe_claim(claim)
         return True
@@ -119,14 +144,12 @@ class SessionKeeper:
     def start(self) -> None:
         """Renew and watch the session in the background until it ends."""
         client = self._client
-        with client._lock:
-            client._check_usable()
-            client._held_resources.add(self)
-        client._start_background("session", self._run)
+        client.hold(self)
+        client.runtime.start("session", self._run, is_joined=client.connection.can_interrupt)
 
     def end(self, reason: str) -> None:
         """Stop relying on the session and renewing it. Only the first reason is kept."""
-        with self._client._lock:
+        with self._client.runtime.lock:
             if self.end_reason is None:
                 self.end_reason = reason
                 self.ended.set()
@@ -134,13 +157,13 @@ class SessionKeeper:
 
     async def wait_ended(self, timeout_s: float | None) -> bool:
         """Wait until the session has ended. Return False if that took more than ``timeout_s`` seconds."""
-        clock = self._client._clock
+        clock = self._client.runtime.clock
         give_up_at = float("inf") if timeout_s is None else clock() + timeout_s
         while self.is_alive:
             if clock() >= give_up_at:
                 return False
             # The caller's own timer notices the deadline, even if a renewal hangs.
-            await self._client._wait(self.ended, max(0.0, min(self.remaining_s, give_up_at - clock())))
+            await self._client.runtime.wait(self.ended, max(0.0, min(self.remaining_s, give_up_at - clock())))
         return True
 
     async def close(self, budget_s: float = float("inf")) -> None:
@@ -149,17 +172,17 @@ class SessionKeeper:
             return
         client = self._client
         self.end(_RELEASED)
-        with client._lock:
+        with client.runtime.lock:
             was_closed, self._is_closed = self._is_closed, True
-            client._held_resources.discard(self)
+            client.forget(self)
         if was_closed:
             return
         what, body = "end of a session", {"id": self.id}
         call = calls.post(
-            client._core, what, "/sessions/close", body, calls.Acknowledgement, idempotent=True, budget_s=budget_s
+            client.factory, what, "/sessions/close", body, calls.Acknowledgement, idempotent=True, budget_s=budget_s
         )
         try:
-            await client._drive(call)
+            await client.connection.call(call)
         except ArtemisError as exc:
             logger.warning("a session could not be closed, so it will expire after its TTL: %s", exc)
 
@@ -170,55 +193,84 @@ class SessionKeeper:
 
     def _end_at_once(self, reason: str) -> None:
         """End a session that the cluster no longer honors. Its owner is left only the margin to stop."""
-        with self._client._lock:
-            self._renewed_at = min(self._renewed_at, self._client._clock() - (1 - MARGIN) * self._ttl_s)
+        with self._client.runtime.lock:
+            self._renewed_at = min(self._renewed_at, self._client.runtime.clock() - (1 - MARGIN) * self._ttl_s)
             self.end(reason)
 
     async def _run(self) -> None:
-        client = self._client
+        runtime = self._client.runtime
+        renewals = self._client.connection.failure_log(f"the renewal of {self._subject}")
+        watches = self._client.connection.failure_log(f"the watch of {self._subject}")
+        error: BaseException | None = None
         while self.is_alive:
-            wait_s = self._renewed_at + RENEW_AFTER * self._ttl_s - client._clock()
-            try:
-                if wait_s > 0.001:
-                    await self._watch(min(wait_s, POLL_S_MAX))
-                else:
-                    await self._renew()
-            except Unavailable as exc:
-                logger.debug("%s", exc)
-                await client._wait(self.ended, min(RETRY_S, self._ttl_s / 20))
-            except ArtemisError as exc:
-                is_gone = isinstance(exc, Refused) and exc.code == calls.SESSION_NOT_FOUND
-                if is_gone:
-                    self._end_at_once("its session has expired")
-                else:
-                    self.end(exc.message)
-            except Exception:  # a custom transport may raise anything
-                logger.exception("unexpected error in the renewal of a session; it will be repeated")
-                await client._wait(self.ended, RETRY_S)
+            is_due = self._until_renewal_s <= 0.001
+            failures = renewals if is_due else watches
+            error = await runtime.attempt(self._renew() if is_due else self._watch())
+            if error is None:
+                failures.succeeded()
+            elif self.is_alive:
+                self._end_if_refused(error, is_renewal=is_due)
+                if self.is_alive:
+                    failures.failed(error)
+                    await runtime.wait(self.ended, self._retry_s(error, is_renewal=is_due))
+        if self.end_reason in (_NOT_RENEWED, _EXPIRED):
+            self._log_loss(f"{self.end_reason} ({error})" if error else self.end_reason)
 
-    async def _watch(self, wait_s: float) -> None:
-        query = {"id": self.id, "since": self._revision}
-        call = calls.long_poll(
-            self._client._core,
-            "watch of a session",
-            "/sessions/watch",
-            query,
-            calls.SessionResponse,
-            wait_s=wait_s,
+    def _log_loss(self, reason: object) -> None:
+        if not self._is_waiting:  # a waiter joins the queue again, or raises the error of that
+            logger.warning("lost %s: %s", self._subject, reason)
+
+    @property
+    def _until_renewal_s(self) -> float:
+        return self._renewed_at + RENEW_AFTER * self._ttl_s - self._client.runtime.clock()
+
+    def _end_if_refused(self, error: BaseException, *, is_renewal: bool) -> None:
+        """End the session if ``error`` shows that it cannot be renewed."""
+        if not isinstance(error, ArtemisError) or isinstance(error, Unavailable):
+            return
+        code = error.code if isinstance(error, Refused) else None
+        if code == calls.SESSION_NOT_FOUND:
+            self._end_at_once(_EXPIRED)
+        elif is_renewal or code in _TOKEN_REFUSED:
+            self._log_loss(error)
+            self.end(error.message)
+
+    def _retry_s(self, error: BaseException, *, is_renewal: bool) -> float:
+        if is_renewal or isinstance(error, Unavailable):
+            return min(RETRY_S, self._ttl_s / 20)
+        return max(0.0, self._until_renewal_s)  # without a watch, the renewals report grants and revocations
+
+    async def _discover_members(self) -> None:
+        await self._client.connection.discover_members(self._ttl_s / 8)
+
+    async def _watch(self) -> None:
+        client = self._client
+        await self._discover_members()
+        began = client.runtime.clock()
+        revision = self._revision
+        call = calls.session_poll(
+            client.factory,
+            self.id,
+            revision,
+            wait_s=min(max(0.001, self._until_renewal_s), POLL_S_MAX),
             # A node that hangs may delay the next renewal only by this much.
-            slack_s=min(self._ttl_s / 8, self._client._core.policy.read_timeout_s),
+            slack_s=min(self._ttl_s / 8, client.factory.policy.read_timeout_s),
         )
-        self._observe((await self._client._drive(call, self.ended)).session)
+        self._observe((await client.connection.call(call, self.ended)).session)
+        # Nodes may allow a wait of a single millisecond.
+        pause_s = min(began + REQUEST_INTERVAL_S_MIN - client.runtime.clock(), self._until_renewal_s)
+        if pause_s > 0 and self._revision == revision:
+            await client.runtime.wait(self.ended, pause_s)
 
     async def _renew(self) -> None:
         budget_s = self._ttl_s if self._is_waiting else max(0.001, self.remaining_s)
-        call = calls.renewal(self._client._core, self.id, budget_s, lambda _now: self._ttl_s / 20)
-        response = await self._client._drive(call, self.ended)
+        call = calls.renewal(self._client.factory, self.id, budget_s, lambda _now: self._ttl_s / 20)
+        response = await self._client.connection.call(call, self.ended)
         self._observe(response.session, renewed_at=call.applied_not_before)
 
     def _observe(self, session: SessionState, renewed_at: float | None = None) -> None:
         """Apply a response. ``renewed_at`` is when the request was sent, if it was a renewal."""
-        with self._client._lock:
+        with self._client.runtime.lock:
             if not self.is_alive:
                 return
             self._revision = max(self._revision, session.revision)

@@ -1,27 +1,24 @@
-"""Reads a prefix of keys as of one revision, and follows its changes."""
+"""The cursor that reads a prefix of keys as of one revision, and watches its changes. No IO."""
 
 from __future__ import annotations
 
-import logging
-import os
-from collections.abc import AsyncIterator, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from collections.abc import Iterable
 from dataclasses import dataclass
-from types import MappingProxyType
+from typing import Any
 
 from msgspec import Struct
 
+from artemis.client.connection.actions import HttpResponse
+from artemis.client.connection.call import Call, is_other_cluster
+from artemis.client.connection.cursor import ReadReason, RevisionCursor, WatchRequest
+from artemis.client.connection.factory import CallFactory
+from artemis.client.connection.responses import Accepted, Compacted, ParseResult, make_plain_parser, parse_provenance
 from artemis.client.coordination import calls
-from artemis.client.coordination.keeper import Client
-from artemis.client.errors import ClientClosed, Refused
+from artemis.client.errors import Refused
 from artemis.client.results import WatchInterrupted
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import Unavailable
 
-logger = logging.getLogger("artemis.client")
-
-WAIT_S = 10.0
-"""Duration of one long poll."""
 SNAPSHOT_ATTEMPTS = 3
-STALE_S = 3 * WAIT_S
 
 
 class KeyEntry(Struct, frozen=True):
@@ -72,182 +69,110 @@ class _Page(Struct):
     next: str | None = None
 
 
-async def read_snapshot(client: Client, prefix: str) -> KeyState:
-    """Read all keys with a prefix as of one revision. Raises ``Unavailable`` if they change faster than that works."""
-    for _ in range(SNAPSHOT_ATTEMPTS):
-        entries: dict[str, KeyEntry] = {}
-        first = page = await _read_page(client, prefix, None, entries)
-        while page.more:
-            page = await _read_page(client, prefix, page.next, entries)
-        # Pages have different revisions. Replaying what happened since the first one brings them all to the same.
-        revision = first.revision
-        try:
-            while revision < page.revision:
-                query = {"prefix": prefix, "since": revision, "wait_ms": 0}
-                batch = await client._drive(calls.get(client._core, _what(prefix), "/keys/watch", query, KeyChanges))
-                _apply(entries, batch.changes)
-                revision = batch.revision
-        except Refused as exc:
-            if exc.code != calls.COMPACTED:
-                raise
-            continue
-        return KeyState(revision, tuple(entries[key] for key in sorted(entries)))
-    raise Unavailable(f"{_what(prefix)} failed: the keys change too fast to be read as of one revision", definite=True)
+_parse_page = make_plain_parser(_Page)
+_parse_batch = make_plain_parser(KeyChanges)
 
 
-async def _read_page(client: Client, prefix: str, after: str | None, entries: dict[str, KeyEntry]) -> _Page:
-    query = {"prefix": prefix, "after": after}
-    page = await client._drive(calls.get(client._core, _what(prefix), "/keys", query, _Page))
-    entries.update((entry.key, entry) for entry in page.entries)
-    return page
+def _parse_changes(raw: HttpResponse, node: str) -> ParseResult[KeyChanges | Compacted]:
+    result = _parse_batch(raw, node)
+    if isinstance(result, Refused) and result.code == calls.COMPACTED:
+        return Accepted(Compacted(), parse_provenance(raw, node))
+    return result
 
 
-def _what(prefix: str) -> str:
-    return f"read of the keys {prefix!r}"
+class _Snapshot:
+    """The read of all keys with a prefix, while it is in progress.
+
+    Its pages have different revisions. Replaying what happened since the first one brings them all to the same.
+    """
+
+    def __init__(self, attempt: int = 1) -> None:
+        self.attempt = attempt
+        self.entries: dict[str, KeyEntry] = {}
+        self.cluster_id: str | None = None
+        self.last_page: _Page | None = None
+        self.revision = 0
+        """The revision up to which ``entries`` has every change: the first page's, until changes are replayed."""
+
+    @property
+    def has_all_pages(self) -> bool:
+        return self.last_page is not None and not self.last_page.more
+
+    @property
+    def is_complete(self) -> bool:
+        return self.last_page is not None and self.has_all_pages and self.revision >= self.last_page.revision
+
+    def add(self, result: _Page | KeyChanges) -> None:
+        if isinstance(result, KeyChanges):
+            apply_changes(self.entries, result.changes)
+            self.revision = result.revision
+            return
+        self.entries.update((entry.key, entry) for entry in result.entries)
+        if self.last_page is None:
+            self.revision = result.revision
+        self.last_page = result
 
 
-def _apply(entries: dict[str, KeyEntry], changes: Iterable[KeyChange], strip: int = 0) -> None:
+class KeyCursor(RevisionCursor[KeyState | KeyChanges]):
+    """Watches the keys that begin with a prefix."""
+
+    def __init__(self, factory: CallFactory, prefix: str, since: int | None) -> None:
+        """Raises ``InvalidInput``."""
+        calls.require_text("prefix", prefix)
+        super().__init__(factory, since)
+        self._prefix = prefix
+        self._snapshot = _Snapshot()
+
+    def restart(self, now: float) -> None:
+        super().restart(now)
+        self._snapshot = _Snapshot()
+
+    def on_error(self, request: WatchRequest, error: Exception, now: float) -> bool:
+        self._snapshot = _Snapshot()
+        return super().on_error(request, error, now)
+
+    def _read_call(self) -> Call[Any]:
+        snapshot = self._snapshot
+        what = f"read of the keys {self._prefix!r}"
+        # The first read is made for a caller who waits, and repeated ones by a watch that never gives up.
+        retries = None if self.last_error is None else self._factory.watch_retries
+        if snapshot.has_all_pages:
+            url = calls.url("/keys/watch", {"prefix": self._prefix, "since": snapshot.revision, "wait_ms": 0})
+            return self._factory.new_call(what, url, _parse_changes, retries=retries, interruptible=True)
+        after = None if snapshot.last_page is None else snapshot.last_page.next
+        url = calls.url("/keys", {"prefix": self._prefix, "after": after})
+        return self._factory.new_call(what, url, _parse_page, retries=retries, interruptible=True)
+
+    def _on_read(
+        self, call: Call[Any], result: _Page | KeyChanges | Compacted, because: ReadReason
+    ) -> tuple[int, KeyState] | None:
+        snapshot = self._snapshot
+        if isinstance(result, Compacted) or is_other_cluster(snapshot.cluster_id, call.cluster_id):
+            if snapshot.attempt == SNAPSHOT_ATTEMPTS:
+                reason = "the keys change too fast to be read as of one revision"
+                raise Unavailable(f"read of the keys {self._prefix!r} failed: {reason}", definite=True)
+            self._snapshot = _Snapshot(snapshot.attempt + 1)
+            return None
+        snapshot.cluster_id = call.cluster_id
+        snapshot.add(result)
+        if not snapshot.is_complete:
+            return None
+        self._snapshot = _Snapshot()
+        entries = tuple(snapshot.entries[key] for key in sorted(snapshot.entries))
+        return snapshot.revision, KeyState(snapshot.revision, entries)
+
+    def _poll_call(self, revision: int, wait_ms: int) -> Call[KeyChanges | Compacted]:
+        url = calls.poll_url("/keys/watch", {"prefix": self._prefix, "since": revision})
+        return self._factory.poll(f"watch of the keys {self._prefix!r}", url, _parse_changes, wait_ms)
+
+    def _changes_event(self, result: KeyChanges) -> KeyChanges:
+        return result
+
+
+def apply_changes(entries: dict[str, KeyEntry], changes: Iterable[KeyChange], strip: int = 0) -> None:
     """Apply changes to a mapping whose keys lack their first ``strip`` characters."""
     for change in changes:
         if change.entry is None:
             entries.pop(change.key[strip:], None)
         else:
             entries[change.key[strip:]] = change.entry
-
-
-async def watch_keys(client: Client, prefix: str, revision: int | None) -> AsyncIterator[KeyEvent]:
-    """Yield the changes after ``revision`` until the client is closed. With None, begin with the current state."""
-    core, failures = client._core, 0
-    while not client._closed:
-        event: KeyEvent
-        try:
-            client._check_context()
-            if revision is None:
-                event = await read_snapshot(client, prefix)
-            else:
-                what, query = f"watch of the keys {prefix!r}", {"prefix": prefix, "since": revision}
-                slack_s = core.policy.read_timeout_s
-                poll = calls.long_poll(core, what, "/keys/watch", query, KeyChanges, wait_s=WAIT_S, slack_s=slack_s)
-                event = await client._read(poll, client._stopping)
-        except ClientClosed:
-            return
-        except Refused as exc:
-            if exc.code != calls.COMPACTED:
-                raise
-            revision = None
-            continue
-        except Unavailable as exc:
-            # Each poll tries one node. Only when all have failed is it an outage.
-            failures += 1
-            if revision is None or failures >= len(core.nodes.nodes):
-                if not client._closed:
-                    yield WatchInterrupted(error=exc, revision=revision)
-                await client._wait(client._stopping, core.pause_s())
-            continue
-        revision, failures = event.revision, 0
-        if not client._closed:
-            yield event
-
-
-class KeyView(Mapping[str, KeyEntry]):
-    """The keys with one prefix, by the rest of their name, kept up to date in the background.
-
-    Reading it makes no request, and threads may share it. During an outage it keeps the last known keys. To read
-    several keys as of one revision, take a ``snapshot()``.
-    """
-
-    def __init__(self, client: Client, prefix: str, state: KeyState) -> None:
-        self.prefix = prefix
-        self._client = client
-        self._is_interrupted = False
-        self._pid: int | None = None
-        """The process in which the watch runs, or None if it has ended."""
-        self._entries: dict[str, KeyEntry] = {}
-        self._replace(state)
-        self._ensure_watch()
-
-    @property
-    def revision(self) -> int:
-        """Revision of the registry that the keys belong to."""
-        return self._revision
-
-    @property
-    def age_s(self) -> float:
-        """Seconds since a node last confirmed the keys."""
-        return max(0.0, self._client._clock() - self._confirmed_at)
-
-    @property
-    def stale(self) -> bool:
-        """True during an outage, when the keys are the last known ones."""
-        return self._is_interrupted or self.age_s > STALE_S
-
-    def snapshot(self) -> Mapping[str, KeyEntry]:
-        """Return the current keys as a mapping that later changes do not affect."""
-        self._ensure_watch()
-        return MappingProxyType(self._entries)
-
-    def __getitem__(self, name: str) -> KeyEntry:
-        return self.snapshot()[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.snapshot())
-
-    def __len__(self) -> int:
-        return len(self.snapshot())
-
-    def items(self) -> ItemsView[str, KeyEntry]:
-        return self.snapshot().items()  # the inherited method would fail on a key that is deleted meanwhile
-
-    def values(self) -> ValuesView[KeyEntry]:
-        return self.snapshot().values()
-
-    def __repr__(self) -> str:
-        return f"<KeyView {self.prefix!r} {len(self._entries)} keys, {self.age_s:.0f} s old>"
-
-    def _ensure_watch(self) -> None:
-        """Start the watch, also after a fork or the end of an event loop. A closed client leaves the keys frozen."""
-        client = self._client
-        if self._pid == os.getpid() or client._closed:
-            return
-        client._check_context()
-        with client._lock:
-            if self._pid != os.getpid():
-                try:
-                    client._start_background("keys", self._run)
-                except RuntimeError as exc:  # no thread or no event loop now; the next read tries again
-                    logger.debug("the keys %r are not followed: %s", self.prefix, exc)
-                else:
-                    self._pid = os.getpid()
-
-    async def _run(self) -> None:
-        client = self._client
-        try:
-            while not client._closed:
-                try:
-                    async for event in watch_keys(client, self.prefix, self._revision):
-                        self._on_event(event)
-                except Exception as exc:  # a denied token may be granted again, and a transport may raise anything
-                    if not self._is_interrupted:
-                        is_expected = isinstance(exc, ArtemisError)
-                        logger.warning("the keys %r are stale: %s", self.prefix, exc, exc_info=not is_expected)
-                    self._is_interrupted = True
-                await client._wait(client._stopping, client._core.pause_s())
-        finally:
-            with client._lock:
-                self._pid = None
-
-    def _on_event(self, event: KeyEvent) -> None:
-        self._is_interrupted = isinstance(event, WatchInterrupted)
-        if isinstance(event, KeyState):
-            self._replace(event)
-        elif isinstance(event, KeyChanges):
-            if event.changes:
-                # A copy, so that readers see a whole transaction or none of it.
-                entries = dict(self._entries)
-                _apply(entries, event.changes, len(self.prefix))
-                self._entries = entries
-            self._revision, self._confirmed_at = event.revision, self._client._clock()
-
-    def _replace(self, state: KeyState) -> None:
-        self._entries = {entry.key[len(self.prefix) :]: entry for entry in state.entries}
-        self._revision, self._confirmed_at = state.revision, self._client._clock()

@@ -7,9 +7,11 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
+from artemis.client.connection.watch import watch_events
 from artemis.client.coordination import calls
-from artemis.client.coordination.keeper import Client
-from artemis.client.coordination.key_watch import KeyEntry, KeyEvent, KeyView, read_snapshot, watch_keys
+from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.key_view import KeyView, follow_keys, read_keys
+from artemis.client.coordination.key_watch import KeyCursor, KeyEntry, KeyEvent
 from artemis.client.coordination.locks import LockHandle, SessionHandle
 from artemis.client.errors import ConditionFailed, LockLost
 from artemis.errors import InvalidInput
@@ -60,14 +62,14 @@ class KeysHandle:
     methods may raise ``InvalidInput``, ``Refused`` or ``Unavailable``.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Coordinator) -> None:
         self._client = client
 
     async def _transact(
         self, steps: Sequence[Put | Delete], expected: Mapping[str, int | None], lock: LockHandle | None
     ) -> _Result:
         client = self._client
-        client._check_usable()
+        client.runtime.check_usable()
         revisions = [(key, revision) for key, revision in expected.items() if revision is not None]
         conditions: list[dict[str, object]] = [{"key": key, "revision": revision} for key, revision in revisions]
         if lock is not None:
@@ -76,7 +78,7 @@ class KeysHandle:
             conditions.append({"lock": lock.name, "token": lock.token})
         body = {"conditions": conditions, "operations": [_encode_step(step) for step in steps]}
         what = f"write of the key {steps[0].key!r}" if len(steps) == 1 else f"transaction of {len(steps)} steps"
-        result = await client._drive(calls.post(client._core, what, "/keys/transaction", body, _Result))
+        result = await client.connection.call(calls.post(client.factory, what, "/keys/transaction", body, _Result))
         if result.succeeded:
             return result
         if lock is not None and any(failure.index == len(revisions) for failure in result.failed):
@@ -94,16 +96,14 @@ class AsyncKeys(KeysHandle):
     async def get(self, key: str) -> KeyEntry | None:
         """Read a key. Return None if it does not exist."""
         client = self._client
-        client._check_usable()
+        client.runtime.check_usable()
         calls.require_text("key", key)
-        call = calls.get(client._core, f"read of the key {key!r}", "/keys/get", {"key": key}, _EntryResponse)
-        return (await client._read(call)).entry
+        call = calls.get(client.factory, f"read of the key {key!r}", "/keys/get", {"key": key}, _EntryResponse)
+        return (await client.connection.read(call)).entry
 
     async def list(self, prefix: str = "") -> tuple[KeyEntry, ...]:
         """Read all keys that begin with ``prefix`` as of one revision, sorted by key."""
-        self._client._check_usable()
-        calls.require_text("prefix", prefix)
-        return (await read_snapshot(self._client, prefix)).entries
+        return (await read_keys(self._client, KeyCursor(self._client.factory, prefix, None))).entries
 
     async def put(
         self,
@@ -145,11 +145,11 @@ class AsyncKeys(KeysHandle):
         """Yield every change of the keys that begin with ``prefix``, once and in order, until the client is closed.
 
         The watch continues after revision ``since``. Without it, the first event is a ``KeyState``. Another one follows
-        if the nodes no longer keep the missed changes. During an outage, it yields ``WatchInterrupted``.
+        if the nodes no longer keep the missed changes, or the cluster was rebuilt. During an outage, it yields
+        ``WatchInterrupted``.
         """
-        self._client._check_usable()
-        calls.require_text("prefix", prefix)
-        return watch_keys(self._client, prefix, since)
+        self._client.runtime.check_usable()
+        return watch_events(self._client.connection, KeyCursor(self._client.factory, prefix, since))
 
     async def follow(self, prefix: str = "") -> KeyView:
         """Cache the keys that begin with ``prefix``, and keep them up to date until the client is closed.
@@ -157,16 +157,7 @@ class AsyncKeys(KeysHandle):
         Following a prefix again returns the same view. Values are never written to ``cache_dir``, so the first call
         raises ``Unavailable`` during an outage.
         """
-        client = self._client
-        client._check_usable()
-        calls.require_text("prefix", prefix)
-        if prefix not in client._key_views:
-            state = await read_snapshot(client, prefix)
-            with client._lock:
-                if prefix not in client._key_views:  # another thread or task may have been faster
-                    client._key_views[prefix] = KeyView(client, prefix, state)
-        view: KeyView = client._key_views[prefix]
-        return view
+        return await follow_keys(self._client, prefix)
 
 
 def _encode_step(step: Put | Delete) -> dict[str, object]:

@@ -3,31 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import math
-import os
-import socket
 from collections.abc import Mapping
 from types import TracebackType
 from typing import Self
 
-from artemis.client.coordination import calls
-from artemis.client.coordination.keeper import Client, SessionKeeper
-from artemis.client.errors import LockLost, LockTimeout, Refused
-from artemis.errors import InvalidInput
-
-CANCEL_S = 1.0
-"""How long an acquisition that gives up tries to close its session."""
-
-
-def process_name() -> str:
-    """The default name of a session, by which operators recognize a holder: ``host:pid``."""
-    return f"{socket.gethostname()}:{os.getpid()}"
-
-
-def check_ttl(ttl_ms: object) -> None:
-    """Raise ``InvalidInput`` unless ``ttl_ms`` is a positive integer. The node checks its range."""
-    if isinstance(ttl_ms, bool) or not isinstance(ttl_ms, int) or ttl_ms <= 0:
-        raise InvalidInput("ttl_ms", f"must be a positive number of milliseconds, not {ttl_ms!r}")
+from artemis.client.coordination.contender import Contender
+from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.keeper import SessionKeeper
+from artemis.client.errors import LockLost, LockTimeout
 
 
 class SessionHandle:
@@ -64,122 +47,56 @@ class LockHandle:
     """One contender for a lock. It is not reentrant, and threads or tasks each need their own."""
 
     def __init__(
-        self, client: Client, fields: Mapping[str, object], *, ttl_ms: int, timeout_s: float | None, owner: str | None
+        self,
+        client: Coordinator,
+        fields: Mapping[str, object],
+        *,
+        ttl_ms: int,
+        timeout_s: float | None,
+        owner: str | None,
     ) -> None:
         """``fields`` are those of the request that acquires the lock."""
-        calls.require_text("name", fields["name"])
-        check_ttl(ttl_ms)
-        if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s >= 0):
-            raise InvalidInput("timeout_s", f"must be None, or 0 or more seconds, not {timeout_s!r}")
-        self._client = client
-        self._fields = fields
-        self._ttl_ms = ttl_ms
-        self._timeout_s = math.inf if timeout_s is None else timeout_s
-        self._owner = owner
-        self._keeper: SessionKeeper | None = None
-        """The current or last session, also while it waits."""
-        self._is_acquired = False
-        """Whether ``acquire`` has begun and ``release`` has not followed."""
-        self._is_abandoned = False
+        self._contender = Contender(client, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
 
     @property
     def name(self) -> str:
-        return str(self._fields["name"])
+        return self._contender.name
 
     @property
     def held(self) -> bool:
         """Whether the lock is held. Turns False before anyone else can hold it, without needing the network."""
-        keeper = self._keeper
-        return keeper is not None and keeper.token is not None and keeper.is_alive
+        return self._contender.held
 
     @property
     def token(self) -> int:
         """The fencing token, which is higher for each later holder. Raises ``InvalidInput`` before ``acquire``."""
-        token = self._granted().token
+        token = self._contender.granted().token
         assert token is not None
         return token
 
     @property
     def deadline(self) -> float:
         """The ``time.monotonic()`` before which nobody else gets the lock, unless it is released or taken by force."""
-        return self._granted().deadline
+        return self._contender.granted().deadline
 
     @property
     def lost_reason(self) -> str | None:
         """Why the lock is no longer held; None while it is."""
-        if self.held or self._keeper is None:
-            return None
-        return "it belongs to the parent process" if self._keeper.is_inherited else self._keeper.end_reason
+        return self._contender.lost_reason
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} {'held' if self.held else 'not held'}>"
 
-    def _granted(self) -> SessionKeeper:
-        if self._keeper is None or self._keeper.token is None:
-            raise InvalidInput("lock", f"{self.name!r} has not been acquired")
-        return self._keeper
-
-    async def _acquire(self) -> bool:
-        if self._is_acquired:
-            raise InvalidInput("lock", f"{self.name!r} is already acquired; release it first")
-        self._is_acquired = True
-        clock = self._client._clock
-        give_up_at = clock() + self._timeout_s
-        try:
-            # A waiter whose session ends, for example because its process was paused, joins the queue again.
-            while not self._is_abandoned and await self._wait_in_queue(give_up_at):
-                if self.held:
-                    return True
-                await self._close_session()
-                if clock() >= give_up_at:
-                    break
-        except BaseException:
-            await self._release(CANCEL_S)
-            raise
-        await self._release(CANCEL_S)
-        return False
-
-    async def _wait_in_queue(self, give_up_at: float) -> bool:
-        """Wait with a new session until it holds the lock or ends. Return False after a timeout."""
-        client = self._client
-        self._keeper = keeper = await SessionKeeper.create(client, self._owner or process_name(), self._ttl_ms)
-        if self._is_abandoned:  # during the request, when there was no session to end yet
-            return False
-        try:
-            if not await keeper.claim({**self._fields, "queue": self._timeout_s > 0}):
-                return False
-        except Refused as exc:
-            if exc.code != calls.SESSION_NOT_FOUND:
-                raise
-            return True
-        keeper.start()
-        while not keeper.settled.is_set():
-            remaining_s = give_up_at - client._clock()
-            if remaining_s <= 0 or self._is_abandoned:
-                return False
-            await client._wait(keeper.settled, min(remaining_s, 3600.0))
-        return True
-
-    def _abandon(self, reason: str) -> None:
-        """Stop waiting or holding, from another thread or task. The owner still has to release the lock."""
-        self._is_abandoned = True
-        if self._keeper is not None:
-            self._keeper.end(reason)
-
-    async def _close_session(self, budget_s: float = math.inf) -> None:
-        if self._keeper is not None:
-            await self._keeper.close(budget_s)
-
-    async def _release(self, budget_s: float = math.inf) -> None:
-        try:
-            await self._close_session(budget_s)
-        finally:
-            self._is_acquired = False
-
     async def _enter(self) -> None:
-        if not await self._acquire():
-            waited = f"was not free within {self._timeout_s:g} s" if self._timeout_s else "is taken"
+        if not await self._contender.acquire():
+            timeout_s = self._contender.timeout_s
+            waited = f"was not free within {timeout_s:g} s" if timeout_s else "is taken"
             raise LockTimeout(f"the lock {self.name!r} {waited}")
+
+
+def contender_of(lock: LockHandle) -> Contender:
+    """Return the state behind ``lock``, for a campaign that drives it."""
+    return lock._contender
 
 
 class AsyncLock(LockHandle):
@@ -191,15 +108,15 @@ class AsyncLock(LockHandle):
         Raises ``InvalidInput``, ``Refused``, ``ClientClosed``, or ``Unavailable`` if it cannot join the queue. Once it
         is in the queue, it waits through outages.
         """
-        return await self._acquire()
+        return await self._contender.acquire()
 
     async def release(self) -> None:
         """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat."""
-        await self._release()
+        await self._contender.release()
 
     async def wait_lost(self, timeout_s: float | None = None) -> bool:
         """Wait until the lock is no longer held. Return False if it still is after ``timeout_s`` seconds."""
-        return await self._granted().wait_ended(timeout_s)
+        return await self._contender.granted().wait_ended(timeout_s)
 
     async def __aenter__(self) -> Self:
         await self._enter()
@@ -214,17 +131,17 @@ class AsyncLock(LockHandle):
     ) -> None:
         self._canceller.cancel()
         # A body that blocked the event loop, or suppressed its cancellation, ends normally although the lock is lost.
-        is_lost = kind is None and not self.held and not self._granted().was_released
+        is_lost = kind is None and not self.held and not self._contender.granted().was_released
         try:
             await self._body.__aexit__(kind, error, traceback)
         except TimeoutError:
             is_lost = True
         finally:
-            await self._release()
+            await self._contender.release()
         if is_lost:
             raise LockLost(f"the lock {self.name!r} was lost: {self.lost_reason}") from None
 
     async def _cancel_body_when_lost(self) -> None:
         await self.wait_lost()
-        if self._is_acquired and not self._granted().was_released:
+        if self._contender.is_acquired and not self._contender.granted().was_released:
             self._body.reschedule(0)

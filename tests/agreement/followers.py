@@ -12,7 +12,7 @@ import httpx
 import orjson
 
 from artemis.client import AsyncArtemisClient
-from artemis.client.base import Runtime
+from artemis.client.runtime.base import Environment
 from tests.agreement import expected, views
 from tests.agreement.expected import Shares
 
@@ -335,7 +335,10 @@ class PythonClient(Follower):
     expect = staticmethod(expected.shares)
 
     async def run(self):
-        transport, runtime = httpx.ASGITransport(self.site.region.app), Runtime(clock=asyncio.get_running_loop().time)
+        transport, runtime = (
+            httpx.ASGITransport(self.site.region.app),
+            Environment(clock=asyncio.get_running_loop().time),
+        )
         nodes = [f"http://n{number}.test" for number in range(3)]
         async with AsyncArtemisClient(nodes, transport=transport, runtime=runtime) as client:
             self._views = {name: await client.follow(name) for name in self.names}

@@ -79,7 +79,7 @@ BUGS = {
     ),
     "the Python client ignores reloads": (
         (
-            "client.service_cache:CachedService.apply_changes",
+            "client.discovery.service_cache:CachedService.apply_changes",
             "self.read_at = now\n            continue",
             "continue",
         ),

@@ -14,7 +14,7 @@ from artemis.api.bridge.settings import Settings, Status
 from artemis.api.mirror import leadership, wakeup
 from artemis.api.mirror.registry import Registry, Write
 from artemis.client import Instance
-from artemis.client.coordination import locks
+from artemis.client.coordination import contender
 from artemis.client.testing import registry
 
 TIMEOUT_S = 60
@@ -32,7 +32,7 @@ def in_memory(test):
         with registry() as memory, pytest.MonkeyPatch.context() as patch:
             # The clock of this registry stands still, so a lock that is not released in time would never expire.
             patch.setattr(leadership, "RELEASE_S", TIMEOUT_S)
-            patch.setattr(locks, "CANCEL_S", TIMEOUT_S)
+            patch.setattr(contender, "CANCEL_S", TIMEOUT_S)
             asyncio.run(main())
 
     signature = inspect.signature(test)

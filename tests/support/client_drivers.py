@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, Instance
-from artemis.client.base import Runtime
+from artemis.client.runtime.base import Environment
 from tests.support.fake_cluster import NODES, FakeCluster
 
 TTL_S = 20.0
@@ -89,7 +89,7 @@ class VirtualTime:
 class SyncDriver:
     def __init__(self, cluster: FakeCluster, **options: Any) -> None:
         self.time = VirtualTime()
-        runtime = Runtime(clock=self.time.clock, wait=self.time.wait, seed=7)
+        runtime = Environment(clock=self.time.clock, wait=self.time.wait, seed=7)
         transport = httpx.MockTransport(cluster.handle)
         self.client = ArtemisClient(NODES, transport=transport, runtime=runtime, **options)
         self.register = self.client.register
@@ -119,7 +119,7 @@ class AsyncDriver:
     def __init__(self, cluster: FakeCluster, runner: asyncio.Runner, **options: Any) -> None:
         self.time = VirtualTime()
         self._runner = runner
-        runtime = Runtime(clock=self.time.clock, wait=self.time.wait_async, seed=7)
+        runtime = Environment(clock=self.time.clock, wait=self.time.wait_async, seed=7)
         transport = httpx.MockTransport(cluster.handle_async)
         self.client = AsyncArtemisClient(NODES, transport=transport, runtime=runtime, **options)
         self.register = partial(self._run, self.client.register)

@@ -14,7 +14,7 @@ from artemis.client import (
     AsyncArtemisClient,
     RetryPolicy,
 )
-from artemis.client.base import Runtime
+from artemis.client.runtime.base import Environment
 from tests.support import client_drivers
 from tests.support.loopback import LoopbackCluster
 
@@ -56,7 +56,7 @@ def play(scenario: Scenario, settings: HttpSettings | None = None) -> None:
             ["http://n1.test:8080", "http://n2.test:8080", "http://n3.test:8080"],
             transport=hosts,
             policy=RetryPolicy(backoff_base_s=0.001, backoff_max_s=0.001, attempts_max=4),
-            runtime=Runtime(seed=SEED),
+            runtime=Environment(seed=SEED),
         ) as client:
             await scenario(client, cluster, hosts)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from artemis.client.actions import HttpResponse
+from artemis.client.connection.actions import HttpResponse
 
 NODES = ["http://a:1", "http://b:1", "http://c:1"]
 SUCCESS = {"status": "success", "errorCode": "success", "message": ""}

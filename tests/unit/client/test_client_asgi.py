@@ -15,10 +15,15 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+from starlette.applications import Starlette
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
+from starlette.testclient import TestClient
 
-from artemis.client import AsyncArtemisClient, Instance, InvalidInput, asgi
+from artemis.client import AsyncArtemisClient, ClientClosed, Instance, InvalidInput, asgi
 from artemis.client.asgi import lifespan
 from artemis.client.testing import registry
+from artemis.worker_ids import worker_instance
 from tests.support.fake_cluster import FakeCluster
 from tests.support.socket_cluster import serving
 from tests.support.waiting import until
@@ -113,3 +118,38 @@ def test_a_pull_out_of_the_configured_id_covers_the_service_after_a_restart(monk
 def test_an_instance_without_a_url_is_refused() -> None:
     with pytest.raises(InvalidInput, match=r"instance\.url"):
         lifespan(AsyncArtemisClient(["http://127.0.0.1:1"]), Instance(service_id="orders", instance_id="1"))
+
+
+def test_an_application_starts_twice_with_one_client() -> None:
+    with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
+        client = memory.async_client()
+        instance = Instance(service_id="orders", instance_id="1", url=f"http://127.0.0.1:{listener.getsockname()[1]}/")
+
+        async def count(request):
+            return PlainTextResponse(str(len((await client.follow("orders")).instances)))
+
+        app = Starlette(routes=[Route("/", count)], lifespan=lifespan(client, instance))
+        for _ in range(2):
+            with TestClient(app) as http:
+                until(lambda http=http: http.get("/").text == "1")
+            assert observer.lookup("orders").instances == ()
+            with pytest.raises(ClientClosed):
+                client.watch()
+
+
+def test_an_exited_worker_that_cannot_be_removed_is_a_warning(monkeypatch, caplog) -> None:
+    """A node refuses single instances in a response that succeeds."""
+
+    async def remove(memory, configured):
+        async with memory.async_client() as client:
+            exited = worker_instance(configured.replace(metadata={asgi.EXITED: "true"}), 7)
+            await client.register(exited, shared=True)
+            # The node rejects an instance without an id.
+            monkeypatch.setattr(Instance, "to_dict", lambda self: {"service_id": "orders"})
+            await asgi._Listing(client, worker_instance(configured, 8), None, ())._remove_exited_workers(is_stop=True)
+
+    with registry() as memory:
+        asyncio.run(remove(memory, Instance(service_id="orders", instance_id="host-1", url="http://a/")))
+    (warning,) = caplog.messages
+    assert "stay listed until they expire" in warning
+    assert "instance" in warning.partition("expire: ")[2]

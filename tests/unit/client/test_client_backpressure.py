@@ -1,18 +1,16 @@
 """The client under overload: its timeouts grow and it honours Retry-After, but not at the cost of a lease."""
 
-import random
-
 import pytest
 
-from artemis.client.actions import Done, HttpResponse, SendRequest, TransportFailure
-from artemis.client.call import Call, Operation
 from artemis.client.checks import Check
-from artemis.client.core import ClientCore
+from artemis.client.connection.actions import Done, HttpResponse, SendRequest, TransportFailure
+from artemis.client.connection.call import Call, Operation
+from artemis.client.connection.policy import RetryBudget, RetryPolicy
+from artemis.client.connection.responses import make_parser
+from artemis.client.connection.wire import UNCONDITIONAL, BaseResponse
 from artemis.client.errors import ClusterUnavailable
-from artemis.client.policy import RetryBudget, RetryPolicy
-from artemis.client.responses import make_parser
-from artemis.client.wire import UNCONDITIONAL, BaseResponse
 from artemis.model import Instance
+from tests.support.client_calls import Builders
 from tests.support.client_responses import NODES, answer
 
 
@@ -21,17 +19,9 @@ class Client:
 
     def __init__(self, respond, nodes=NODES, seed=1, policy=None):
         self.respond, self.now, self.sent = respond, 0.0, []
-        self.rng = random.Random(seed)
-        self.core = ClientCore(
-            nodes,
-            region_id=None,
-            zone_id=None,
-            default_ttl_ms=20_000,
-            policy=policy or RetryPolicy(),
-            rng=self.rng,
-            new_request_id=lambda: "id",
-        )
-        self.shared = {"nodes": self.core.nodes, "session": self.core.session, "retries": RetryBudget()}
+        self.core = Builders(nodes, seed=seed, policy=policy)
+        self.rng = self.core.factory.rng
+        self.shared = {"nodes": self.core.factory.nodes, "session": self.core.factory.session, "retries": RetryBudget()}
 
     def call(self, path="/x"):
         operation = Operation("x", path, b"{}", {}, make_parser(BaseResponse, lambda *_: None), changes=True)
@@ -48,7 +38,9 @@ class Client:
             self.now += took_s
 
     def own(self, ttl_ms=20_000, **options):
-        lease = self.core.new_lease(Instance(service_id="orders", instance_id=f"{ttl_ms}", url="u"), ttl_ms, **options)
+        lease = self.core.registrations.new_lease(
+            Instance(service_id="orders", instance_id=f"{ttl_ms}", url="u"), ttl_ms, **options
+        )
         self.core.scheduler.add(lease, self.now)
         return lease
 
@@ -60,7 +52,7 @@ class Client:
             assert scheduler.expire(self.now) == []
             batch = scheduler.take(self.now)
             try:
-                self.drive(call := self.core.heartbeat(batch))
+                self.drive(call := self.core.registrations.heartbeat(batch))
             except ClusterUnavailable as error:
                 scheduler.fail(batch, error, self.now)
             else:
@@ -125,11 +117,11 @@ def test_a_heartbeat_honours_a_retry_after_that_its_lease_can_afford():
 def test_a_lease_reaches_the_one_node_that_works_whatever_the_client_has_learned(seed, failures):
     client = Client(lambda request: (0.001, answer()) if request.node == NODES[0] else hang(request), seed=seed)
     for _ in range(failures):
-        client.core.nodes.failed(NODES[0], 0.0)
+        client.core.factory.nodes.failed(NODES[0], 0.0)
     for node in NODES[1:]:
-        client.core.nodes.failed(node, -100.0)
+        client.core.factory.nodes.failed(node, -100.0)
     for reached in [True, False] * 4:
-        client.core.session.timeouts.failed(RetryPolicy().timeouts(5.0), 5.0, reached=reached)
+        client.core.factory.session.timeouts.failed(RetryPolicy().timeouts(5.0), 5.0, reached=reached)
     client.own(6_000)
     client.keep_leases(until=12)
 
@@ -166,7 +158,7 @@ def test_the_heartbeat_of_a_long_lease_does_not_hold_up_a_short_one():
     long.due_at, short.due_at = 0.0, 0.6
     scheduler = client.core.scheduler
     with pytest.raises(ClusterUnavailable):
-        client.drive(client.core.heartbeat(scheduler.take(0.0)))
+        client.drive(client.core.registrations.heartbeat(scheduler.take(0.0)))
     assert client.now < short.ttl_s / 2
 
 
@@ -174,32 +166,32 @@ def test_node_discovery_does_not_hold_up_a_short_lease():
     client = Client(hang, NODES[:1], policy=RetryPolicy(budget_s=1.0))
     lease = client.own(1_000)
     with pytest.raises(ClusterUnavailable):
-        client.drive(client.core.discovery(0.0))
+        client.drive(client.core.factory.members(client.core.scheduler.slack_s(0.0)))
     assert client.now <= lease.ttl_s / 2
 
 
 def test_only_a_first_registration_waits_for_the_whole_retry_after():
     client = Client(refusing(1, **{"retry-after": "30"}), NODES[:1])
-    lease = client.core.new_lease(Instance(service_id="orders", instance_id="o-1", url="u"), None)
+    lease = client.core.registrations.new_lease(Instance(service_id="orders", instance_id="o-1", url="u"), None)
     items = [(lease.instance, lease.ttl_ms, UNCONDITIONAL)]
     with pytest.raises(ClusterUnavailable, match="Retry-After"):
-        client.drive(client.core.register(items, "registration", 5.0, [lease]))
+        client.drive(client.core.registrations.register(items, "registration", 5.0, [lease]))
     lease.state = "lost"
-    client.drive(client.core.register(items, "registration", 5.0, [lease]))
+    client.drive(client.core.registrations.register(items, "registration", 5.0, [lease]))
     assert client.now < lease.ttl_s / 5
 
 
 def test_no_retry_after_fails_a_ttl_check():
     client = Client(refusing(1, **{"retry-after": "30"}), NODES[:1])
     lease = client.own(checks=[Check(type="ttl", ttl_ms=6_000)])
-    client.drive(client.core.report(lease, "passing", "", None))
+    client.drive(client.core.registrations.report(lease, "passing", "", None))
     assert client.now < 2
 
 
 def test_waiting_for_a_registration_does_not_use_up_its_lease():
     client = Client(refusing(1, **{"retry-after": "2", "x-artemis-outcome": "not-applied"}), NODES[:1])
     instance = Instance(service_id="orders", instance_id="o-1", url="u")
-    client.drive(call := client.core.register([(instance, 1_000, UNCONDITIONAL)], "registration"))
+    client.drive(call := client.core.registrations.register([(instance, 1_000, UNCONDITIONAL)], "registration"))
     assert call.applied_not_before == client.sent[1][0] >= 2
 
 

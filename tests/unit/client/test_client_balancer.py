@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from artemis.client.balancer import AVOID_MAX_S, Balancer, FailureTracker, Strategy
-from artemis.model import Instance, InstanceKey, key_of
+from artemis.client.discovery.balancer import AVOID_MAX_S, Address, Balancer, FailureTracker, Strategy, address_of
+from artemis.model import Instance, key_of
 from artemis.weights import own_weight
 
 
@@ -33,7 +33,7 @@ class Picking:
         return dict(Counter(self.pick(*arguments, **options) for _ in range(times)))
 
     def fail(self, name: str) -> None:
-        self.failures.report(key_of(one(name)), self.now)
+        self.failures.report(one(name), self.now)
 
 
 def test_instances_take_turns() -> None:
@@ -115,19 +115,19 @@ def test_a_heavy_instance_that_failed_hides_no_other() -> None:
 
 def test_each_further_failure_is_avoided_longer_up_to_a_limit() -> None:
     picking = Picking(*map(one, "ab"))
-    key = key_of(one("a"))
+    failing = one("a")
     pauses = []
     for _ in range(8):
         for _ in range(100):
             picking.fail("a")  # requests in flight fail together and count once
         began = picking.now
-        while picking.failures.avoids(key, picking.now):
+        while picking.failures.avoids(failing, picking.now):
             picking.now += 0.5
         pauses.append(picking.now - began)
     assert pauses == [1, 2, 4, 8, 16, AVOID_MAX_S, AVOID_MAX_S, AVOID_MAX_S]
     picking.now += 4 * AVOID_MAX_S
     picking.fail("a")
-    assert not picking.failures.avoids(key, picking.now + 1), "long ago"
+    assert not picking.failures.avoids(failing, picking.now + 1), "long ago"
 
 
 def test_if_all_failed_the_longest_ago_is_next() -> None:
@@ -155,11 +155,11 @@ def test_least_recently_failed() -> None:
 
 def test_each_is_tried_once() -> None:
     picking = Picking(*map(one, "abc"), one("d", status="down"))
-    tried: set[InstanceKey] = set()
+    tried: set[Address] = set()
     names = []
     while name := picking.pick(tried=tried):
         names.append(name)
-        tried.add(key_of(one(name)))
+        tried.add(address_of(one(name)))
         picking.fail(name)
     assert sorted(names) == list("abc")
 
@@ -167,3 +167,28 @@ def test_each_is_tried_once() -> None:
 def test_of_none_there_is_nothing_to_pick() -> None:
     for strategy in ("round-robin", "random", "least-recently-failed"):
         assert Picking().pick(strategy, "z1") is None
+
+
+def test_a_failure_counts_for_every_instance_at_the_address() -> None:
+    workers = [one(host).replace(instance_id=f"{host}-{pid}") for host in "ab" for pid in range(8)]
+    picking = Picking(*workers)
+    picking.failures.report(workers[0], picking.now)
+    assert {name[0] for name in picking.counts(32)} == {"b"}
+    picking.failures.retain(workers[1:])  # the worker that failed is replaced
+    assert {name[0] for name in picking.counts(32)} == {"b"}
+    picking.now += 1
+    assert len(picking.counts(32)) == 16
+
+
+@pytest.mark.parametrize("timeout_s", [0.1, 2.5, 60])
+def test_a_host_that_lets_calls_time_out_is_avoided_longer_each_time(timeout_s: float) -> None:
+    failures, now, pauses = FailureTracker(), 0.0, []
+    for _ in range(5):
+        now += timeout_s
+        failures.report(one("a"), now, timeout_s)
+        began = now
+        while failures.avoids(one("a"), now):
+            now += 0.25
+        now += 0.01
+        pauses.append(int(now - began))
+    assert pauses == [1, 2, 4, 8, 16]

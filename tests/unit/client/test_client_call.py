@@ -12,18 +12,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.client import responses, traffic
-from artemis.client.actions import AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
-from artemis.client.call import Call, ClientSession, Operation
-from artemis.client.core import ClientCore
+from artemis.client import traffic
+from artemis.client.connection import responses
+from artemis.client.connection.actions import AttemptResult, Done, HttpResponse, SendRequest, TransportFailure
+from artemis.client.connection.call import Call, ClientSession, Operation
+from artemis.client.connection.nodes import NodeSelector
+from artemis.client.connection.policy import RetryBudget, RetryPolicy
+from artemis.client.connection.responses import make_parser
+from artemis.client.connection.wire import UNCONDITIONAL, BaseResponse
 from artemis.client.errors import ClusterUnavailable, Refused
-from artemis.client.leases import BatchKind, HeartbeatBatch, Lease
-from artemis.client.nodes import NodeSelector
-from artemis.client.policy import RetryBudget, RetryPolicy
-from artemis.client.responses import make_parser
-from artemis.client.wire import UNCONDITIONAL, BaseResponse
+from artemis.client.registration.leases import BatchKind, HeartbeatBatch, Lease
 from artemis.errors import ArtemisError, InvalidInput, RequestIdReused
 from artemis.model import Instance
+from tests.support.client_calls import Builders
 from tests.support.client_responses import NODES, SUCCESS, answer
 
 
@@ -323,28 +324,20 @@ def test_only_a_current_answer_can_prove_that_history_was_lost(
 def test_an_answer_that_was_overtaken_proves_nothing() -> None:
     """Two reads at once: the one that began first is answered last and shows less. That is no lost history."""
     core = new_core()
-    early = core.lookup("s", "linearizable", None)
+    early = core.services.lookup("s", "linearizable", None)
     early.step(None, 0.0)
-    late = core.lookup("s", "linearizable", None)
+    late = core.services.lookup("s", "linearizable", None)
     late.step(None, 0.1)
     late.step(answer(revision="8", consistency="linearizable"), 0.2)
     early.step(answer(revision="7", consistency="linearizable"), 0.3)
-    assert core.session.revision == 8
+    assert core.factory.session.revision == 8
 
 
 # --- what the core asks
 
 
-def new_core(new_request_id: Callable[[], str] = lambda: "id") -> ClientCore:
-    return ClientCore(
-        NODES,
-        region_id=None,
-        zone_id=None,
-        default_ttl_ms=20_000,
-        policy=RetryPolicy(),
-        rng=random.Random(3),
-        new_request_id=new_request_id,
-    )
+def new_core(new_request_id: Callable[[], str] = lambda: "id") -> Builders:
+    return Builders(NODES, seed=3, new_request_id=new_request_id)
 
 
 def test_the_request_id_is_drawn_once_per_operation_and_not_for_reads() -> None:
@@ -353,10 +346,10 @@ def test_the_request_id_is_drawn_once_per_operation_and_not_for_reads() -> None:
     lease = Lease(instance=Instance(service_id="s", instance_id="i", url="u"), ttl_ms=1000)
     ids = []
     for call in (
-        core.register([(lease.instance, 1000, UNCONDITIONAL)], "registration"),
-        core.lookup("s", "stale", None),
-        core.unregister([lease]),
-        core.members(),
+        core.registrations.register([(lease.instance, 1000, UNCONDITIONAL)], "registration"),
+        core.services.lookup("s", "stale", None),
+        core.registrations.unregister([lease]),
+        core.factory.members(),
     ):
         send = call.step(None, 0.0)
         assert isinstance(send, SendRequest)
@@ -366,7 +359,7 @@ def test_the_request_id_is_drawn_once_per_operation_and_not_for_reads() -> None:
 
 def test_absent_fields_are_not_sent() -> None:
     lease = Lease(instance=Instance(service_id="s", instance_id="i", url="u"), ttl_ms=1000)
-    send = new_core().register([(lease.instance, 1000, UNCONDITIONAL)], "registration").step(None, 0.0)
+    send = new_core().registrations.register([(lease.instance, 1000, UNCONDITIONAL)], "registration").step(None, 0.0)
     assert isinstance(send, SendRequest)
     expected = {"serviceId": "s", "instanceId": "i", "url": "u", "port": 0, "leaseTtlMs": 1000}
     assert json.loads(send.body) == {"instances": [expected]}
@@ -381,9 +374,9 @@ def test_a_node_is_not_asked_for_more_time_than_nodes_allow() -> None:
 def test_a_failure_beside_an_old_revision_is_no_lost_history() -> None:
     """A lagging node refuses an instance by itself, without asking the log: its revision proves nothing."""
     core = new_core()
-    core.session.revision = 9
-    lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
-    call = core.heartbeat(HeartbeatBatch("renew", (lease,), 1.0))
+    core.factory.session.revision = 9
+    lease = core.registrations.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
+    call = core.registrations.heartbeat(HeartbeatBatch("renew", (lease,), 1.0))
     call.step(None, 0.0)
     failure = {"instance": {"serviceId": "s", "instanceId": "i"}, "errorCode": "no-permission", "errorMessage": "?"}
     status = {"status": "partial_fail", "errorCode": "partial_fail", "message": ""}
@@ -392,7 +385,7 @@ def test_a_failure_beside_an_old_revision_is_no_lost_history() -> None:
     done = call.step(HttpResponse(status=200, headers=headers, body=body), 0.1)
     assert isinstance(done, Done)
     assert [failed.code for failed in done.value.failed] == ["no-permission"]
-    assert core.session.revision == 9
+    assert core.factory.session.revision == 9
 
 
 def test_a_call_that_began_in_an_outage_and_fails_after_it_begins_no_other(caplog: pytest.LogCaptureFixture) -> None:
@@ -412,7 +405,7 @@ def test_a_call_that_began_in_an_outage_and_fails_after_it_begins_no_other(caplo
 
 def test_lookups_that_retry_through_an_outage_leave_the_heartbeats_their_retries() -> None:
     core = new_core()
-    lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
+    lease = core.registrations.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
     refused = TransportFailure("refused", definite=True)
 
     def retries_once(call: Call[Any]) -> bool:
@@ -422,8 +415,8 @@ def test_lookups_that_retry_through_an_outage_leave_the_heartbeats_their_retries
         except ClusterUnavailable:
             return False
 
-    assert not all(retries_once(core.lookup("s", "stale", None)) for _ in range(100))
-    assert retries_once(core.heartbeat(HeartbeatBatch("renew", (lease,), 1.0)))
+    assert not all(retries_once(core.services.lookup("s", "stale", None)) for _ in range(100))
+    assert retries_once(core.registrations.heartbeat(HeartbeatBatch("renew", (lease,), 1.0)))
 
 
 @pytest.mark.parametrize(("kind", "renewed_at"), [("renew", 100.5), ("register", 100.0)])
@@ -431,29 +424,12 @@ def test_a_lease_runs_from_the_attempt_that_may_have_set_it(kind: BatchKind, ren
     """A repeated registration is answered with the outcome of the first copy, so its TTL may run since then. A repeated
     renewal renews."""
     core = new_core()
-    lease = core.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
-    registration = core.register([(lease.instance, 1000, UNCONDITIONAL)], "registration")
-    call = registration if kind == "register" else core.heartbeat(HeartbeatBatch(kind, (lease,), 3.0))
+    lease = core.registrations.new_lease(Instance(service_id="s", instance_id="i", url="u"), None)
+    registration = core.registrations.register([(lease.instance, 1000, UNCONDITIONAL)], "registration")
+    call = registration if kind == "register" else core.registrations.heartbeat(HeartbeatBatch(kind, (lease,), 3.0))
     call.step(None, 100.0)
     call.step(TransportFailure("reset", definite=False), 100.1)
     call.step(None, 100.5)
     done = call.step(answer(), 100.9)
     assert isinstance(done, Done)
     assert call.applied_not_before == renewed_at
-
-
-def test_a_forked_core_draws_other_numbers_and_keeps_no_lease() -> None:
-    parent, same, child = new_core(), new_core(), new_core()
-    child.reset_after_fork()
-    assert _first_pause(parent) == _first_pause(same) != _first_pause(child)
-    parent.scheduler.add(parent.new_lease(Instance(service_id="s", instance_id="i", url="u"), None), 0.0)
-    parent.reset_after_fork()
-    assert parent.scheduler.leases == ()
-
-
-def _first_pause(core: ClientCore) -> float:
-    call = core.members()
-    call.step(None, 0.0)
-    wait = call.step(TransportFailure("refused", definite=True), 0.0)
-    assert isinstance(wait, float)
-    return wait

@@ -7,8 +7,8 @@ import httpx
 import pytest
 
 from artemis.client import AsyncServiceTransport, Instance, ServiceTransport
-from artemis.client.disk_cache import DiskCache
-from artemis.client.service_cache import CachedService
+from artemis.client.discovery.disk_cache import DiskCache
+from artemis.client.discovery.service_cache import CachedService
 from artemis.client.testing import registry
 from tests.support.waiting import until
 

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from artemis.client import Check, Instance, InvalidInput, Refused, Unavailable, testing
-from artemis.client.policy import RetryPolicy
+from artemis.client.connection.policy import RetryPolicy
 from tests.support.paths import ROOT
 
 DB = Instance(service_id="db", instance_id="db-1", ip="10.0.0.9", port=5432, url="postgres://10.0.0.9:5432/")

@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, ClientClosed, Instance, RetryPolicy, Unavailable
-from artemis.client.leases import BATCH_INSTANCES_MAX
-from artemis.client.wire import REGISTER_PATH, UNREGISTER_PATH
+from artemis.client.connection.wire import REGISTER_PATH, UNREGISTER_PATH
+from artemis.client.registration.leases import BATCH_INSTANCES_MAX
 from tests.support.client_drivers import ORDERS, TTL_S, AsyncDriver, Driver, NewDriver
 from tests.support.fake_cluster import NODES, FakeCluster
 
@@ -50,7 +50,7 @@ def test_what_is_being_registered_when_the_client_closes_is_taken_out_by_threads
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The registry orders it after the unregistration, so nobody's instance would be listed for a TTL."""
-    monkeypatch.setattr("artemis.client.operations.CLOSE_STEP_S", 10.0)
+    monkeypatch.setattr("artemis.client.parts.CLOSE_STEP_S", 10.0)
     reached, closing = threading.Event(), threading.Event()
 
     def handle(request: httpx.Request) -> httpx.Response:
@@ -71,7 +71,7 @@ def test_what_is_being_registered_when_the_client_closes_is_taken_out_by_threads
     thread = threading.Thread(target=register)
     thread.start()
     assert reached.wait(10.0)
-    client._stopping.set = closing.set
+    client._parts.runtime.stopping.set = closing.set
     client.close()
     thread.join(10.0)
     assert (outcome, cluster.instances) == ([False], {})
@@ -80,7 +80,7 @@ def test_what_is_being_registered_when_the_client_closes_is_taken_out_by_threads
 def test_what_is_being_registered_when_the_client_closes_is_taken_out_by_tasks_too(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("artemis.client.operations.CLOSE_STEP_S", 10.0)
+    monkeypatch.setattr("artemis.client.parts.CLOSE_STEP_S", 10.0)
 
     async def run() -> None:
         reached, closing = asyncio.Event(), asyncio.Event()
@@ -95,8 +95,8 @@ def test_what_is_being_registered_when_the_client_closes_is_taken_out_by_tasks_t
         registering = asyncio.create_task(client.register(ORDERS))
         await reached.wait()
         ending = asyncio.create_task(client.close())
-        assert isinstance(client._stopping, asyncio.Event)
-        await client._stopping.wait()
+        assert isinstance(client._parts.runtime.stopping, asyncio.Event)
+        await client._parts.runtime.stopping.wait()
         closing.set()
         await ending
         with pytest.raises(ClientClosed) as caught:

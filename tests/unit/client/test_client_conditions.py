@@ -8,9 +8,9 @@ import pytest
 
 from artemis.catalog.commands import Register, Registration
 from artemis.client import AsyncArtemisClient, ConditionFailed, InstanceVersion, InvalidInput
-from artemis.client.leases import HeartbeatScheduler, Lease
-from artemis.client.responses import FailedInstance
-from artemis.client.wire import UNCONDITIONAL, Precondition
+from artemis.client.connection.responses import FailedInstance
+from artemis.client.connection.wire import UNCONDITIONAL, Precondition
+from artemis.client.registration.leases import HeartbeatScheduler, Lease
 from artemis.model import Instance, key_of
 from tests.support.client_on_nodes import ORDERS, ByHost, play
 from tests.support.loopback import LoopbackCluster

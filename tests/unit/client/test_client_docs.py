@@ -45,8 +45,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeCluster:
     cluster = FakeCluster()
     cluster.extra_headers = {"x-artemis-node": "n1", "etag": '"1"', "x-artemis-lease-epoch": "1"}
     blocking, awaiting = httpx.MockTransport(cluster.handle), httpx.MockTransport(cluster.handle_async)
-    monkeypatch.setattr("artemis.client.sync.SyncTransport", lambda tls, names, polls: blocking)
-    monkeypatch.setattr("artemis.client.async_http.AsyncTransport", lambda tls, names: awaiting)
+    monkeypatch.setattr("artemis.client.connection.pool.SyncTransport", lambda tls, names, polls: blocking)
+    monkeypatch.setattr("artemis.client.connection.async_http.AsyncTransport", lambda tls, names: awaiting)
     instances = httpx.MockTransport(lambda request: httpx.Response(200, text=str(request.url)))
     monkeypatch.setattr(httpx, "HTTPTransport", lambda **options: instances)
     return cluster

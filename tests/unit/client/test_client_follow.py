@@ -76,9 +76,9 @@ def test_all_views_of_a_client_share_one_watch(app: App, cluster: PollingCluster
 
 def test_a_long_poll_does_not_delay_the_changes_of_a_new_service(app: App, cluster: PollingCluster) -> None:
     app.follow("orders")
-    with app.client._lock:
-        app.client._services._wait_s = 3_600.0  # the next poll outlasts the test
-    app.until(lambda: app.client._services.poll_deadline > time.monotonic() + 3_000.0)
+    with app.client._parts.runtime.lock:
+        app.client._parts.followed._cache._wait_s = 3_600.0  # the next poll outlasts the test
+    app.until(lambda: app.client._parts.followed._cache.poll_deadline > time.monotonic() + 3_000.0)
     stock = app.follow("stock")
     cluster.register("stock", "s")
     app.until(lambda: ids(stock) == {"s"})
@@ -170,7 +170,7 @@ def end(app: App, cluster: PollingCluster) -> None:
     """Close the client and wait for the end of its last poll."""
     app.close()
     cluster.closed = True
-    app.until(lambda: not app.client._watcher_is_running())
+    app.until(lambda: not app.client._parts.followed._follower.is_running)
     cluster.closed = False
 
 
@@ -252,7 +252,7 @@ def test_files_that_cannot_be_written_are_told_once(
 def test_the_files_of_a_directory_have_a_limit(
     new_app: NewApp, cluster: PollingCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("artemis.client.disk_cache.DIRECTORY_BYTES_MAX", 400)
+    monkeypatch.setattr("artemis.client.discovery.disk_cache.DIRECTORY_BYTES_MAX", 400)
     (tmp_path / "mine.txt").write_bytes(b"x" * 1_000)
     app = new_app(cache_dir=tmp_path)
     for number in range(12):
@@ -283,8 +283,8 @@ LONG_S = 60.0
 @pytest.fixture
 def address(cluster: PollingCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Of a node behind a port. The first poll for followed services is long already."""
-    monkeypatch.setattr("artemis.client.service_cache.FIRST_WAIT_S", LONG_S)
-    monkeypatch.setattr("artemis.client.service_cache.WAIT_S", LONG_S)
+    monkeypatch.setattr("artemis.client.discovery.service_cache.FIRST_WAIT_S", LONG_S)
+    monkeypatch.setattr("artemis.client.discovery.service_cache.WAIT_S", LONG_S)
     with serving(cluster) as found:
         yield found
         cluster.closed = True

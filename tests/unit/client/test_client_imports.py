@@ -6,10 +6,10 @@ import httpx
 import pytest
 
 from artemis.client import ArtemisClient, AsyncArtemisClient, AsyncServiceTransport, ImportStatus, Refused, RetryPolicy
-from artemis.client.actions import HttpResponse
-from artemis.client.disk_cache import DiskCache
-from artemis.client.responses import decode_imports
-from artemis.client.service_cache import CachedService
+from artemis.client.connection.actions import HttpResponse
+from artemis.client.connection.responses import decode_imports
+from artemis.client.discovery.disk_cache import DiskCache
+from artemis.client.discovery.service_cache import CachedService
 from artemis.regions.imports import STALE_AFTER_MS
 from tests.support.linked_node import EXPORTER_REVISION, at, in_failover, put, three_regions
 from tests.support.sockets import played, until

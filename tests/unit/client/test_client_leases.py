@@ -9,9 +9,15 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from artemis.client.connection.responses import FailedInstance
 from artemis.client.errors import Refused
-from artemis.client.leases import BATCH_INSTANCES_MAX, HeartbeatBatch, HeartbeatScheduler, Lease, LeaseEvent
-from artemis.client.responses import FailedInstance
+from artemis.client.registration.leases import (
+    BATCH_INSTANCES_MAX,
+    HeartbeatBatch,
+    HeartbeatScheduler,
+    Lease,
+    LeaseEvent,
+)
 from artemis.client.results import InstanceVersion
 from artemis.model import Instance, InstanceKey
 from tests.support.examples import examples

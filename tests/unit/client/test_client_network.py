@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import os
 import socket
 import threading
@@ -24,6 +25,7 @@ from artemis.client import (
     RetryPolicy,
 )
 from tests.support.fake_cluster import NODES, FakeCluster
+from tests.support.forks import holds_in_child
 
 ORDERS = Instance(service_id="orders", instance_id="orders-1", url="http://10.0.0.7:8080/")
 BRIEF = RetryPolicy(budget_s=2.0, attempts_max=2, connect_timeout_s=0.25, read_timeout_s=0.1, backoff_base_s=0.01)
@@ -117,9 +119,9 @@ def test_waiting_ends_with_the_event_or_the_time() -> None:
     async def run() -> None:
         event = asyncio.Event()
         async with AsyncArtemisClient(NODES) as client:
-            await client._wait_for(event, 0.001)
+            await client._parts.runtime.wait(event, 0.001)
             event.set()
-            await client._wait_for(event, None)
+            await client._parts.runtime.wait(event, None)
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
 
@@ -129,7 +131,7 @@ def test_a_forked_child_gets_a_working_client_and_leaves_the_leases_to_its_paren
     client = ArtemisClient(NODES, transport=httpx.MockTransport(cluster.handle))
     registration = client.register(ORDERS)
     # The worst moment: another thread holds the lock, and that thread will not exist in the child.
-    with client._lock, warnings.catch_warnings():
+    with client._parts.runtime.lock, warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
         if pid == 0:
@@ -160,14 +162,26 @@ def _exit_code_of(function: Callable[[], None]) -> int:
     return 0
 
 
+def test_forked_children_draw_their_own_jitter() -> None:
+    with ArtemisClient(NODES, transport=httpx.MockTransport(FakeCluster().handle)) as client:
+        rng = client._parts.factory.rng
+        next_in_parent = copy.copy(rng).random()
+
+        def draws_another_number() -> bool:
+            client.watch()
+            return rng.random() != next_in_parent
+
+        assert holds_in_child(draws_another_number)
+
+
 def test_an_asyncio_client_is_refused_in_a_child() -> None:
     async def run() -> None:
         async with AsyncArtemisClient(NODES, transport=httpx.MockTransport(FakeCluster().handle_async)) as client:
             await client.lookup("orders")
-            client._pid -= 1
+            client._parts.runtime.pid -= 1
             with pytest.raises(ClientClosed, match="parent process"):
                 await client.lookup("orders")
-            client._pid += 1
+            client._parts.runtime.pid += 1
 
     asyncio.run(run())
 
@@ -178,7 +192,7 @@ def test_a_thread_that_holds_the_lock_may_use_the_client() -> None:
     done = threading.Event()
 
     def use() -> None:
-        with client._lock:
+        with client._parts.runtime.lock:
             client.lookup("orders")
         done.set()
 
@@ -230,12 +244,12 @@ def test_close_does_not_wait_for_a_heartbeat_that_hangs_and_the_thread_still_end
     client.close()
     assert not returned.is_set()
     assert cluster.instances == {}
-    thread = client._thread
+    thread = client._parts.leases._task.thread
     assert thread is not None
     release.set()
     thread.join(DEADLINE_S)
     assert not thread.is_alive()
-    assert not client._idle, "its connections are closed"
+    assert not client._parts.connection._pool._idle, "its connections are closed"
 
 
 def test_a_client_closed_during_a_registration_says_that_it_may_have_happened() -> None:
@@ -263,11 +277,11 @@ def test_a_client_closed_during_a_registration_says_that_it_may_have_happened() 
     closed.set()
     thread.join(DEADLINE_S)
     assert [exc.definite for exc in caught] == [False]
-    assert client._thread is None, "nobody would end its heartbeats"
+    assert client._parts.leases._task is None, "nobody would end its heartbeats"
 
 
 def test_an_asyncio_client_closes_although_a_heartbeat_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.client.operations.CLOSE_STEP_S", 0.05)
+    monkeypatch.setattr("artemis.client.parts.CLOSE_STEP_S", 0.05)
     cluster = FakeCluster()
 
     async def run() -> None:
@@ -282,9 +296,9 @@ def test_an_asyncio_client_closes_although_a_heartbeat_hangs(monkeypatch: pytest
         async with AsyncArtemisClient(NODES, transport=httpx.MockTransport(handle)) as client:
             await client.register(ORDERS, ttl_ms=30)
             await hangs.wait()
-            task = client._task
+            task = client._parts.leases._task
         assert task is not None
-        assert task.done()
+        assert not task.is_running
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
     assert cluster.instances == {}

@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from artemis.catalog.commands import Register, Registration, Renew, Unregister
-from artemis.client import AsyncArtemisClient, Instance, InvalidInput
-from artemis.client.aio import AsyncRegistration
+from artemis.client import AsyncArtemisClient, AsyncRegistration, Instance, InvalidInput
 from artemis.model import key_of
 from tests.support.client_on_nodes import ORDERS, ByHost, play
 from tests.support.loopback import LoopbackCluster

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from artemis.client.nodes import AVOID_MAX_S, NodeSelector
-from artemis.client.policy import RetryBudget, RetryPolicy
+from artemis.client.connection.nodes import AVOID_MAX_S, NodeSelector
+from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.errors import InvalidInput
 
 

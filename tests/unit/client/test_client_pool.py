@@ -38,7 +38,7 @@ async def test_a_refused_second_connection_does_not_displace_the_open_one(client
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         client = client_type([url], policy=RetryPolicy(attempts_max=1, budget_s=60, read_timeout_s=50))
-        client._core.nodes._discover_at = float("inf")
+        client._parts.factory.nodes._discover_at = float("inf")
         try:
             served = call(client.request, "/api/status/report")
             await until(lambda: len(handlers) == 1)

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import logging
-import random
 from typing import Any, cast
 
 import pytest
 
-from artemis.client import ClusterUnavailable, InvalidInput, Refused, RetryPolicy
-from artemis.client.core import ClientCore
-from artemis.client.responses import Compacted
-from artemis.client.results import Service, Services, WatchChanges, WatchedChange
-from artemis.client.service_cache import (
+from artemis.client import ClusterUnavailable, InvalidInput, Refused
+from artemis.client.connection.cursor import WAIT_S
+from artemis.client.connection.responses import Compacted
+from artemis.client.discovery.service_cache import (
     FOLLOWED_SERVICES_MAX,
     REBUILD_GRACE_S,
     CachedService,
     CacheRequest,
     ServiceCache,
 )
-from artemis.client.watch_cursor import WAIT_S
+from artemis.client.results import Service, Services, WatchChanges, WatchedChange
 from artemis.model import ChangeType, Instance
+from tests.support.client_calls import Builders
 
 AWAY = ClusterUnavailable("/lookup", "all attempts have failed", ())
 
@@ -37,17 +35,8 @@ class Story:
     """Tables that follow ``services``, and a registry that answers as a test says."""
 
     def __init__(self, *services: str) -> None:
-        core = ClientCore(
-            ["http://n1.test"],
-            region_id=None,
-            zone_id=None,
-            default_ttl_ms=20_000,
-            policy=RetryPolicy(),
-            rng=random.Random(1),
-            new_request_id=str,
-        )
         self.now = 1_000.0
-        self.services = ServiceCache(core)
+        self.services = ServiceCache(Builders(["http://n1.test"]).services)
         for service_id in services:
             self.services.get_or_add(service_id)
 
@@ -169,33 +158,33 @@ def test_changes_that_are_no_longer_kept_are_replaced_by_a_read() -> None:
     assert story["orders"] == "z"
 
 
-def test_polls_grow_and_a_node_may_shorten_them() -> None:
+def test_polls_grow() -> None:
     story = Story("orders")
     story.read(5)
 
     def wait_ms() -> int:
         question = story.next_request()[1]
         story.services.on_response(question, WatchChanges(changes=(), revision=5), story.now)
-        return int(question.call._operation.path.split("wait=")[1].partition("&")[0])
+        return question.call._operation.wait_ms
 
     assert [wait_ms() for _ in range(5)] == [1_000, 2_000, 4_000, 8_000, 10_000]
-    story.fail(InvalidInput("wait", "must be 0 to 3000 milliseconds"))
-    assert [wait_ms() for _ in range(2)] == [5_000, 5_000]
-    assert story.services.last_error is None
     story.services.reset_poll_wait(story.now)
-    assert [wait_ms() for _ in range(4)] == [1_000, 2_000, 4_000, 5_000]
+    assert [wait_ms() for _ in range(2)] == [1_000, 2_000]
 
 
 @pytest.mark.parametrize("error", [Refused("http-404", "Not Found"), InvalidInput("request", "URL too long")])
-def test_a_server_that_refuses_polls_is_read_every_so_often(error: Exception) -> None:
+def test_a_server_that_refuses_polls_is_read_every_so_often(error: Exception, caplog) -> None:
     story = Story("orders")
     story.read(0, orders="a")
     began = story.now
-    story.fail(error)
-    assert story.services.last_error is None
-    story.read(0, orders="b")
-    assert story["orders"] == "b"
-    assert story.now - began >= WAIT_S
+    for letter in "bcd":
+        story.fail(error)
+        assert story.services.last_error is None
+        story.read(0, orders=letter)
+        assert story["orders"] == letter
+    assert 2 * WAIT_S <= story.now - began < 3 * WAIT_S
+    (warning,) = caplog.messages
+    assert str(error) in warning
 
 
 def test_calls_have_a_distance_also_if_every_answer_comes_at_once() -> None:
@@ -209,20 +198,6 @@ def test_calls_have_a_distance_also_if_every_answer_comes_at_once() -> None:
     for _ in range(10):
         story.fail()
     assert 4 < story.now - began < 11
-
-
-def test_an_outage_is_logged_once_for_all_services(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.DEBUG, "artemis.client")
-    story = Story("orders", "stock")
-    story.read(1)
-    for _ in range(9):
-        story.fail()
-    story.read(1)
-    story.poll(1)
-    lines = [record.message for record in caplog.records if "follow" in record.message]
-    assert len(lines) == 2
-    assert "2 followed services" in lines[0]
-    assert "responds again" in lines[1]
 
 
 def test_a_service_is_followed_once_in_any_case() -> None:

@@ -8,7 +8,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from artemis.client import ArtemisClient, AsyncArtemisClient, RetryPolicy, service_cache, streams, watcher
+from artemis.client import ArtemisClient, AsyncArtemisClient, RetryPolicy
+from artemis.client.connection import streams
+from artemis.client.discovery import service_cache, streamed_watch
 from artemis.model import Instance
 from tests.support.loopback import LoopbackCluster
 from tests.support.recording_proxy import proxying
@@ -37,8 +39,12 @@ class Scene:
         stack.push_async_callback(call, self.client.close)
         self.writer = await stack.enter_async_context(AsyncArtemisClient([f"http://127.0.0.1:{self.sites[1].port}"]))
         for each in (self.client, self.writer):
-            each._core.nodes._discover_at = float("inf")
-        self.client._core.nodes._order = [proxy.url for proxy in self.proxies]
+            each._parts.factory.nodes._discover_at = float("inf")
+        self.client._parts.factory.nodes._order = [proxy.url for proxy in self.proxies]
+
+    @property
+    def stream(self):
+        return self.client._parts.followed._follower._watch._stream
 
     async def follow(self, service_id):
         view = await call(self.client.follow, service_id)
@@ -70,14 +76,14 @@ async def test_one_request_delivers_all_changes_and_close_ends_it(client_type):
             await s.change_arrives(view)
         lookup, watch = s.proxies[0].packets  # the lookup is one write, with its body
         assert (LOOKUP in lookup.data, lookup.data[-1:], WATCH in watch.data) == (True, b"}", True)
-        assert s.client._core.session.revision == view.revision
+        assert s.client._parts.factory.session.revision == view.revision
         await call(s.client.close)
         await s.is_streaming(0, 0)
 
 
 @played
 async def test_a_further_service_replaces_the_stream_at_the_same_node(client_type, monkeypatch):
-    monkeypatch.setattr(watcher, "WAIT_S", 300)
+    monkeypatch.setattr(streamed_watch, "WAIT_S", 300)
     async with scene(client_type) as s:
         first = await s.follow("a")
         await s.follow("b")
@@ -90,17 +96,17 @@ async def test_a_further_service_replaces_the_stream_at_the_same_node(client_typ
 @pytest.mark.parametrize("fault", ["dead", "frozen", "cut off", "stopping", "overloaded"])
 @played
 async def test_the_watch_continues_at_another_node_without_a_read(client_type, fault, monkeypatch):
-    monkeypatch.setattr(watcher, "WAIT_S", 0.1)
+    monkeypatch.setattr(streamed_watch, "WAIT_S", 0.1)
     async with scene(client_type) as s:
         view = await s.follow("a")
         timeouts = []
-        await until(lambda: s.client._stream is not None)
+        await until(lambda: s.stream is not None)
         if fault == "dead":
             s.proxies[0].disconnect_all()
         elif fault == "frozen":
             # The timeout is shortened for this stream only, so that a slow machine does not fail other requests.
-            read_line = s.client._stream.read_line
-            s.client._stream.read_line = lambda timeout_s: timeouts.append(timeout_s) or read_line(0.3)
+            read_line = s.stream.read_line
+            s.stream.read_line = lambda timeout_s: timeouts.append(timeout_s) or read_line(0.3)
             await until(lambda: bool(timeouts))
             assert timeouts[0] == 0.1 + 15
             s.proxies[0].is_frozen = True
@@ -127,7 +133,7 @@ async def test_a_node_that_ignores_the_header_is_polled(client_type):
         assert {packet.connection for packet in s.proxies[0].packets} == {0}
         s.proxies[0].hidden_header = None  # the node is upgraded
         await s.change_arrives(view)
-        await until(lambda: s.client._stream is not None)
+        await until(lambda: s.stream is not None)
 
 
 @played
@@ -142,5 +148,5 @@ async def test_behind_buffering_proxies_the_client_polls_and_tries_again_later(c
         await s.change_arrives(view)
         for proxy in s.proxies:
             proxy.buffers_streams = False
-        await until(lambda: s.client._stream is not None)
+        await until(lambda: s.stream is not None)
         await s.change_arrives(view)

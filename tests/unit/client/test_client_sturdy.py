@@ -34,8 +34,8 @@ from artemis.client import (
     RetryPolicy,
     Unavailable,
 )
+from artemis.client.connection.resolver import Resolver
 from artemis.client.errors import Attempt
-from artemis.client.resolver import Resolver
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.socket_cluster import serving
 from tests.support.waiting import until
@@ -92,7 +92,7 @@ def test_calls_interrupted_anywhere_cost_later_calls_nothing() -> None:
             except Interrupted:
                 interrupted += 1
         # With a single attempt, a connection that was left in the middle of a request fails the call.
-        client._core.policy = RetryPolicy(attempts_max=1, budget_s=2 * DEADLINE_S, read_timeout_s=DEADLINE_S)
+        client._parts.factory.policy = RetryPolicy(attempts_max=1, budget_s=2 * DEADLINE_S, read_timeout_s=DEADLINE_S)
         assert client.lookup("orders").instances == (ORDERS,)
         assert interrupted > 50
         renewed = registration.last_renewed
@@ -224,7 +224,7 @@ def test_a_thread_that_the_system_refuses_is_an_error_of_the_name(dns: Dns, monk
 
 
 def test_dns_that_hangs_costs_no_call_more_than_its_budget(dns: Dns, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("artemis.client.base.Resolver", lambda: Resolver(dns.resolve))
+    monkeypatch.setattr("artemis.client.connection.pool.Resolver", lambda: Resolver(dns.resolve))
     policy = RetryPolicy(budget_s=0.4, connect_timeout_s=0.1, read_timeout_s=0.2)
     with serving(FakeCluster()) as address:
         port = address.rpartition(":")[2]
@@ -233,11 +233,11 @@ def test_dns_that_hangs_costs_no_call_more_than_its_budget(dns: Dns, monkeypatch
             with pytest.raises(Unavailable, match="no address of n1"):
                 client.lookup("orders")
             assert not dns.has_timed_out, "the call ended while the name lookup still hung"
-            client._core.policy = RetryPolicy(budget_s=DEADLINE_S, connect_timeout_s=0.1)
+            client._parts.factory.policy = RetryPolicy(budget_s=DEADLINE_S, connect_timeout_s=0.1)
             dns.answers.set()
             client.lookup("orders")
             dns.answers.clear()
-            client._idle.popleft()[1].close()  # so that the next call connects again
+            client._parts.connection._pool._idle.popleft()[1].close()  # so that the next call connects again
             client.lookup("orders")
             assert not dns.has_timed_out, "the call used the last known address"
 
@@ -267,7 +267,7 @@ def test_a_client_with_registrations_learns_the_nodes_by_itself() -> None:
     cluster = FakeCluster()
     with ArtemisClient(NODES[:1], transport=httpx.MockTransport(cluster.handle)) as client:
         client.register(ORDERS)
-        until(lambda: len(client._core.nodes.nodes) == 3, seconds=10)
+        until(lambda: len(client._parts.factory.nodes.nodes) == 3, seconds=10)
 
 
 # --- event loops

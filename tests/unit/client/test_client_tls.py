@@ -10,7 +10,7 @@ import httpx
 import pytest
 import trustme
 
-from artemis.client import Unavailable
+from artemis.client import InvalidInput, Unavailable
 from tests.support.client_tls import (
     both_clients,
     server_side,
@@ -89,3 +89,25 @@ def test_headers_and_credentials_go_with_each_request(register: Register, auth: 
     for request in cluster.requests:
         assert request.headers["x-team"] == "sales"
         assert request.headers["authorization"] == "Basic dXNlcjpzZWNyZXQ="
+
+
+@both_clients
+def test_files_may_be_given_as_paths(register: Register, authority: trustme.CA, tmp_path: Path) -> None:
+    ca, both, certificate, key = (tmp_path / name for name in ("ca", "both", "certificate", "key"))
+    issued = authority.issue_cert("client.test")
+    authority.cert_pem.write_to_path(ca)
+    issued.private_key_and_cert_chain_pem.write_to_path(both)
+    issued.cert_chain_pems[0].write_to_path(certificate)
+    issued.private_key_pem.write_to_path(key)
+    tls = server_side(authority)
+    authority.configure_trust(tls)
+    tls.verify_mode = ssl.CERT_REQUIRED
+    cluster = FakeCluster()
+    with serving(cluster, tls=tls) as address:
+        for cert in (both, (certificate, key), [certificate, str(key)]):
+            register(address, verify=ca, cert=cert)
+        for field, wrong in (("verify", tmp_path / "missing"), ("verify", b"ca.pem"), ("cert", 7)):
+            with pytest.raises(InvalidInput) as caught:
+                register(address, **{field: wrong})
+            assert caught.value.field == field
+    assert [kind for kind, _ in cluster.applied] == ["register", "unregister"] * 3

@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 from artemis.client import Group, Instance, InvalidInput, Machine, Zone
-from artemis.client.balancer import Balancer, FailureTracker, RouteBalancer
-from artemis.client.responses import decode_service
+from artemis.client.connection.responses import decode_service
+from artemis.client.connection.wire import WireService
+from artemis.client.discovery.balancer import Balancer, FailureTracker, RouteBalancer
 from artemis.client.results import Provenance, RoutedGroup
 from artemis.client.testing import MemoryRegistry, registry
-from artemis.client.wire import WireService
 from artemis.management.edits import Edit, Manage, PutGroup, PutLink, PutRule, ReleaseLink
 from artemis.management.model import Author, GroupKey
 from artemis.model import key_of

@@ -11,9 +11,17 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import httpx
+import httpx2
 import pytest
 
-from artemis.client import ArtemisClient, AsyncArtemisClient, AsyncServiceTransport, RetryPolicy, ServiceTransport
+from artemis.client import (
+    ArtemisClient,
+    AsyncArtemisClient,
+    AsyncServiceTransport,
+    InvalidInput,
+    RetryPolicy,
+    ServiceTransport,
+)
 from tests.support.fake_cluster import NODES, FakeCluster
 from tests.support.forks import holds_in_child
 
@@ -286,10 +294,41 @@ def test_a_forked_child_has_its_own_connections(cluster: FakeCluster) -> None:
         httpx.Client(transport=ServiceTransport(client)) as http,
     ):
         assert [http.get("http://orders/").text for _ in range(2)] == ["1", "1"]
+
+        def has_its_own_connection() -> bool:
+            cluster._lock = threading.RLock()
+            return http.get("http://orders/").text == "2"
+
         with cluster._lock:  # so that no thread holds it during the fork
-            assert holds_in_child(lambda: http.get("http://orders/").text == "2")
+            assert holds_in_child(has_its_own_connection)
         assert http.get("http://orders/").text == "1"
     for thread in threads:
         thread.join(10.0)
         assert not thread.is_alive()
     listener.close()
+
+
+def test_an_unreachable_host_is_tried_once_for_all_its_workers(call: Call, cluster: FakeCluster, network: Network):
+    register(cluster, *["http://a:8080/", "http://b:8080/"] * 8)
+    network.errors["a"] = httpx.ConnectTimeout
+    for _ in range(16):
+        before = len(network.requests)
+        assert call("POST", "http://orders/").text == "b"
+        assert network.hosts[before:] in (["b"], ["a", "b"])
+    network.errors["b"] = httpx.ConnectTimeout
+    with pytest.raises(httpx.ConnectTimeout, match="attempt 2"):
+        call("GET", "http://orders/")
+
+
+def test_httpx2_is_refused_by_name(cluster: FakeCluster) -> None:
+    async def call_with_asyncio() -> None:
+        async with httpx2.AsyncClient(transport=AsyncServiceTransport(AsyncArtemisClient(NODES))) as http:
+            await http.get("http://orders/")
+
+    with ArtemisClient(NODES) as client, httpx2.Client(transport=ServiceTransport(client)) as http:
+        with pytest.raises(TypeError, match="not with httpx2"):
+            http.get("http://orders/")
+    with pytest.raises(TypeError, match="not with httpx2"):
+        asyncio.run(call_with_asyncio())
+    with pytest.raises(InvalidInput, match=r"transport: .* not of httpx2"):
+        ArtemisClient(NODES, transport=httpx2.MockTransport(cluster.handle))

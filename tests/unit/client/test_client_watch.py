@@ -28,7 +28,7 @@ from artemis.client import (
     WatchInterrupted,
     WatchState,
 )
-from artemis.client.base import Runtime
+from artemis.client.runtime.base import Environment
 from artemis.model import InstanceKey, key_of
 from artemis.part import StateLimits
 from tests.support.client_drivers import VirtualTime
@@ -63,7 +63,9 @@ Watch = Callable[..., Take]
 def blocking(stack: contextlib.ExitStack, cluster: FakeCluster, *arguments: Any, **options: Any) -> Take:
     time = options.pop("time", None) or VirtualTime()
     client = ArtemisClient(
-        NODES, transport=httpx.MockTransport(cluster.handle), runtime=Runtime(clock=time.clock, wait=time.wait, seed=7)
+        NODES,
+        transport=httpx.MockTransport(cluster.handle),
+        runtime=Environment(clock=time.clock, wait=time.wait, seed=7),
     )
     stack.callback(client.close)
     events: Iterator[WatchEvent] = client.watch(*arguments, **options)
@@ -75,7 +77,7 @@ def awaiting(stack: contextlib.ExitStack, cluster: FakeCluster, *arguments: Any,
     client = AsyncArtemisClient(
         NODES,
         transport=httpx.MockTransport(cluster.handle_async),
-        runtime=Runtime(clock=time.clock, wait=time.wait_async, seed=7),
+        runtime=Environment(clock=time.clock, wait=time.wait_async, seed=7),
     )
     events = client.watch(*arguments, **options)
     runner = stack.enter_context(asyncio.Runner())
@@ -245,7 +247,9 @@ def test_an_outage_of_a_watch_leaves_other_calls_their_retries() -> None:
     cluster = FakeCluster()
     time = VirtualTime()
     transport = httpx.MockTransport(cluster.handle)
-    with ArtemisClient(NODES, transport=transport, runtime=Runtime(clock=time.clock, wait=time.wait, seed=7)) as client:
+    with ArtemisClient(
+        NODES, transport=transport, runtime=Environment(clock=time.clock, wait=time.wait, seed=7)
+    ) as client:
         events = client.watch(since=0)
         cluster.down("refused")
         for _ in range(10):
@@ -353,7 +357,7 @@ def test_a_watch_over_nodes_that_come_and_go_holds_what_a_read_gives(changes_max
             [f"http://{node_id}.test" for node_id in cluster.nodes],
             transport=hosts,
             policy=RetryPolicy(backoff_base_s=0.001, backoff_max_s=0.001),
-            runtime=Runtime(seed=1),
+            runtime=Environment(seed=1),
         ) as client:
             copy: dict[InstanceKey, Instance] = {}
             events = client.watch(["a", "b"], wait_s=0.05)

@@ -9,7 +9,7 @@ import pytest
 
 from artemis.api.protocols.artemis.registry import renewal_times
 from artemis.client import Instance
-from artemis.client.base import Runtime
+from artemis.client.runtime.base import Environment
 from artemis.client.testing import registry
 
 TTL_S = 18
@@ -37,7 +37,7 @@ class Fleet:
 
     def start(self, instance=ORDERS, ttl_s=TTL_S, **options):
         async def wait(event, timeout_s):
-            if event is not client._wake:
+            if event is not client._parts.leases._wake:
                 return
             self.sleeping[client] = event, self.now + (1e9 if timeout_s is None else timeout_s)
             while self.is_idle(client):
@@ -45,7 +45,7 @@ class Fleet:
             del self.sleeping[client]
 
         new = self.memory.async_client if self.flavor == "async" else self.memory.client
-        client = new(runtime=Runtime(clock=lambda: self.now, wait=wait, seed=next(self.seeds)))
+        client = new(runtime=Environment(clock=lambda: self.now, wait=wait, seed=next(self.seeds)))
         callbacks = {"on_lease_lost": self.callbacks.append, "on_reregistered": self.callbacks.append}
         client.registration = self.call(client.register(instance, ttl_s * 1000, **callbacks, **options))
         self.running.append(client)
@@ -57,7 +57,7 @@ class Fleet:
         self.call(client.close())
 
     def kill(self, client):
-        client._core.scheduler.close_all()
+        client._parts.leases._scheduler.close_all()
         self.stop(client)
 
     def is_idle(self, client):

@@ -149,25 +149,18 @@ LAYERS = {
         "json_depth",
     ),
     CLIENT: (
-        "kubernetes",
+        "asgi kubernetes testing",
         "__init__",
-        "testing transports",
-        "asgi sync",
-        "aio",
+        "transports",
+        "aio sync",
         "operations",
-        "watcher",
-        "keepalive",
-        "coordination registrar",
         "base",
-        "disk_cache views",
-        "service_cache",
-        "watch_cursor",
-        "core registrations",
-        "leases",
-        "async_http call sharing streams traffic",
-        "responses sync_http",
-        "backpressure balancer policy resolver wire",
-        "actions blocking certificates checks errors exits nodes results signal_safe_event",
+        "parts",
+        "coordination",
+        "discovery registration traffic",
+        "connection",
+        "runtime",
+        "checks errors exits results supervisor",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above.
@@ -182,13 +175,8 @@ BROAD_EXCEPTS = {
     "api/service/discovery/filters.py:installed": "a user's filter may raise anything, and the node must start",
     "api/server/scheduler.py:_metered": "passes everything on to the coroutine that it wraps, as yield from does",
     "api/workers/channel.py:_on_call": "the border of a process: one failed request must not end a worker",
-    "client/coordination/campaigns.py:_notify": "a user's callback may raise anything, and the campaign must go on",
-    "client/coordination/keeper.py:_run": "a user's transport may raise anything, and no session may end for it",
-    "client/coordination/key_watch.py:_run": "a user's transport may raise anything, and no view may freeze for it",
-    "client/keepalive.py:_run_heartbeats": "no lease may end because something failed once, such as a new thread",
-    "client/keepalive.py:_send_batch": "a transport given by the user may raise anything, and no lease may end for it",
-    "client/keepalive.py:_notify": "a callback given by the user may raise anything, and no lease may end for it",
-    "client/watcher.py:_refresh": "a transport given by the user may raise anything, and no view may freeze for it",
+    "client/discovery/followed.py:_read": "a user's transport may raise anything, and the background watch tries again",
+    "client/runtime/base.py:attempt": "a user's transport or callback may raise anything, and no task may end for it",
     "consensus/storage/disk.py:run": "the border of the disk thread: the engine's thread gets the exception",
     "consensus/engine.py:_guarded": "the border of the core: what escapes it stops the node",
 }
@@ -385,6 +373,24 @@ def test_every_file_and_package_has_a_layer(folder: str) -> None:
     assert there - {"__init__"} == {name for layer in LAYERS[folder] for name in layer.split()} - {"__init__"}
 
 
+def foreign_private_members(tree: ast.AST) -> list[str]:
+    """Private attributes of other objects that this module does not define."""
+    attributes = [node for node in nodes(tree, ast.Attribute) if re.match(r"_[a-z]", node.attr)]
+    own = {node.attr for node in attributes if isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self"}
+    own |= {function.name for function in functions(tree)}
+    return [
+        ast.unparse(node)
+        for node in attributes
+        if node.attr not in own and ast.unparse(node.value) not in ("self", "cls", "super()")
+    ]
+
+
+def test_no_module_of_the_client_uses_the_private_members_of_another() -> None:
+    paths = [path for path in sources(CLIENT) if not name_of(path).startswith(SYNC)]
+    assert not {name_of(path): found for path in paths if (found := foreign_private_members(parsed(path)))}
+    assert foreign_private_members(ast.parse("self._client._lock")) == ["self._client._lock"]
+
+
 def test_the_domain_imports_nothing_that_could_differ_between_nodes() -> None:
     wrong = {name_of(path): found for path in sources(DOMAIN) if (found := foreign_to_domain(parsed(path)))}
     assert not wrong
@@ -574,7 +580,7 @@ def test_every_folder_was_looked_at() -> None:
     [
         (DOMAIN, "from artemis.consensus.messages import encode"),
         (DOMAIN, "from artemis import api"),
-        (DOMAIN, "import artemis.client.core"),
+        (DOMAIN, "import artemis.client.parts"),
         (CONSENSUS, "from artemis.api.app import App"),
         (API, "from artemis.client import ArtemisClient"),
         (CLIENT, "from artemis.registry import Registry"),
@@ -598,7 +604,7 @@ def test_an_import_upwards_is_seen(line: str) -> None:
         (PROTOCOLS, "common", "from artemis.api.protocols import admin", "admin"),
         (SERVICE, "discovery", "from artemis.api.service.traffic.service import TrafficService", "traffic"),
         (SERVICE, "registration", "from artemis.api.service.checks import service, specs", "checks.service"),
-        (CLIENT, "base", "import artemis.client.keepalive", "keepalive"),
+        (CLIENT, "connection", "import artemis.client.registration.leases", "registration"),
         (CLIENT, "exits", "from artemis.client import ArtemisClient", "__init__"),
     ],
 )

@@ -7,7 +7,7 @@ import tomllib
 import pytest
 import trustme
 
-from artemis.client.certificates import tls_context
+from artemis.client.connection.certificates import tls_context
 from artemis.consensus.tls import certificates
 from tools.releases import ROOT
 

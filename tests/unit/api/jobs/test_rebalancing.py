@@ -10,7 +10,7 @@ import pytest
 from artemis.api.jobs.rebalancing import MOVED_MAX, WARM_UP_S, Peer, plan_move
 from artemis.api.server.mover import ConnectionMover
 from artemis.api.service.limits import MoveRequest, ResourceLimit
-from artemis.client.nodes import NodeSelector
+from artemis.client.connection.nodes import NodeSelector
 from artemis.consensus.messages import MemberLoad
 
 REPORT_S = 2

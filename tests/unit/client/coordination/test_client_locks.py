@@ -4,12 +4,13 @@ import asyncio
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
 
 from artemis.client import ClientClosed, Instance, InvalidInput, LockLost, LockTimeout, RetryPolicy, Unavailable
-from artemis.client.base import Runtime
+from artemis.client.runtime.base import Environment
 from artemis.client.testing import _Transport, registry
 from tests.support.forks import holds_in_child
 from tests.support.waiting import until
@@ -77,7 +78,7 @@ def test_a_semaphore_has_as_many_holders_as_its_limit(client):
 
 def test_a_holder_knows_its_deadline_without_the_network(running):
     skipped_s = 0.0
-    with running.client(runtime=Runtime(clock=lambda: time.monotonic() + skipped_s)) as client:
+    with running.client(runtime=Environment(clock=lambda: time.monotonic() + skipped_s)) as client:
         began = time.monotonic()
         with client.lock("job", ttl_ms=1_000_000) as lock:
             assert began + 1000 <= lock.deadline <= time.monotonic() + 1000
@@ -161,6 +162,25 @@ def test_closing_the_client_releases_its_locks_and_ends_its_waits(running, clien
     other.close()
     thread.join()
     assert (held.held, len(errors), claims(client)) == (False, 1, [])
+
+
+def test_a_lock_that_is_granted_while_its_client_closes_is_not_entered(running, client, monkeypatch):
+    closing, holder = running.client(), client.lock("job")
+    holder.acquire()
+    give_up = closing._parts.coordinator._give_up
+
+    async def give_up_after_the_grant(resources):
+        holder.release()
+        until(acquisition.done)
+        await give_up(resources)
+
+    monkeypatch.setattr(closing._parts.coordinator, "_give_up", give_up_after_the_grant)
+    with ThreadPoolExecutor() as pool:
+        acquisition = pool.submit(closing.lock("job").acquire)
+        until(lambda: closing._parts.coordinator._held)
+        closing.close()
+    assert isinstance(acquisition.exception(), ClientClosed)
+    assert claims(client) == []
 
 
 @pytest.mark.parametrize(
@@ -302,7 +322,7 @@ def test_with_asyncio_a_body_that_never_awaits_still_learns_of_the_loss(running)
 
     async def hold():
         nonlocal skipped_s
-        async with running.async_client(runtime=Runtime(clock=lambda: time.monotonic() + skipped_s)) as client:
+        async with running.async_client(runtime=Environment(clock=lambda: time.monotonic() + skipped_s)) as client:
             with pytest.raises(LockLost, match="in time"):
                 async with client.lock("job"):
                     skipped_s = 60.0

@@ -15,7 +15,7 @@ from cryptography import x509
 
 from artemis.api.cli import tools
 from artemis.api.cli.authority import CA_DAYS, CertificateAuthority
-from artemis.client.certificates import tls_context
+from artemis.client.connection.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
 from artemis.consensus.tls.connection import CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
 from artemis.errors import InvalidInput

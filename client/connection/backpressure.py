@@ -1,0 +1,101 @@
+"""How a client adapts to an overloaded cluster. No IO: the caller passes time and randomness.
+
+A client that gives up too early wastes the work that a node has begun, and its retry adds more. So timeouts grow
+while attempts time out, and a node's ``Retry-After`` is honoured across calls. Only a lease that would
+expire meanwhile cuts it short.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Mapping
+from email.utils import parsedate_to_datetime
+from typing import NamedTuple
+
+from artemis.client.connection.actions import Timeouts
+
+GROWTH = 1.5
+"""A timeout grows by this factor when it expires, and shrinks by it after a prompt response."""
+STRETCH_MAX = 4.0
+EXPIRED_FRACTION = 0.6
+"""An attempt that fails after this part of a timeout has timed out. Nodes give up before the read timeout."""
+RETRY_AFTER_S_MAX = 30.0
+JITTER_MAX = 1.5
+
+
+class AdaptiveTimeouts:
+    """Stretches the connect and read timeouts of a policy, for all calls of a client."""
+
+    def __init__(self) -> None:
+        self._connect = self._read = 1.0
+
+    def stretch(self, base: Timeouts, remaining_s: float) -> Timeouts:
+        """Return ``base``, extended as far as needed and as ``remaining_s`` allows."""
+        connect_s, read_s = base.connect_s * (self._connect - 1), base.read_s * (self._read - 1)
+        if not connect_s + read_s:
+            return base
+        part = min(1.0, max(0.0, remaining_s - base.total_s) / (connect_s + read_s))
+        return Timeouts(base.connect_s + part * connect_s, base.read_s + part * read_s)
+
+    def fill(self, base: Timeouts, remaining_s: float) -> Timeouts:
+        """Like ``stretch``, but if time is short, the timeout that expires more often takes it from the other."""
+        connect_s, read_s = base.connect_s * self._connect, base.read_s * self._read
+        scale = min(1.0, remaining_s / (connect_s + read_s))
+        return Timeouts(scale * connect_s, scale * read_s)
+
+    def failed(self, base: Timeouts, took_s: float, *, reached: bool) -> None:
+        """Record a failed attempt. ``reached``: the request was sent."""
+        if not reached and took_s >= EXPIRED_FRACTION * base.connect_s:
+            self._connect = min(STRETCH_MAX, self._connect * GROWTH)
+        elif reached and took_s >= EXPIRED_FRACTION * base.read_s:
+            self._read = min(STRETCH_MAX, self._read * GROWTH)
+
+    def succeeded(self, base: Timeouts, took_s: float) -> None:
+        """Record a successful attempt."""
+        if took_s < min(base.connect_s, base.read_s) / 2:
+            self._connect, self._read = max(1.0, self._connect / GROWTH), max(1.0, self._read / GROWTH)
+
+
+class _Delay(NamedTuple):
+    since: float
+    seconds: float
+    jitter: float
+
+    def ends_at(self, seconds_max: float = math.inf) -> float:
+        return self.since + min(self.seconds, seconds_max) * self.jitter
+
+
+class RetryAfter:
+    """The times before which nodes do not want a request again. They apply to one path each, so that a throttled
+    lookup does not hold back heartbeats."""
+
+    def __init__(self) -> None:
+        self._delays: dict[tuple[str, str], _Delay] = {}
+
+    def note(self, node: str, path: str, headers: Mapping[str, str], now: float, rng: random.Random) -> None:
+        """Record the ``Retry-After`` of a refusal, if it has one. Jitter keeps clients from returning together."""
+        if (seconds := _seconds(headers)) > 0:
+            delay = _Delay(now, min(seconds, RETRY_AFTER_S_MAX), rng.uniform(1.0, JITTER_MAX))
+            self._delays = {key: each for key, each in self._delays.items() if each.ends_at() > now}
+            self._delays[node, path.partition("?")[0]] = delay
+
+    def waits_s(self, path: str, now: float, backoff_s_max: float) -> dict[str, float]:
+        """The seconds to wait, for each node that must not get a request for ``path`` now.
+
+        No wait ends later than ``backoff_s_max`` after the refusal.
+        """
+        path, seconds_max = path.partition("?")[0], backoff_s_max / JITTER_MAX
+        ends = {node: delay.ends_at(seconds_max) for (node, of), delay in tuple(self._delays.items()) if of == path}
+        return {node: end - now for node, end in ends.items() if end > now}
+
+
+def _seconds(headers: Mapping[str, str]) -> float:
+    """The delay in ``Retry-After``: seconds, or a date that is compared with ``Date``. 0 if absent or invalid."""
+    value = headers.get("retry-after", "").strip()
+    if value.isascii() and value.isdigit():
+        return float(value)
+    try:
+        return (parsedate_to_datetime(value) - parsedate_to_datetime(headers.get("date", ""))).total_seconds()
+    except (ValueError, TypeError, OverflowError):
+        return 0.0

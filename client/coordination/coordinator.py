@@ -1,0 +1,66 @@
+"""What the sessions, locks, campaigns and key views of one client share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+from artemis.client.connection.connection import Connection
+from artemis.client.runtime.base import CLOSE_STEP_S
+from artemis.model import InstanceKey
+
+
+class HeldResource(Protocol):
+    """A session or a campaign, which the client gives up when it closes."""
+
+    instance_key: InstanceKey | None
+    """The instance whose unregistration ends it too."""
+
+    async def shut_down(self, budget_s: float) -> None:
+        """Give the resource up, within ``budget_s`` seconds."""
+
+
+class Coordinator:
+    """The client as the handles of this package see it."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.factory = connection.factory
+        self.runtime = connection.runtime
+        self.key_views: dict[str, Any] = {}
+        """The ``KeyView`` of each followed prefix."""
+        self._held = set[HeldResource]()
+        self.runtime.on_reset(self._reset)
+
+    def _reset(self, *, is_fork: bool) -> None:
+        # They belong to the parent process, or have ended with their event loop.
+        self._held = set()
+
+    def hold(self, resource: HeldResource) -> None:
+        """Give ``resource`` up when the client closes. Raises ``ClientClosed`` if that has begun."""
+        with self.runtime.lock:
+            self.runtime.check_usable()
+            self._held.add(resource)
+
+    def forget(self, resource: HeldResource) -> None:
+        """Leave it to the caller to give ``resource`` up."""
+        with self.runtime.lock:
+            self._held.discard(resource)
+
+    async def end_campaigns(self, instance: InstanceKey) -> None:
+        """End the campaigns of an instance. They could be elected on behalf of whoever registers it next."""
+        with self.runtime.lock:
+            campaigns = [each for each in self._held if each.instance_key == instance]
+        await self._give_up(campaigns)
+
+    async def close(self) -> None:
+        """Close all sessions and end all campaigns."""
+        with self.runtime.lock:
+            resources = tuple(self._held)
+        await self._give_up(resources)
+
+    async def _give_up(self, resources: Iterable[HeldResource]) -> None:
+        clock = self.runtime.clock
+        deadline = clock() + CLOSE_STEP_S
+        for resource in resources:
+            await resource.shut_down(max(0.001, deadline - clock()))

@@ -1,0 +1,7 @@
+"""Looked up, watched and followed services.
+
+- ``calls`` builds the requests.
+- ``watch_cursor`` is the cursor of ``watch``.
+- ``followed`` implements ``follow``. Its cursor is the ``service_cache``, which ``streamed_watch`` keeps current and
+  ``disk_cache`` persists. ``views`` exposes the cache, and ``balancer`` picks an instance.
+"""

@@ -1,0 +1,259 @@
+"""Client-side load balancing by weight, zone and recent failures. No IO.
+
+Threads share these objects without a lock: instance sets are immutable, and every other update is one atomic step.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import accumulate, count
+from typing import Generic, Literal, NamedTuple, TypeVar
+
+from artemis.client.results import RoutedGroup
+from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
+from artemis.region_ids import suffix_of
+from artemis.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
+
+Strategy = Literal["round-robin", "random", "least-recently-failed"]
+STRATEGIES: tuple[Strategy, ...] = ("round-robin", "random", "least-recently-failed")
+
+AVOID_BASE_S = 1.0
+"""An instance is avoided for this many seconds after a failure, and twice as long after each further one."""
+AVOID_MAX_S = 30.0
+GROUP_WEIGHT_MAX = 1_000_000
+"""Resolution of the shares of a rule's groups."""
+
+T = TypeVar("T")
+Address = str | tuple[str, int] | InstanceKey
+
+
+def address_of(instance: Instance) -> Address:
+    """Return what a failure of ``instance`` counts for. The workers of one server are instances with one address."""
+    if instance.url:
+        return instance.url.rstrip("/")
+    if instance.ip:
+        return instance.ip, instance.port
+    return key_of(instance)
+
+
+class _Failure(NamedTuple):
+    at: float
+    avoid_s: float
+
+
+class FailureTracker:
+    """Tracks the latest failure at each address, and how long to avoid the instances there."""
+
+    def __init__(self) -> None:
+        self._latest: dict[Address, _Failure] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._latest)
+
+    def report(self, instance: Instance, now: float, took_s: float = 0.0) -> None:
+        """Record the failure of a call that began ``took_s`` seconds ago.
+
+        The backoff doubles only if the call began shortly after the previous backoff ended. So concurrent failures
+        count once, and a host that lets each call time out is avoided longer each time.
+        """
+        address = address_of(instance)
+        began = now - took_s
+        latest = self._latest.get(address)
+        avoid_s = AVOID_BASE_S
+        if latest is not None and began < latest.at + 4 * latest.avoid_s:
+            was_avoided = began < latest.at + latest.avoid_s
+            avoid_s = latest.avoid_s if was_avoided else min(AVOID_MAX_S, 2 * latest.avoid_s)
+        self._latest[address] = _Failure(now, avoid_s)
+
+    def last_failure_at(self, instance: Instance) -> float:
+        """Return the time of the latest failure at the instance's address, or minus infinity."""
+        latest = self._latest.get(address_of(instance))
+        return -math.inf if latest is None else latest.at
+
+    def avoids(self, instance: Instance, now: float) -> bool:
+        """Whether the instance's address is still in its backoff period."""
+        latest = self._latest.get(address_of(instance))
+        return latest is not None and now < latest.at + latest.avoid_s
+
+    def retain(self, instances: Iterable[Instance]) -> None:
+        """Forget the failures at addresses that none of ``instances`` has."""
+        if self._latest:
+            addresses = set(map(address_of, instances))
+            self._latest = {address: latest for address, latest in self._latest.copy().items() if address in addresses}
+
+
+class WeightedRoundRobin(Generic[T]):
+    """Weighted selection from a fixed set. Items of weight 0 are skipped unless all have weight 0."""
+
+    def __init__(self, items: Iterable[tuple[T, int]]) -> None:
+        weighted = list(items)
+        if any(weight for _, weight in weighted):
+            weighted = [(item, weight) for item, weight in weighted if weight]
+        unit = math.gcd(*(weight for _, weight in weighted)) or 1
+        self.items = tuple(item for item, _ in weighted)
+        self.weights = tuple(max(1, weight // unit) for _, weight in weighted)
+        self._cumulative_weights = list(accumulate(self.weights))
+        self._total = self._cumulative_weights[-1] if self._cumulative_weights else 0
+        # A step coprime with the total visits each point once per round. Near the golden ratio it also spreads the
+        # picks of a heavy instance over the round.
+        self._step = max(1, round(self._total * 0.618))
+        while math.gcd(self._step, self._total) > 1:
+            self._step += 1
+        # A random start: clients that start together must not all begin with the same instance.
+        self._counter = count(random.randrange(self._total or 1))
+
+    def next_item(self) -> T:
+        return self._at(next(self._counter) * self._step % self._total)
+
+    def random_item(self) -> T:
+        return self._at(random.randrange(self._total))
+
+    def _at(self, point: int) -> T:
+        return self.items[bisect_right(self._cumulative_weights, point)]
+
+
+class Balancer:
+    """Picks from an immutable snapshot of a service's instances."""
+
+    def __init__(self, instances: Mapping[InstanceKey, Instance], failover_regions: Collection[str] = ()) -> None:
+        self.by_key = instances
+        self.failover_regions = failover_regions
+        self._zones = set(map(self._zone_of, instances.values()))
+        self._rotations: dict[tuple[bool, str], WeightedRoundRobin[Instance]] = {}
+
+    def is_failover(self, instance: Instance) -> bool:
+        """Whether an instance stands in from another region, such as ``db-1@eu`` in the service ``orders``."""
+        return bool(self.failover_regions) and suffix_of(canonical(instance.instance_id)) in self.failover_regions
+
+    def _zone_of(self, instance: Instance) -> str:
+        """Return the zone in which ``prefer_zone`` finds an instance.
+
+        One that stands in from another region has none: a zone of the same name there is not near the caller.
+        """
+        return "" if self.is_failover(instance) else canonical(instance.zone_id)
+
+    def pick(
+        self,
+        strategy: Strategy,
+        zone_id: str | None,
+        failures: FailureTracker,
+        now: float,
+        *,
+        any_status: bool,
+        tried: Collection[Address] = (),
+    ) -> Instance | None:
+        """Pick an instance that has not failed recently, preferably in ``zone_id``, and none at a ``tried`` address.
+
+        If all have failed recently, return the one that failed longest ago.
+        """
+
+        all_eligible = not failures and not tried
+
+        def is_eligible(instance: Instance) -> bool:
+            return all_eligible or (address_of(instance) not in tried and not failures.avoids(instance, now))
+
+        zone = canonical(zone_id)
+        for scope in (zone, "") if zone and zone in self._zones else ("",):
+            rotation = self._rotation(any_status, scope)
+            if strategy != "least-recently-failed":
+                draw = rotation.random_item if strategy == "random" else rotation.next_item
+                # A skipped instance's slot is consumed, so the others share its load evenly.
+                for _ in rotation.items:
+                    if is_eligible(instance := draw()):
+                        return instance
+            if found := _least_recently_failed(filter(is_eligible, rotation.items), failures):
+                return found
+        left = (instance for instance in self._rotation(any_status, "").items if address_of(instance) not in tried)
+        return _least_recently_failed(left, failures)
+
+    def _rotation(self, any_status: bool, zone: str) -> WeightedRoundRobin[Instance]:
+        """Return the rotation for a zone ("" for all), built on first use. Only the service's own zones get here, which
+        bounds the cache."""
+        rotation = self._rotations.get((any_status, zone))
+        if rotation is None:
+            found = (
+                (instance, own_weight(instance))
+                for instance in self.by_key.values()
+                if (any_status or is_available(instance)) and (not zone or self._zone_of(instance) == zone)
+            )
+            rotation = self._rotations.setdefault((any_status, zone), WeightedRoundRobin(found))
+        return rotation
+
+
+class RouteBalancer:
+    """Picks under one route rule: first a group by its share, then an instance in it."""
+
+    def __init__(self, name: str, groups: Iterable[RoutedGroup], everyone: Balancer) -> None:
+        self._name = name
+        self._groups = tuple(groups)
+        self._everyone = everyone
+        self._rotations: dict[bool, WeightedRoundRobin[Balancer]] = {}
+
+    def pick(
+        self,
+        strategy: Strategy,
+        zone_id: str | None,
+        failures: FailureTracker,
+        now: float,
+        *,
+        any_status: bool,
+        tried: Collection[Address] = (),
+    ) -> Instance | None:
+        """Pick like ``Balancer.pick``. If the chosen group has no working instance, another group with a share stands
+        in. A group without a share never does."""
+        rotation = self._rotation(any_status)
+        draw = rotation.next_item if strategy == "round-robin" else rotation.random_item
+        avoided: list[Instance] = []
+        for group in _first_then_others(draw(), rotation):
+            found = group.pick(strategy, zone_id, failures, now, any_status=any_status, tried=tried)
+            if found is None:
+                continue
+            if not failures or not failures.avoids(found, now):
+                return found
+            avoided.append(found)
+        return _least_recently_failed(avoided, failures)
+
+    def _rotation(self, any_status: bool) -> WeightedRoundRobin[Balancer]:
+        """Return the rotation among the groups that get requests, built on first use."""
+        if (rotation := self._rotations.get(any_status)) is not None:
+            return rotation
+        instances, regions = self._everyone.by_key, self._everyone.failover_regions
+        split = TrafficSplit(_rule_of(self._name, self._groups, instances.values()))
+        members: dict[str, dict[InstanceKey, Instance]] = {}
+        for key, instance in instances.items():
+            if any_status or is_available(instance):
+                for pool in split.add(instance, own_weight(instance), is_failover=self._everyone.is_failover(instance)):
+                    members.setdefault(pool, {})[key] = instance
+        shares = split.pool_shares()
+        weights = integer_weights(shares.values(), GROUP_WEIGHT_MAX)
+        groups = [(Balancer(members[pool], regions), weights[share]) for pool, share in shares.items()]
+        return self._rotations.setdefault(any_status, WeightedRoundRobin(groups or [(self._everyone, 1)]))
+
+
+def _first_then_others(first: Balancer, rotation: WeightedRoundRobin[Balancer]) -> Iterator[Balancer]:
+    """Yield ``first``, then the other groups in a random order that favors those with large shares."""
+    yield first
+    others = [
+        (group, weight) for group, weight in zip(rotation.items, rotation.weights, strict=True) if group is not first
+    ]
+    others.sort(key=lambda each: random.expovariate(each[1]))
+    yield from (group for group, _ in others)
+
+
+def _rule_of(name: str, groups: Iterable[RoutedGroup], instances: Iterable[Instance]) -> Rule:
+    """Convert a rule as lookups send it, with the path of each group but not its name."""
+    # A name is the last part of a path, unless it contains a slash itself.
+    with_slash = sorted({group_name(each) for each in instances if "/" in (each.group_id or "")}, key=len, reverse=True)
+
+    def name_of(path: str) -> str:
+        return next((each for each in with_slash if path.endswith(f"/{each}")), path.rpartition("/")[2])
+
+    return Rule(name, tuple(WeightedGroup(g.path, name_of(g.path), g.weight, g.instance_ids) for g in groups))
+
+
+def _least_recently_failed(instances: Iterable[Instance], failures: FailureTracker) -> Instance | None:
+    """Return the instance that failed longest ago. Ties, such as instances that never failed, are broken at random."""
+    return min(instances, key=lambda instance: (failures.last_failure_at(instance), random.random()), default=None)

@@ -1,0 +1,104 @@
+"""The followed services of a client, which share one cache and one background watch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from artemis.client.connection.connection import Connection
+from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN
+from artemis.client.connection.follower import Follower
+from artemis.client.connection.streams import StreamSuspension
+from artemis.client.connection.watch import Watch
+from artemis.client.discovery.calls import ServiceCalls
+from artemis.client.discovery.disk_cache import DiskCache
+from artemis.client.discovery.service_cache import FIRST_WAIT_S, CachedService, CacheRequest, ServiceCache
+from artemis.client.discovery.streamed_watch import StreamedWatch
+from artemis.client.discovery.views import ServiceView
+from artemis.client.runtime.signals import raised_by_signal_handler
+
+
+class FollowedServices:
+    """Implements ``follow``."""
+
+    def __init__(self, connection: Connection, calls: ServiceCalls, disk_cache: DiskCache | None) -> None:
+        self._connection = connection
+        self._runtime = connection.runtime
+        self._cache = ServiceCache(calls)
+        self._disk_cache = disk_cache
+        self._suspension = StreamSuspension()
+        self._follower = Follower(
+            connection,
+            self._cache,
+            self._save,
+            name="feed",
+            what="the watch of the followed services",
+            new_watch=self._new_watch,
+        )
+        self._runtime.on_reset(self._reset)
+
+    def _reset(self, *, is_fork: bool) -> None:
+        self._cache.forget_first_reads()
+
+    async def follow(self, service_id: str, *, any_status: bool) -> ServiceView:
+        """Return a view once a node has responded, or has failed to. Raises ``InvalidInput`` or ``ClientClosed``."""
+        runtime = self._runtime
+        runtime.check_usable()
+        with runtime.lock:
+            is_first = not self._cache
+            cached = self._cache.get_or_add(service_id)
+        is_new = not cached.is_initialized
+        while not cached.is_initialized:
+            await self._initialize(cached)
+        if is_new:
+            with runtime.lock:
+                now = runtime.clock()
+                if is_first and self._connection.can_stream:
+                    # Applications follow several services in a row. Wait for those, or each would cost a connection.
+                    self._cache.postpone(now, REQUEST_INTERVAL_S_MIN)
+                self._follower.refresh_request(may_wait=self._cache.poll_deadline <= now + FIRST_WAIT_S)
+        await self._follower.catch_up()
+        return ServiceView(cached, self._cache, self._follower, any_status=any_status, clock=runtime.clock)
+
+    async def _initialize(self, cached: CachedService) -> None:
+        """Read a newly followed service, or wait for the caller that is already reading it: a thousand concurrent
+        requests should cause one read."""
+        runtime = self._runtime
+        first_read = cached.first_read
+        if first_read is not None:
+            await runtime.wait(first_read, self._connection.factory.policy.budget_s)
+            if cached.first_read is first_read:
+                cached.first_read = None  # the first reader was interrupted
+            return
+        cached.first_read = first_read = runtime.new_event()
+        try:
+            if self._disk_cache is not None:
+                await runtime.run_file_io(partial(self._disk_cache.load, cached, runtime.clock()))
+            if self._cache.last_error is None:
+                await self._read(self._cache.read_request([cached]))
+            if cached.revision is None:
+                await self._read(self._cache.read_request([cached], "stale"))
+            cached.is_initialized = True
+        finally:
+            cached.first_read = None
+            first_read.set()
+
+    async def _read(self, request: CacheRequest) -> None:
+        try:
+            services = await Watch(self._connection, self._cache).send(request)
+        except Exception as exc:
+            if raised_by_signal_handler(exc):
+                raise
+            return
+        if services is not None:
+            await self._save(services)
+
+    async def _save(self, services: Sequence[CachedService]) -> None:
+        if self._disk_cache is not None:
+            await self._runtime.run_file_io(partial(self._disk_cache.save, services))
+
+    def _new_watch(self) -> Watch[Sequence[CachedService]]:
+        self._cache.reset_poll_wait(self._runtime.clock())
+        if self._connection.can_stream:
+            return StreamedWatch(self._connection, self._cache, self._suspension)
+        return Watch(self._connection, self._cache)

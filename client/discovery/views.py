@@ -1,0 +1,147 @@
+"""``ServiceView``: the application's read-only view of a cached service."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Any
+
+from artemis.client.connection.follower import Follower
+from artemis.client.discovery.balancer import STRATEGIES, Address, Strategy, address_of
+from artemis.client.discovery.service_cache import CachedService, ServiceCache
+from artemis.client.errors import NoInstance
+from artemis.errors import InvalidInput
+from artemis.model import Instance, canonical, is_available, key_of
+from artemis.weights import CANARY
+
+
+class ServiceView:
+    """The instances of one service, kept up to date in the background. Reading it makes no request.
+
+    In a forked child, the first read waits for the current instances, for about ``policy.budget_s`` at most.
+    During an outage it keeps the last known instances indefinitely. Threads may share it.
+    """
+
+    def __init__(
+        self,
+        service: CachedService,
+        services: ServiceCache,
+        follower: Follower[Any],
+        *,
+        any_status: bool,
+        clock: Callable[[], float],
+    ) -> None:
+        self._service = service
+        self._cache = services
+        self._follower = follower
+        self._any_status = any_status
+        self._clock = clock
+
+    @property
+    def service_id(self) -> str:
+        return self._service.service_id
+
+    @property
+    def instances(self) -> tuple[Instance, ...]:
+        """Known instances whose status is ``up`` or missing; all of them if the view has ``any_status``."""
+        self._follower.before_read()
+        return tuple(
+            instance
+            for instance in self._service.balancer.by_key.values()
+            if self._any_status or is_available(instance)
+        )
+
+    @property
+    def primary(self) -> Instance | None:
+        """The primary of the service, or None. Its metadata has the fencing token as ``primary_token``."""
+        elected = [instance for instance in self.instances if _primary_token(instance)]
+        return max(elected, key=_primary_token, default=None)
+
+    @property
+    def revision(self) -> int | None:
+        """Revision of the registry that the instances belong to; None if nothing is known."""
+        self._follower.before_status_read()
+        return self._service.revision
+
+    @property
+    def age_s(self) -> float:
+        """Seconds since a node last confirmed the instances; infinite if none ever did."""
+        self._follower.before_status_read()
+        return self._age_s
+
+    @property
+    def _age_s(self) -> float:
+        return max(0.0, self._clock() - self._service.confirmed_at)
+
+    @property
+    def stale(self) -> bool:
+        """True while the instances cannot be updated, as in an outage, and are the last known ones."""
+        return self._follower.is_stale(self.age_s)
+
+    def pick(
+        self, *, prefer_zone: str | None = None, strategy: Strategy = "round-robin", rule: str | None = CANARY
+    ) -> Instance:
+        """Choose an instance that has not failed recently; see ``report_failure``.
+
+        - ``prefer_zone``: choose from this zone if it has a working instance.
+        - ``strategy``: ``round-robin``, ``random`` or ``least-recently-failed``. The first two honour the metadata
+          entry ``weight``, an integer from 0 to 10,000 that defaults to 1.
+        - ``rule``: the route rule that chooses a group by weight before an instance is chosen in it; None for no rule.
+          If the service has no such rule, or its groups are empty, all instances are candidates.
+
+        Raises ``NoInstance``.
+        """
+        if strategy not in STRATEGIES:
+            raise InvalidInput("strategy", f"must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
+        found = self.pick_untried(prefer_zone, strategy, (), rule)
+        if found is None:
+            raise NoInstance(self._explain_no_instance())
+        return found
+
+    def pick_untried(
+        self,
+        prefer_zone: str | None,
+        strategy: Strategy,
+        tried: Collection[Address],
+        rule: str | None = CANARY,
+    ) -> Instance | None:
+        """Choose an instance like ``pick``, but none at a ``tried`` address. Return None if none is left."""
+        self._follower.before_read()
+        service = self._service
+        balancer = (service.rules.get(canonical(rule)) if rule else None) or service.balancer
+        return balancer.pick(
+            strategy, prefer_zone, service.failures, self._clock(), any_status=self._any_status, tried=tried
+        )
+
+    def report_failure(self, instance: Instance, *, took_s: float = 0.0) -> None:
+        """Report that ``instance`` did not respond, in a call that took ``took_s`` seconds.
+
+        ``pick`` avoids all instances at its address for a second, and longer after each further failure, up to 30 s. If
+        all instances have failed, ``pick`` returns the one that failed longest ago.
+        """
+        listed = self._service.balancer.by_key
+        # The worker that was called may have been replaced meanwhile by another at its address.
+        if key_of(instance) in listed or address_of(instance) in map(address_of, listed.values()):
+            self._service.failures.report(instance, self._clock(), took_s)
+
+    def _explain_no_instance(self) -> str:
+        service = self._service
+        if service.revision is None:
+            why = self._cache.last_error or "no node has responded yet"
+            return f"nothing is known of service {service.service_id!r}: {why}"
+        seen = f"as of revision {service.revision}, {self._age_s:.0f} s ago"
+        statuses = Counter(instance.status for instance in service.balancer.by_key.values())
+        if not statuses:
+            return f"service {service.service_id!r} has no instances, {seen}"
+        listed = ", ".join(f"{count} {status!r}" for status, count in statuses.items())
+        return f"service {service.service_id!r} has no instance that is up, {seen}; statuses: {listed}"
+
+    def __repr__(self) -> str:
+        return (
+            f"<ServiceView {self.service_id!r} {len(self._service.balancer.by_key)} instances, {self._age_s:.0f} s old>"
+        )
+
+
+def _primary_token(instance: Instance) -> int:
+    text = (instance.metadata or {}).get("primary_token") or ""
+    return int(text) if text.isascii() and text.isdecimal() and len(text) <= 20 else 0

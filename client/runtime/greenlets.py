@@ -1,0 +1,120 @@
+"""What the blocking client needs when gevent has patched the standard library.
+
+Its background tasks are then greenlets, which run only while their thread yields to gevent. The master process of
+Gunicorn or uWSGI may never do. So the heartbeats get an OS thread, and the events and the lock that they share with the
+greenlets have to work across OS threads. gevent's own ones may rely on the event loop that is not running.
+"""
+
+from __future__ import annotations
+
+import atexit
+import importlib
+import os
+import socket
+from collections.abc import Callable
+from typing import Any
+
+from artemis.client.runtime.signal_safe_event import SignalSafeEvent
+
+EXIT_WAIT_S = 10.0
+"""Twice the longest request of the default policy."""
+
+_os_threads: dict[GeventEvent, int] = {}
+"""The end of each running OS thread, and its process."""
+
+
+def socket_patcher() -> str | None:
+    """The library that has monkey-patched ``socket`` to use greenlets, or None."""
+    package = socket.socket.__module__.partition(".")[0]
+    return package if package in ("gevent", "eventlet") else None
+
+
+def _gevent(module: str = "") -> Any:
+    """gevent is not a dependency, and is used only if the application has imported it."""
+    return importlib.import_module(f"gevent.{module}" if module else "gevent")
+
+
+class GeventEvent:
+    """An event for greenlets in any OS thread. It wakes each through its own event loop."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._wakeups: set[Any] = set()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        for wakeup in self._wakeups.copy():
+            wakeup.send()
+
+    def clear(self) -> None:
+        self._is_set = False
+
+    def wait(self, timeout_s: float | None) -> None:
+        gevent = _gevent()
+        waiter = _gevent("hub").Waiter()
+        wakeup = gevent.get_hub().loop.async_()  # the one watcher that another thread may trigger
+        wakeup.start(waiter.switch, None)
+        self._wakeups.add(wakeup)
+        try:
+            if not self._is_set:
+                with gevent.Timeout(timeout_s, False):
+                    waiter.get()
+        finally:
+            self._wakeups.discard(wakeup)
+            wakeup.stop()
+
+
+def new_event() -> SignalSafeEvent | GeventEvent:
+    """Create an event that blocks only the thread or greenlet that waits for it."""
+    return GeventEvent() if socket_patcher() == "gevent" else SignalSafeEvent()
+
+
+def threads_are_greenlets() -> bool:
+    """Whether gevent has patched ``threading``."""
+    return socket_patcher() == "gevent" and bool(_gevent("monkey").is_module_patched("threading"))
+
+
+def start_os_thread(run: Callable[[], None]) -> GeventEvent:
+    """Run ``run`` in a daemon thread of the OS, and return an event that is set at its end.
+
+    ``run`` has to close the sockets that it opens, because their event loop ends with it. Raises ``RuntimeError`` if
+    the OS refuses a thread.
+    """
+    ended = GeventEvent()
+
+    def run_and_clean_up() -> None:
+        try:
+            run()
+        finally:
+            _gevent().get_hub().destroy()
+            del _os_threads[ended]
+            ended.set()
+
+    _os_threads[ended] = os.getpid()
+    try:
+        _gevent("monkey").get_original("_thread", "start_new_thread")(run_and_clean_up, ())
+    except RuntimeError:
+        del _os_threads[ended]
+        raise
+    return ended
+
+
+@atexit.register
+def _join_os_threads() -> None:
+    """Wait for the last requests of the clients, which the exit handler of ``sync`` has closed by now.
+
+    A thread that wakes up inside a greenlet while the interpreter shuts down crashes the process.
+    """
+    for ended, pid in _os_threads.copy().items():
+        if pid == os.getpid():
+            ended.wait(EXIT_WAIT_S)
+
+
+def greenlet_starter() -> Callable[[Callable[[], None]], None]:
+    """Return a function with which any OS thread can start a greenlet in the current one."""
+    gevent = _gevent()
+    loop = gevent.get_hub().loop
+    return lambda run: loop.run_callback_threadsafe(gevent.spawn, run)

@@ -1,0 +1,203 @@
+"""The runtime of the blocking client: daemon threads, which gevent or eventlet may have turned into greenlets.
+
+A real thread does not exist in a forked child, but a greenlet does. It would read the parent's watches, and run its
+callbacks, in every child. So a background task that finds itself in another process blocks for ever, without running
+its cleanup. ``connection.sync_http`` keeps it from reading the parent's sockets until then.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import inspect
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+
+from artemis.client.errors import ClientClosed
+from artemis.client.runtime import greenlets
+from artemis.client.runtime.base import Environment, Runtime, Work
+from artemis.client.runtime.blocking import run_sync
+from artemis.client.runtime.greenlets import GeventEvent, socket_patcher
+from artemis.client.runtime.signal_safe_event import SignalSafeEvent
+
+_task_pid = ContextVar[int | None]("artemis_task_pid", default=None)
+"""The process that started the running background task. None in the application's code."""
+_task = ContextVar[object]("artemis_task", default=None)
+"""The running background task."""
+_start_greenlet = ContextVar[Callable[[Callable[[], None]], None] | None]("artemis_start_greenlet", default=None)
+"""In an OS thread among greenlets: starts a greenlet in the application's thread."""
+_blocked_tasks: list[threading.Event] = []
+"""What inherited tasks wait for. A greenlet that nothing refers to is unwound, which would run its cleanup."""
+_context_locks: dict[int, _thread.RLock] = {}
+"""Serializes the first use in each process. A lock of the parent may be held by a thread that the child lacks."""
+
+
+class _ThreadTask:
+    """A thread as ``threading`` makes it, which may be a greenlet, or else a thread of the OS."""
+
+    def __init__(self, work: Work, on_end: Callable[[_ThreadTask], object]) -> None:
+        self.is_running = True
+        self.thread: threading.Thread | None = None
+        self._work = work
+        self._on_end = on_end
+        self._pid = os.getpid()
+        self._os_thread_ended: GeventEvent | None = None
+
+    def start(self, name: str) -> None:
+        self.thread = threading.Thread(target=self._run, name=f"artemis-client-{name}", daemon=True)
+        self.thread.start()
+
+    def start_in_os_thread(self) -> None:
+        start_greenlet = greenlets.greenlet_starter()
+
+        def run() -> None:
+            _start_greenlet.set(start_greenlet)
+            self._run()
+
+        self._os_thread_ended = greenlets.start_os_thread(run)
+
+    def _run(self) -> None:
+        _task.set(self)
+        _task_pid.set(self._pid)
+        try:
+            run_sync(self._work())
+        finally:
+            self.is_running = False
+            self._on_end(self)
+
+    def join(self, timeout_s: float) -> None:
+        if self is _task.get():
+            return
+        if self._os_thread_ended is not None:
+            self._os_thread_ended.wait(timeout_s)
+        elif self.thread is not None and self.thread.ident is not None:
+            self.thread.join(timeout_s)
+
+    async def stop(self) -> None:
+        """Do nothing: a thread cannot be cancelled."""
+
+
+class ThreadRuntime(Runtime):
+    """A runtime on threads. It survives a fork, and monkey-patching unless real threads are already running."""
+
+    is_blocking = True
+
+    def __init__(self, environment: Environment) -> None:
+        super().__init__(environment)
+        self._socket_type = socket.socket
+        self._patched_too_late: str | None = None
+
+    def _begin_context(self) -> None:
+        super()._begin_context()
+        if socket_patcher() == "gevent":
+            # Between OS threads only. Greenlets take turns only when they block, which a holder does not do for long.
+            self.lock = _thread.RLock()
+        self._tasks: dict[_ThreadTask, bool] = {}
+        """The running tasks, and whether ``join_all`` waits for each."""
+
+    def check_context(self) -> None:
+        pid = os.getpid()
+        if pid == self.pid and socket.socket is self._socket_type:
+            return
+        with _context_locks.setdefault(pid, _thread.RLock()):
+            if pid != self.pid:
+                self._patched_too_late = None
+                self._reset()
+            elif socket.socket is not self._socket_type and (patcher := socket_patcher()):
+                if self._tasks:
+                    self._patched_too_late = patcher
+                else:
+                    self._reset()  # the old events and connections would block all greenlets
+            # Last, so that other threads wait for the reset.
+            self._socket_type = socket.socket
+            self.pid = pid
+
+    def check_usable(self) -> None:
+        super().check_usable()
+        if self._patched_too_late is not None:
+            raise ClientClosed(
+                f"{self._patched_too_late} patched the standard library after the client had started its threads; "
+                "patch before the first use of the client, best in the first line of the program"
+            )
+
+    def new_event(self) -> SignalSafeEvent | GeventEvent:
+        return greenlets.new_event()
+
+    async def _wait(self, event: SignalSafeEvent | GeventEvent, timeout_s: float | None) -> None:
+        event.wait(timeout_s)
+
+    def stop_if_inherited(self) -> None:
+        if _task_pid.get() not in (None, os.getpid()):
+            never = threading.Event()
+            _blocked_tasks.append(never)
+            never.wait()
+
+    def start(self, name: str, work: Work, *, is_joined: bool = True, needs_os_thread: bool = False) -> _ThreadTask:
+        tasks = self._tasks
+        task = _ThreadTask(work, on_end=lambda ended: tasks.pop(ended, None))
+        tasks[task] = is_joined
+        try:
+            if needs_os_thread and greenlets.threads_are_greenlets():
+                task.start_in_os_thread()
+            else:
+                task.start(name)
+        except RuntimeError:
+            del tasks[task]
+            raise
+        return task
+
+    async def join_all(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        for task, is_joined in self._tasks.copy().items():
+            if is_joined:
+                task.join(max(0.0, deadline - time.monotonic()))
+
+    @property
+    def forks_without_the_gil(self) -> bool:
+        uwsgi = sys.modules.get("uwsgi")
+        return uwsgi is not None and hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0
+
+    def current_task(self) -> object:
+        return threading.current_thread()
+
+    async def run_file_io(self, work: Callable[[], None]) -> None:
+        work()
+
+    def _is_cancellation(self, exc: BaseException) -> bool:
+        # Signals raise exceptions only in the main thread, but a greenlet can be killed.
+        return type(exc).__name__ == "GreenletExit"
+
+    async def run_callback(self, callback: Callable[[], object]) -> None:
+        # A callback may fork, for example with ``multiprocessing``. The child must be able to use the client.
+        token = _task_pid.set(None)
+        try:
+            result = callback()
+            if inspect.isawaitable(result):
+                asyncio.run(_await(result))
+        finally:
+            _task_pid.reset(token)
+            self.stop_if_inherited()
+
+    async def notify(self, callback: Callable[[], object]) -> None:
+        pid = os.getpid()
+
+        def run() -> None:
+            if os.getpid() == pid:
+                run_sync(self._log_callback_error(self.run_callback(callback)))
+
+        if (start_greenlet := _start_greenlet.get()) is None:
+            run()
+        else:
+            start_greenlet(run)  # the application's sockets and subprocesses work only in its own thread
+
+    async def start_callback(self, work: Work) -> None:
+        await work()
+
+
+async def _await(result: Awaitable[object]) -> None:
+    await result
