@@ -383,9 +383,13 @@ def test_states_differ_in_colour_and_shape_and_ports_do_not_wrap(running: Browse
     post(here, "pull-out", {"instance": {**key, "instance_id": "b"}, **ANN})
     post(here, "checks/report", {**key, "instance_id": "d", "verdict": "failing"})
     post(here, "checks/report", {**key, "instance_id": "e", "verdict": "warning"})
-    marks = "all => all.map(it => getComputedStyle(it, '::before')).map(it => [it.backgroundColor, it.clipPath])"
+    # Each script finds its own elements. A locator would find them in an earlier call, and a live update in between
+    # would leave the script with detached elements, which have neither style nor size.
+    marks = """() => [...document.querySelectorAll('#found .state')]
+        .map(it => getComputedStyle(it, '::before'))
+        .map(it => [it.backgroundColor, it.clipPath])"""
     lines_of_port = """() => {
-        const link = document.querySelector('td.address a');  // in the same call, because live updates replace it
+        const link = document.querySelector('td.address a');
         const text = [...link.childNodes].map(it => it.firstChild ?? it).find(it => it.data.includes(':18443'));
         const range = new Range(), start = text.data.indexOf('l:18443');
         range.setStart(text, start);
@@ -395,7 +399,7 @@ def test_states_differ_in_colour_and_shape_and_ports_do_not_wrap(running: Browse
     for theme in get_args(Theme):
         with new_page(running, theme) as page:
             page.goto(f"{here}/ui/service?id={service}")
-            colours, shapes = zip(*page.locator("#found .state").evaluate_all(marks), strict=True)
+            colours, shapes = zip(*page.evaluate(marks), strict=True)
             assert (len(set(colours)), len(set(shapes))) == (5, 5)
             for width in (320, 380, 440, 800, 1100):
                 page.set_viewport_size({"width": width, "height": 800})
