@@ -2,8 +2,10 @@
 "use strict";
 {
   const page = () => document.getElementById("page");
-  // A refresh must not discard what the user is typing.
-  const busy = () => page().querySelector("input:focus, select:focus, button:focus");
+  // A refresh must not discard what the user is typing, or replace a link in the middle of a click.
+  const busy = () => page().querySelector("input:focus, select:focus, button:focus, a:active");
+  const address = () => location.pathname + location.search;
+  const linksTo = (href) => [...page().querySelectorAll(`a[href="${CSS.escape(href)}"]`)];
   // After a refresh, wait this many times as long as it took, so that an expensive page cannot occupy the node.
   const PAUSE_FACTOR = 4;
   const PAUSE_MS_MAX = 10000;
@@ -16,14 +18,26 @@
     if (missed) return;
     refreshing = true;
     const started = performance.now();
-    const alike = (address) => [...page().querySelectorAll(`a[href="${CSS.escape(address)}"]`)];
-    const link = document.activeElement?.getAttribute("href");
-    const place = link ? alike(link).indexOf(document.activeElement) : -1;
-    const options = { target: "#page", select: "#page", swap: "outerHTML" };
+    const requested = address();
+    let focusedHref = null;
+    let focusedIndex = -1;
+    // The user keeps working while the node responds, so what counts is the page just before it is replaced.
+    const beforeSwap = (event) => {
+      if (event.detail.target !== page()) return;
+      if (busy() || address() !== requested) {
+        event.detail.shouldSwap = false;
+        missed = true;
+        return;
+      }
+      focusedHref = document.activeElement?.getAttribute("href");
+      if (focusedHref) focusedIndex = linksTo(focusedHref).indexOf(document.activeElement);
+    };
+    document.addEventListener("htmx:beforeSwap", beforeSwap);
     try {
-      await htmx.ajax("GET", location.pathname + location.search, options);
-      if (place >= 0) alike(link).at(place)?.focus();
+      await htmx.ajax("GET", requested, { target: "#page", select: "#page", swap: "outerHTML" });
+      if (focusedIndex >= 0) linksTo(focusedHref).at(focusedIndex)?.focus();
     } finally {
+      document.removeEventListener("htmx:beforeSwap", beforeSwap);
       const resume = () => {
         refreshing = false;
         if (missed) refresh();
@@ -57,7 +71,9 @@
   });
   // The token has expired: show the login page rather than stale data.
   document.addEventListener("htmx:responseError", (event) => event.detail.xhr.status === 401 && location.reload());
-  document.addEventListener("focusout", () => setTimeout(() => missed && refresh()));
+  for (const type of ["focusout", "pointerup", "dragend"]) {
+    document.addEventListener(type, () => setTimeout(() => missed && refresh()));
+  }
   // A browser may keep the page in memory for its Back button, even with Cache-Control: no-store.
   addEventListener("pagehide", () => document.getElementById("secret")?.replaceChildren("The secret was shown once."));
   // The ages and errors of links change without an event.
