@@ -422,14 +422,21 @@ def test_a_list_is_filtered_while_typing_and_sorted_by_a_click(page: Page, here:
     expect(page.locator("#found")).to_contain_text("No instance matches the filters.")
 
 
+def hold_first(page, url):
+    """Return a list that gets the route of the first matching request. Later requests pass."""
+    held = []
+    # With ``times=1``, Playwright would release all held requests when its last handler expires.
+    page.route(url, lambda route: route.continue_() if held else held.append(route))
+    return held
+
+
 @contextmanager
 def slow_update(page, url, service):
     """Open the page of a service. The live update that adds instance ``b`` arrives only after the block."""
     address = f"{url}/ui/service?id={service}"
-    held = []
     register(url, service, a="10.14.0.1")
     page.goto(address)
-    page.route(lambda requested: requested == address, lambda route: held.append(route), times=1)
+    held = hold_first(page, lambda requested: requested == address)
     register(url, service, b="10.14.0.2")
     until(lambda: page.title() and held, "the page requests an update")  # routes are handled only during a call
     yield
@@ -451,6 +458,28 @@ def test_a_slow_update_keeps_what_was_typed_meanwhile(page, here, service, leave
     assert field.input_value() == "blue"
     page.evaluate("document.activeElement.blur()")
     expect(page.locator("[data-outdated]")).to_have_count(0)  # the skipped update is repeated
+    expect(field).to_have_value("blue")
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_an_update_does_not_overtake_a_filter(page, here, service, is_sent):
+    field = page.get_by_label("Tag")
+    held = hold_first(page, re.compile("tag=blue"))
+    page.clock.install(time=0)
+    with slow_update(page, here, service):
+        page.clock.pause_at(3600)  # the filter is sent 200 ms after the last key
+        field.fill("blue")
+        field.blur()
+        if is_sent:
+            page.clock.run_for(200)
+    assert field.input_value() == "blue"
+    page.evaluate("document.getElementById('page').dataset.outdated = true")
+    page.clock.resume()
+    until(lambda: page.title() and held, "the filter is sent")
+    held[0].continue_()
+    expect(page.locator("#found")).to_contain_text("No instance matches the filters.")
+    page.clock.fast_forward(10_000)  # the longest pause between updates
+    expect(page.locator("[data-outdated]")).to_have_count(0)
     expect(field).to_have_value("blue")
 
 

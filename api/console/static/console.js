@@ -2,8 +2,9 @@
 "use strict";
 {
   const page = () => document.getElementById("page");
-  // A refresh must not discard what the user is typing, or replace a link in the middle of a click.
-  const busy = () => page().querySelector("input:focus, select:focus, button:focus, a:active");
+  // A refresh must not discard what the user is typing, a click in progress, or a filter that is not yet applied.
+  const BUSY = "input:focus, select:focus, button:focus, a:active, .filters.unsent, .filters.htmx-request";
+  const busy = () => page().querySelector(BUSY);
   const address = () => location.pathname + location.search;
   const linksTo = (href) => [...page().querySelectorAll(`a[href="${CSS.escape(href)}"]`)];
   // After a refresh, wait this many times as long as it took, so that an expensive page cannot occupy the node.
@@ -71,7 +72,9 @@
   });
   // The token has expired: show the login page rather than stale data.
   document.addEventListener("htmx:responseError", (event) => event.detail.xhr.status === 401 && location.reload());
-  for (const type of ["focusout", "pointerup", "dragend"]) {
+  document.addEventListener("input", (event) => event.target.closest(".filters[hx-get]")?.classList.add("unsent"));
+  document.addEventListener("htmx:beforeRequest", (event) => event.target.classList.remove("unsent"));
+  for (const type of ["focusout", "pointerup", "dragend", "htmx:afterRequest"]) {
     document.addEventListener(type, () => setTimeout(() => missed && refresh()));
   }
   // A browser may keep the page in memory for its Back button, even with Cache-Control: no-store.
