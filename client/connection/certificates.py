@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import ssl
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -51,6 +52,11 @@ def _certificate_files(cert: object) -> tuple[str, ...]:
     return tuple(os.fspath(part) if isinstance(part, os.PathLike) else part for part in cert or ())
 
 
+def _absolute(path: str) -> str:
+    """Make a path absolute without resolving symbolic links, which a rotation of certificates may replace."""
+    return str(Path(os.fsdecode(path)).absolute())
+
+
 class _ReloadingContext(ssl.SSLContext):
     """Checks its files at each new connection. If changed files are invalid, the previous ones stay in use."""
 
@@ -62,6 +68,10 @@ class _ReloadingContext(ssl.SSLContext):
         self._certificate = certificate
         self._stamps = self._stat_files()
         self._context = self._load()
+        # Errors above name the files as they were given. Reloads must also find them after a change of directory.
+        if isinstance(verify, str):
+            self._verify = _absolute(verify)
+        self._certificate = (*map(_absolute, certificate[:2]), *certificate[2:])
 
     def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
         return self._current_context().wrap_bio(*args, **options)
@@ -95,7 +105,7 @@ class _ReloadingContext(ssl.SSLContext):
             if not isinstance(self._verify, str):
                 context = httpx.create_ssl_context(verify=self._verify)
             elif os.path.isdir(self._verify):
-                context = ssl.create_default_context(capath=self._verify)
+                context = ssl.create_default_context(capath=_absolute(self._verify))
             else:
                 context = ssl.create_default_context(cafile=self._verify)
         except (ssl.SSLError, OSError) as exc:

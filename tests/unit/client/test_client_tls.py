@@ -10,7 +10,7 @@ import httpx
 import pytest
 import trustme
 
-from artemis.client import InvalidInput, Unavailable
+from artemis.client import ArtemisClient, InvalidInput, Unavailable
 from tests.support.client_tls import (
     both_clients,
     server_side,
@@ -111,3 +111,19 @@ def test_files_may_be_given_as_paths(register: Register, authority: trustme.CA, 
                 register(address, **{field: wrong})
             assert caught.value.field == field
     assert [kind for kind, _ in cluster.applied] == ["register", "unregister"] * 3
+
+
+def test_relative_files_are_reloaded_after_a_change_of_directory(authority, tmp_path, monkeypatch):
+    def write_files(issuer):
+        issuer.cert_pem.write_to_path(tmp_path / "ca")
+        issuer.issue_cert("client.test").private_key_and_cert_chain_pem.write_to_path(tmp_path / "cert")
+
+    tls = server_side(authority)
+    authority.configure_trust(tls)
+    tls.verify_mode = ssl.CERT_REQUIRED
+    write_files(trustme.CA(organization_name="a former authority"))
+    monkeypatch.chdir(tmp_path)
+    with serving(FakeCluster(), tls=tls) as address, ArtemisClient([address], verify="ca", cert="cert") as client:
+        monkeypatch.chdir("/")  # as a daemon does
+        write_files(authority)
+        assert client.lookup("orders").instances == ()
