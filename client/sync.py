@@ -17,6 +17,7 @@ from artemis.client.connection.pool import BlockingPool
 from artemis.client.coordination.blocking import Campaign, Keys, Lock, Session
 from artemis.client.operations import ClientOperations
 from artemis.client.registration.registrations import Registration
+from artemis.client.runtime import greenlets
 from artemis.client.runtime.base import Environment
 from artemis.client.runtime.blocking import blocking, blocking_iterator
 from artemis.client.runtime.threads import ThreadRuntime
@@ -54,7 +55,17 @@ class ArtemisClient(BaseClient[httpx.BaseTransport, Registration, Lock, Campaign
     history = blocking(_Operations.history)
     why = blocking(_Operations.why)
     request = blocking(_Operations.request)
-    close = blocking(_Operations.close)
+    _close = blocking(_Operations.close)
+
+    def close(self) -> None:
+        """Release all locks, unregister all instances and close the connections, like ``AsyncArtemisClient.close``.
+
+        In a signal handler under gevent, which cannot block, this returns at once and completes in a greenlet.
+        """
+        if greenlets.is_in_hub():
+            greenlets.run_before_exit(self._close)
+        else:
+            self._close()
 
     @staticmethod
     def _new_runtime(

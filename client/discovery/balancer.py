@@ -124,6 +124,10 @@ class Balancer:
         self._zones = set(map(self._zone_of, instances.values()))
         self._rotations: dict[tuple[bool, str], WeightedRoundRobin[Instance]] = {}
 
+    def reset_rotations(self) -> None:
+        """Make each rotation begin again at a random position."""
+        self._rotations = {}
+
     def is_failover(self, instance: Instance) -> bool:
         """Whether an instance stands in from another region, such as ``db-1@eu`` in the service ``orders``."""
         return bool(self.failover_regions) and suffix_of(canonical(instance.instance_id)) in self.failover_regions

@@ -35,10 +35,7 @@ class FollowedServices:
             what="the watch of the followed services",
             new_watch=self._new_watch,
         )
-        self._runtime.on_reset(self._reset)
-
-    def _reset(self, *, is_fork: bool) -> None:
-        self._cache.forget_first_reads()
+        self._runtime.on_reset(self._cache.on_reset)
 
     async def follow(self, service_id: str, *, any_status: bool) -> ServiceView:
         """Return a view once a node has responded, or has failed to. Raises ``InvalidInput`` or ``ClientClosed``."""

@@ -64,6 +64,15 @@ class CachedService:
         self.first_read: Event | None = None
         """While the first read is in progress, an event that is set when it ends."""
         self._grace_ends_at = -math.inf
+        self._is_inherited = False
+        """The instances come from the parent process, and no read has confirmed them since."""
+
+    def on_fork(self) -> None:
+        """Prepare the entry for its first use in a forked child."""
+        self._is_inherited = True
+        # At the parent's position, all short-lived workers would pick the same instance.
+        self.balancer.reset_rotations()
+        self._build_rules()
 
     def replace_instances(self, instances: Mapping[InstanceKey, Instance], revision: int, confirmed_at: float) -> None:
         known = self.balancer.by_key, self.balancer.failover_regions
@@ -101,12 +110,15 @@ class CachedService:
         cluster_id: str | None = None,
     ) -> None:
         """Apply a linearizable full read. ``requested_revision`` is the cached revision when the read began."""
+        found, routes = (_by_key(read.instances), read.routes) if read else ({}, {})
         if revision < (self.revision or 0) or is_other_cluster(self.cluster_id, cluster_id):
             if self.revision != requested_revision:
                 return  # a later read has already been applied
-            self._grace_ends_at = now + REBUILD_GRACE_S
+            # An idle child's cache and the rebuild may both be days old, so its instances are only a last resort.
+            if not self._is_inherited or not found:
+                self._grace_ends_at = now + REBUILD_GRACE_S
+        self._is_inherited = False
         self.note_cluster(cluster_id)
-        found, routes = (_by_key(read.instances), read.routes) if read else ({}, {})
         self.read_at = math.inf
         if now < self._grace_ends_at:
             found, routes = {**self.balancer.by_key, **found}, {**self.routes, **routes}
@@ -199,10 +211,12 @@ class ServiceCache(Cursor[CacheRequest, Sequence[CachedService]]):
         super().restart(now)
         self._invalidate_all(now)
 
-    def forget_first_reads(self) -> None:
-        """Drop the events of first reads that were in progress in another process or event loop."""
+    def on_reset(self, *, is_fork: bool) -> None:
+        """Drop the state that belongs to the previous process or event loop."""
         for cached in self._services.values():
             cached.first_read = None
+            if is_fork:
+                cached.on_fork()
 
     def is_served_by(self, request: CacheRequest, now: float) -> bool:
         """Whether the stream that ``request`` has opened is all it takes to keep every service current."""

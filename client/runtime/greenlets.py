@@ -118,3 +118,15 @@ def greenlet_starter() -> Callable[[Callable[[], None]], None]:
     gevent = _gevent()
     loop = gevent.get_hub().loop
     return lambda run: loop.run_callback_threadsafe(gevent.spawn, run)
+
+
+def is_in_hub() -> bool:
+    """Whether the caller runs in gevent's event loop, as a signal handler usually does. It cannot block there."""
+    return socket_patcher() == "gevent" and isinstance(_gevent().getcurrent(), _gevent("hub").Hub)
+
+
+def run_before_exit(run: Callable[[], None]) -> None:
+    """Start ``run`` in a greenlet that the interpreter waits for when it exits."""
+    greenlet = _gevent().spawn(run)
+    atexit.register(greenlet.join, EXIT_WAIT_S)
+    greenlet.rawlink(lambda _: atexit.unregister(greenlet.join))

@@ -19,6 +19,7 @@ from jepsen_lite.cluster import Cluster, free_ports
 from tests.cluster.calls import checked
 from tests.support.client_tls import server_side
 from tests.support.fake_cluster import FakeCluster
+from tests.support.forks import holds_in_child
 from tests.support.socket_cluster import serving
 from tests.support.waiting import until, until_equal
 
@@ -77,8 +78,8 @@ def run(tmp_path, url, service, port):
     return running
 
 
-def callee(service, name):
-    return Instance(service_id=service, instance_id=name, url=f"http://{name}.test/")
+def callee(service, name, **fields):
+    return Instance(service_id=service, instance_id=name, url=f"http://{name}.test/", **fields)
 
 
 CELERY = """
@@ -121,6 +122,23 @@ def test_the_first_task_of_each_celery_worker_gets_current_data(run, client, ser
         until(lambda: sum(bool(path.read_text()) for path in tmp_path.glob("seen-*")) == 4)
     for path in tmp_path.glob("seen-*"):
         assert json.loads(path.read_text()) == ["http://new.test/", "green", False, False]
+
+
+@pytest.mark.parametrize("rule", [None, "canary"])
+def test_workers_that_pick_only_once_reach_every_instance(client, service, rule):
+    """As with Celery's ``--max-tasks-per-child=1``."""
+    groups = {"a": "stable", "b": "stable", "c": "next"}
+    client.register_all([callee(service, name, group_id=group) for name, group in groups.items()])
+    canary = {"service_id": service, "rule": "canary", "canary": {"group_id": "next", "percent": 50}}
+    client.request("/api/rules/set", body={**canary, "by": "ann", "reason": "version 2"})
+    view = client.follow(service)
+    assert {view.pick(rule=rule).instance_id for _ in range(4)} == set(groups)
+
+    def worker_picks(name):
+        return holds_in_child(lambda: view.pick(rule=rule).instance_id == name)
+
+    for name in groups:
+        assert any(worker_picks(name) for _ in range(80)), name  # fails by chance once in 10 ** 10 runs
 
 
 WSGI = """
@@ -271,6 +289,39 @@ def test_under_gevent_callbacks_run_in_the_applications_thread_and_nothing_leaks
     with run(PATCH + PRELUDE + CALLBACKS, "application") as process:
         assert process.wait(120) == 0
     assert client.lookup(service).instances == ()
+    assert "Traceback" not in (tmp_path / "log").read_text()
+
+
+CLOSE_IN_HANDLER = """
+import signal, sys
+client = ArtemisClient([URL])
+client.register(Instance(service_id=SERVICE, instance_id="1", url="http://a/"), ttl_ms=600_000)
+client.lock(SERVICE, ttl_ms=600_000).acquire()
+open("registered", "w").close()
+
+def on_signal(*_):
+    client.close()
+    if sys.argv[1] != "continues":
+        sys.exit(0)
+
+signal.signal(signal.SIGALRM, on_signal)
+signal.alarm(1)
+try:
+    time.sleep(600)
+finally:
+    if sys.argv[1] == "yields and exits":
+        time.sleep(0)
+"""
+
+
+@pytest.mark.parametrize("then", ["exits", "yields and exits", "continues"])
+def test_under_gevent_a_signal_handler_closes_the_client(run, client, service, tmp_path, then):
+    with run(PATCH + PRELUDE + CLOSE_IN_HANDLER, "application", then) as process:
+        if then != "continues":
+            assert process.wait(120) == 0
+        until((tmp_path / "registered").exists)
+        until_equal(lambda: client.lookup(service).instances, ())
+        assert client.request("/api/locks", {"name": service}).content["locks"] == []
     assert "Traceback" not in (tmp_path / "log").read_text()
 
 

@@ -129,6 +129,18 @@ def test_a_registry_that_lost_its_data_has_time_to_hear_of_its_services_again() 
     assert story.poll(4) == "watch?since=4"
 
 
+def test_a_forked_child_keeps_instances_from_before_a_rebuild_only_if_none_is_listed() -> None:
+    story = Story("orders", "stock")
+    story.read(50, orders="ab", stock="s")
+    story.services.on_reset(is_fork=True)
+    story.services.restart(story.now)
+    story.read(9, orders="c")
+    assert (story["orders"], story["stock"]) == ("c", "s")
+    story.fail()
+    story.read(1, orders="d")
+    assert story["orders"] == "cd", "the child was watching during the second rebuild"
+
+
 def test_an_answer_below_a_tables_revision_makes_it_read() -> None:
     """The registry lost its data between two calls, and only a new service showed it."""
     story = Story("orders")
