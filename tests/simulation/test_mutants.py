@@ -21,6 +21,8 @@ pytestmark = pytest.mark.tools
 
 ROOT = Path(__file__).parents[2]
 CLEAN_SECONDS = 4.0
+TIMEOUT_S = 1800
+"""For all mutants together, which can take over ten minutes on a busy machine. Each also has a limit of its own."""
 
 
 @pytest.fixture(scope="module")
@@ -33,13 +35,14 @@ def verdicts() -> dict[str, str]:
         capture_output=True,
         text=True,
         check=False,
-        timeout=600,
+        timeout=TIMEOUT_S,
     )
     rows = [json.loads(line) for line in done.stdout.splitlines()]
     assert len(rows) == len(mutants.FAST), done.stderr[-2000:]
     return {row["name"]: row["found"] for row in rows}
 
 
+@pytest.mark.timeout(TIMEOUT_S + 60)
 @pytest.mark.parametrize("name", mutants.FAST)
 def test_a_planted_bug_is_found(name: str, verdicts: dict[str, str]) -> None:
     assert verdicts[name], f"{name} survives: python -m tests.simulation.mutants --only {name}"
