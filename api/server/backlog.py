@@ -63,6 +63,11 @@ class Backlog:
             loop.call_soon(self._resume_some)
 
     @property
+    def has_waiting_work(self) -> bool:
+        """Whether a step or a request waits to be resumed."""
+        return bool(self.steps or self._requests)
+
+    @property
     def is_late(self) -> bool:
         """Whether a request has waited for more than ``BRIEF_SECONDS``: the server has too many clients."""
         return bool(self._requests) and self._clock() - self._requests[0][0] >= BRIEF_SECONDS
@@ -78,7 +83,7 @@ class Backlog:
         self.is_iteration_full = False
 
     def _resume_some(self) -> None:
-        self.is_congested = self.is_iteration_full or bool(self.steps or self._requests)
+        self.is_congested = self.is_iteration_full or self.has_waiting_work
         if not self.is_congested:
             return
         # Scheduled first, so that a step which raises does not leave the others waiting.

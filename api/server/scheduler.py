@@ -44,7 +44,7 @@ SLICE_SECONDS: Final = 0.002
 DEBT_SECONDS_MAX: Final = 0.02
 """On a busy machine a step may take long without doing much. This keeps the next pause below one second."""
 UNCONTENDED_SECONDS: Final = 0.02
-"""There is no contention if no light client has used the loop while it was free for this long."""
+"""There is no contention if the backlog is empty, and no light client has used the free loop for this long."""
 UNCONTENDED_SLICE_SECONDS: Final = 0.016
 """Replaces ``SLICE_SECONDS`` without contention. With shorter slices, fewer writes would share a commit."""
 RESUMED_MAX: Final = 16
@@ -251,8 +251,12 @@ class FairScheduler:
         """Whether heavy clients have used up their slice."""
         if now - self._refreshed_at >= DEBT_REFRESH_SECONDS:
             self._pay_debt(now)
-        is_contended = now - self._light_at < UNCONTENDED_SECONDS
-        return self._debt_s >= (SLICE_SECONDS if is_contended else UNCONTENDED_SLICE_SECONDS)
+        return self._debt_s >= (SLICE_SECONDS if self._is_contended(now) else UNCONTENDED_SLICE_SECONDS)
+
+    def _is_contended(self, now: float) -> bool:
+        # Light clients in the backlog run no steps. Under a CPU limit, an uncontended slice fills a whole iteration, so
+        # they would never leave it.
+        return now - self._light_at < UNCONTENDED_SECONDS or self.backlog.has_waiting_work
 
     def _pay_debt(self, now: float) -> None:
         paid_s = THROTTLED_SHARE / (1 - THROTTLED_SHARE) * (now - self.worked()) + MINIMUM_SHARE * now
@@ -291,7 +295,7 @@ class FairScheduler:
 
     def _resume_some(self) -> None:
         now = self._clock()
-        if now - self._light_at >= UNCONTENDED_SECONDS:
+        if not self._is_contended(now):
             self._debt_s = 0.0
         if self.is_pausing(now):
             asyncio.get_running_loop().call_later(self._debt_s, self._resume_some)

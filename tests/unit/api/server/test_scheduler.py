@@ -59,13 +59,15 @@ class Loop(asyncio.SelectorEventLoop):
 class Scene:
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
+        self.cores = 1.0
+        """The CPU limit of the process."""
         self.scheduler = FairScheduler(ResourceLimits(exempt=("10.0.0.0/8",)), loop.time, lambda: loop.worked)
 
     def share(self, host: str) -> ClientAccount:
         return self.scheduler.account((host, 1))
 
     def work(self, seconds: float) -> None:
-        self.loop.now += seconds
+        self.loop.now += seconds / self.cores
         self.loop.worked += seconds
 
     async def steps(self, seconds: float, steps: int) -> None:
@@ -431,6 +433,27 @@ def test_probes_get_a_fair_share_and_no_more_while_heavy_clients_fill_the_queue(
         assert scene.loop.now - began >= at_fair_share_s / 2
         if connections == 1:
             assert scene.loop.now - began <= 5 * at_fair_share_s  # the iterations of a busy loop are long
+        assert not any(task.done() for task in load)
+
+    play(story)
+
+
+@pytest.mark.parametrize("cores", [0.12, 0.2, 0.3, 0.5, 1.0])
+@pytest.mark.parametrize("connections", [10, 300])
+def test_a_heavy_client_cannot_keep_light_ones_in_the_backlog_under_a_cpu_limit(cores, connections):
+    step_s = 0.003
+
+    async def story(scene):
+        async def flood():
+            while True:
+                await scene.task(GREEDY, step_s)
+
+        scene.cores = cores
+        load = [asyncio.ensure_future(flood()) for _ in range(connections)]
+        for _ in range(5):
+            await asyncio.sleep(0.5)  # the flood is alone again
+            async with asyncio.timeout(STEPS * RESUMED_MAX * step_s / cores):  # each step may wait for one batch
+                await scene.task(HONEST, SHORT_S)
         assert not any(task.done() for task in load)
 
     play(story)
