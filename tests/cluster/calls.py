@@ -68,6 +68,13 @@ class Calls(Pool):
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster, TIMEOUT_S)
 
+    async def open_connections(self, nodes: Iterable[str]) -> None:
+        """Add an idle connection for each item, one at a time: a busy node would shed a part of a burst."""
+        for node in nodes:
+            connection = self.cluster.connection(node)
+            await connection.request("GET", "/livez", timeout_s=self.timeout_s)
+            self._idle.setdefault(node, []).append(connection)
+
     async def register(
         self,
         node: str,

@@ -72,9 +72,9 @@ async def test_c30_a_slow_node_refuses_what_does_not_fit_and_holds_up_nobody(
             succeeded(await calls.register(slow, service, ["first"]))
             load = Load(service)
             targets = [leader] * (PENDING_PROPOSALS // 2) + [slow] * (3 * PENDING_PROPOSALS)
-            # Opens the connections: hundreds of TLS handshakes take seconds, which would count as time to refuse.
             calls.timeout_s = 60.0
-            await asyncio.gather(*(calls.request(node, "GET", "/livez") for node in targets))
+            # Hundreds of TLS handshakes take seconds, which would count as time to refuse.
+            await calls.open_connections(targets)
             before = {node: rss_bytes(cluster.nodes[node].pid) for node in cluster.ids}
             cluster.proxies.slow(slow, SLOW_S)
             lags_s: list[float] = []
