@@ -19,6 +19,7 @@ from artemis.api.jobs.checks.schedule import ProbeSchedule
 from artemis.api.jobs.checks.worker import Worker
 from artemis.api.service.checks.results import PASS, ProbeResult, TlsCause
 from artemis.api.service.checks.targets import CheckTarget
+from jepsen_lite.cluster import free_ports
 from tests.support.check_servers import OK, grpc_health_server
 from tests.support.check_tls import authorities
 from tests.support.probes import VERSIONS
@@ -44,8 +45,8 @@ async def server(version):
             writer.write(seen.response)
         writer.close()
 
-    async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=seen.context) as first:
-        port = first.sockets[0].getsockname()[1]
+    (port,) = free_ports(1)  # an ephemeral port may be in use by an outgoing connection from the second address
+    async with await asyncio.start_server(respond, "127.0.0.1", port, ssl=seen.context) as first:
         async with await asyncio.start_server(respond, "127.0.0.2", port, ssl=seen.context):
             seen.target = CheckTarget(
                 type="http", host="127.0.0.1", is_name=False, port=port, tls=True, timeout_ms=20_000
