@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, TypeVar
+
+from artemis.api.service.limits import Client
 
 ITERATION_SECONDS: Final = 0.05
 """The time for steps in one event-loop iteration. It is exceeded by one step."""
@@ -31,6 +33,14 @@ def pop_fresh(queue: deque[T], turn: int) -> T:
     return queue.pop() if turn % 4 else queue.popleft()
 
 
+class WaitingRequest(NamedTuple):
+    """A request that has not begun."""
+
+    arrived_at: float
+    client: Client
+    begin: Callable[[float], None]
+
+
 class Backlog:
     """The work of one server that waits for an iteration with time left."""
 
@@ -41,8 +51,8 @@ class Backlog:
         """Whether the iteration is full or work waits. Only then may ``steps`` and ``add_request`` be used."""
         self.steps = deque[Callable[[], None]]()
         """The steps that found their iteration full, the oldest first."""
-        self._requests = deque[tuple[float, Callable[[float], None]]]()
-        """The requests that have not begun, with their arrival. At most one for each connection."""
+        self._requests = deque[WaitingRequest]()
+        """The oldest first. At most one for each connection."""
         self._turn = 0
         self._iteration_s = 0.0
         """The time of all steps since the last full iteration. It may span several; ending one early costs little."""
@@ -70,11 +80,19 @@ class Backlog:
     @property
     def is_late(self) -> bool:
         """Whether a request has waited for more than ``BRIEF_SECONDS``: the server has too many clients."""
-        return bool(self._requests) and self._clock() - self._requests[0][0] >= BRIEF_SECONDS
+        return bool(self._requests) and self._clock() - self._requests[0].arrived_at >= BRIEF_SECONDS
 
-    def add_request(self, begin: Callable[[float], None]) -> None:
+    def overdue_clients(self) -> Iterator[Client]:
+        """Yield the client of each request that has waited for ``SHED_SECONDS`` and has still not begun."""
+        arrived_by = self._clock() - SHED_SECONDS
+        for request in self._requests:
+            if request.arrived_at > arrived_by:
+                return
+            yield request.client
+
+    def add_request(self, client: Client, begin: Callable[[float], None]) -> None:
         """Call ``begin`` later, with the seconds for which it has waited."""
-        self._requests.append((self._clock(), begin))
+        self._requests.append(WaitingRequest(self._clock(), client, begin))
 
     def _begin_iteration(self) -> None:
         self._resumed_max = max(1, int(self._iteration_steps * RESUMED_FRACTION))
@@ -101,7 +119,7 @@ class Backlog:
     def _begin_request(self) -> None:
         if self.is_late:
             self._turn += 1
-            arrived_at, begin = pop_fresh(self._requests, self._turn)
+            request = pop_fresh(self._requests, self._turn)
         else:
-            arrived_at, begin = self._requests.popleft()
-        begin(self._clock() - arrived_at)
+            request = self._requests.popleft()
+        request.begin(self._clock() - request.arrived_at)

@@ -40,6 +40,7 @@ from artemis.api.server.http_cycle import CONNECTION, WHOLE_RESPONSE, BoundedFlo
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED
 from artemis.api.server.runner import RequestRunner
 from artemis.api.service.limits import CLIENT
+from artemis.consensus.tls.connection import TlsConnection
 from artemis.consensus.transport.tls import names_of
 
 HEAD_BYTES_MAX: Final = 32 * 1024
@@ -106,6 +107,9 @@ class HttpProtocol(HttpToolsProtocol):
         self._header_cache = self.config.header_cache
         self._backlog = self.config.scheduler.backlog
         self._account = self.config.scheduler.account(self.client)
+        if isinstance(transport, TlsConnection):
+            # Encrypting a large response can cost far more than its handler, which may only read a cache.
+            transport.schedule_chunk = self._account.run_later
         self._runner = RequestRunner(self.loop, self.tasks, self._account)
         self._cadence = Cadence()
         self._opened_at = self._age_tracker.now()
@@ -405,13 +409,14 @@ class HttpProtocol(HttpToolsProtocol):
         return buffered if buffered is not None and buffered() > elapsed() else elapsed
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-        if cycle.scope["path"] in ALWAYS_SERVED:
+        scope: Any = cycle.scope
+        if scope["path"] in ALWAYS_SERVED:
             self._runner.start_apart(cycle.run_asgi(app), self.config.scheduler.account(self.client, probes=True))
             return
         if self._refusal is not None:
-            app = refusal_response(self._refusal, cycle.scope["path"])
+            app = refusal_response(self._refusal, scope["path"])
         if self._backlog.is_congested and not self._account.is_heavy:  # heavy clients have their own queues
-            self._backlog.add_request(partial(self._start_after_wait, cycle, app))
+            self._backlog.add_request(scope[CLIENT], partial(self._start_after_wait, cycle, app))
         else:
             self._runner.start(cycle.run_asgi(app))
 

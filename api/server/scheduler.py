@@ -107,10 +107,12 @@ class ClientAccount:
             asyncio.get_running_loop().call_soon(self._run_unless_full, step)
 
     def _run_unless_full(self, step: Callable[[], None]) -> None:
-        if self._backlog.is_iteration_full:
-            self._backlog.steps.append(partial(self._run_unless_full, step))
-        else:
+        if not self._backlog.is_iteration_full:
             self.run(step)
+        elif self.is_heavy:
+            self.run_later(step, first=True)  # in the backlog, it would count as contention and delay light clients
+        else:
+            self._backlog.steps.append(partial(self._run_unless_full, step))
 
     async def run_coroutine(self, work: Coroutine[Any, Any, T]) -> T:
         """Await ``work``, charging each of its steps to this client and delaying those that are throttled."""
@@ -226,6 +228,7 @@ class FairScheduler:
         """Throttled steps by client. The first client is next."""
         self._resume_scheduled = False
         self.backlog = Backlog(clock)
+        resources.overdue_clients = self.backlog.overdue_clients
         self.sampled_at = clock()
         self._sampled_s = worked()
 

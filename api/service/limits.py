@@ -8,7 +8,7 @@ only.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import islice
@@ -138,6 +138,8 @@ class ResourceLimits:
         """New connections that were turned away under overload (``server/acceptor.py``)."""
         self.pressure = Pressure()
         """Replaced whenever it is collected."""
+        self.overdue_clients: Callable[[], Iterable[Client]] = lambda: ()
+        """Returns the clients whose requests have waited too long to begin (``server/backlog.py``)."""
         self.cpu_share = CpuShare()
         self._measured_at = time.monotonic()
         self._measured_cpu_s = time.process_time()
@@ -167,6 +169,9 @@ class ResourceLimits:
         now = time.monotonic()
         cpu_s = time.process_time()
         pressure = self.pressure
+        # A request may wait for longer than a lease lasts, so it must count before it leaves the backlog.
+        for client in self.overdue_clients():
+            pressure.on_turned_away(client)
         pressure.cores = (cpu_s - self._measured_cpu_s) / (now - self._measured_at)
         self._measured_at = now
         self._measured_cpu_s = cpu_s

@@ -32,6 +32,10 @@ def explained(error: ssl.SSLError) -> str:
     return getattr(error, "verify_message", "") or (error.reason or str(error)).replace("_", " ").lower()
 
 
+def _call_soon(step: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_soon(step)
+
+
 class TlsConnection(asyncio.Protocol, asyncio.Transport):
     """Acts as the protocol of a TCP transport, and as the transport of ``protocol``.
 
@@ -66,6 +70,8 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._pending_writes: list[bytes] = []
         self._unsent: deque[memoryview] = deque()
         """The unencrypted rest of a large response, and later writes. The protocol is paused until it is empty."""
+        self.schedule_chunk: Callable[[Callable[[], None]], None] = _call_soon
+        """Schedules the encryption of a large response's next chunk. A protocol may replace it to throttle that."""
         self._tcp_paused = False
         self._close_when_sent = False
         self._handshake_done = False
@@ -185,7 +191,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
     def resume_writing(self) -> None:
         self._tcp_paused = False
         if self._unsent:
-            asyncio.get_running_loop().call_soon(self._send_more)
+            self.schedule_chunk(self._send_more)
         else:
             self._protocol.resume_writing()
 
@@ -212,7 +218,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         is_paused = self._tcp_paused or bool(self._unsent)
         self._unsent.extend(memoryview(bytes(piece)) for piece in pieces)
         if not is_paused:
-            asyncio.get_running_loop().call_soon(self._send_more)
+            self.schedule_chunk(self._send_more)
             self._protocol.pause_writing()
 
     def _send_more(self) -> None:
@@ -226,7 +232,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         self._unsent.popleft()
         if len(last) > room:
             self._unsent.appendleft(last[room:])
-            asyncio.get_running_loop().call_soon(self._send_more)
+            self.schedule_chunk(self._send_more)
         elif self._close_when_sent:
             self.close()
         elif not self._tcp_paused:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
+import trustme
 from starlette.types import Receive, Scope, Send
 from uvicorn.server import ServerState
 
@@ -23,10 +26,12 @@ from artemis.api.server.http_protocol import (
 from artemis.api.server.lifecycle import uvicorn_config
 from artemis.api.server.request_age import ELAPSED
 from artemis.api.server.slow_clients import SlowClientMonitor
+from artemis.consensus.tls.connection import CHUNK_BYTES, TlsConnection
 from tests.support import sockets
+from tests.support.client_tls import server_side
 from tests.support.cycles import freed_at_once
 from tests.support.sockets import until
-from tests.support.transports import ToldTransport, WorkClock
+from tests.support.transports import PEER, ToldTransport, WorkClock
 
 PIECE = 1_000
 END = b"\r\n\r\n"
@@ -469,5 +474,47 @@ def test_a_congested_server_prefers_probes_and_requests_that_can_still_succeed(w
         assert bool(scene.resources.pressure.turned_away) == bool(waited_s)
         for connection in connections[:-1]:
             connection.connection_lost(None)
+
+    play(story)
+
+
+@pytest.mark.parametrize(("waited_s", "clients"), [(SHED_SECONDS / 2, []), (SHED_SECONDS, [bytes((127, 0, 0, 1))])])
+def test_an_overdue_request_is_a_sign_of_overload_while_it_still_waits(waited_s, clients):
+    async def story(scene):
+        scene.scheduler.backlog.record_step(ITERATION_SECONDS)
+        scene.sent(b"GET / HTTP/1.1" + END, PIECE)
+        scene.clock.work(waited_s)
+        (load,) = await scene.resources.rebalance_and_measure(None)
+        assert (scene.requests, load.pressure.turned_away) == ([], clients)
+        await until(lambda: scene.answered == 1)
+
+    play(story)
+
+
+def test_the_encryption_of_a_large_response_is_charged_to_its_client():
+    authority = trustme.CA()
+    context = ssl.create_default_context()
+    authority.configure_trust(context)
+    context.check_hostname = False
+
+    async def story(scene):
+        scene.protocol.connection_lost(None)
+        scene.protocol = HttpProtocol(config=scene.protocol.config, server_state=ServerState(), app_state={})
+        tcp = ToldTransport()
+        tls = TlsConnection(server_side(authority), scene.protocol, print)
+        tls.connection_made(tcp)
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = context.wrap_bio(incoming, outgoing)
+        for _ in range(2):
+            with suppress(ssl.SSLWantReadError):
+                client.do_handshake()
+            tls.data_received(outgoing.read())
+            incoming.write(tcp.written)
+
+        tcp.write = lambda data: scene.clock.work(ITERATION_SECONDS / 4)
+        tls.writelines([b"a" * (CHUNK_BYTES + 1)])
+        await until(lambda: scene.clock.now > 0)
+        assert scene.scheduler.account(PEER).is_heavy
+        tls.abort()
 
     play(story)

@@ -170,6 +170,26 @@ def test_a_client_that_is_alone_loses_no_time(seconds: float) -> None:
     play(story)
 
 
+@pytest.mark.parametrize("connections", [1, 40, 500])
+@pytest.mark.parametrize("step_s", [SHORT_S, 0.003, LONG_S])
+def test_the_callbacks_of_a_client_that_is_alone_lose_no_time(connections, step_s):
+    async def story(scene):
+        async def send():
+            for _ in range(2_000 // connections):
+                sent = asyncio.Event()
+                scene.share(GREEDY).run_later(partial(step, sent))
+                await sent.wait()
+
+        def step(sent):
+            scene.work(step_s)
+            sent.set()
+
+        await asyncio.gather(*(send() for _ in range(connections)))
+        assert scene.loop.now == pytest.approx(scene.loop.worked, rel=0.02, abs=3 * UNCONTENDED_SECONDS)
+
+    play(story)
+
+
 @pytest.mark.parametrize("connections", [10, 40, 128, 500])
 def test_a_client_that_is_alone_is_interrupted_only_in_long_turns(connections: int) -> None:
     """Nor does it wait for its own modest steps: each pause would make it modest again, and so cause the next one."""
