@@ -2,10 +2,11 @@
 
 With the kind ``lock``, it is the instance of the holder of the service's lock, while the tenure is not revoked and the
 instance is available. That election exists while the lock has claims. With the kind ``cluster``, the state chooses the
-longest-registered available instance, and keeps it while it is available.
+longest-registered available instance, and keeps it while it is available. An instance that protection holds is probably
+dead, so it is the primary only while all available ones are held.
 
-Elections are reviewed at the end of every entry that changed their service or their lock. The former primary loses the
-tag at an earlier revision than the next one gains it.
+Elections are reviewed at the end of every entry that changed their service, its held instances, or their lock. The
+former primary loses the tag at an earlier revision than the next one gains it.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from artemis.coordination.commands import MovePrimary, SetElection
 from artemis.coordination.locks import Locks
 from artemis.coordination.model import PRIMARY_PREFIX, elected_service, primary_lock
 from artemis.coordination.sessions import Sessions
+from artemis.health.part import Health
 from artemis.model import Cause, Instance, InstanceKey, Record
 from artemis.outcomes import Coordinated, Outcome, RefusalReason, Refused
 from artemis.part import Ledger, Part, Plan, Section, SectionReader, State
@@ -30,6 +32,8 @@ from artemis.ring import Compacted
 
 ELECTIONS_MAX = 10_000
 """With this many elections, the cluster takes on no further one. Part of the log format."""
+REPLACES_HELD_FORMAT = 8
+"""From this log format on, a living instance replaces a primary that protection holds."""
 
 
 class Primaries(Part):
@@ -44,16 +48,20 @@ class Primaries(Part):
         self._catalog = state.part(Catalog)
         self._locks = state.part(Locks)
         self._sessions = state.part(Sessions)
+        self._census = state.part(Health).census
         self._roles = self._catalog.roles
         self.elections = self._roles.elections
         """By canonical service id. Read only."""
         self._checksum = 0
+        self._held_ids: dict[str, tuple[frozenset[int], frozenset[int]]] = {}
+        """By service: the instances with a held lease and with a held check, after the last entry. Not replicated,
+        because it only avoids reviews that would change nothing."""
 
-    def candidates(self, service_id: str) -> Iterator[InstanceKey]:
+    def candidates(self, service_id: str, log_format: int) -> Iterator[InstanceKey]:
         """The instances that could replace the primary of a service now, the next one first."""
         election = self.elections.get(service_id)
         if election is not None and election.kind == "cluster":
-            yield from (key for key in self._available(service_id) if key != election.primary)
+            yield from (key for key in self._available(service_id, log_format) if key != election.primary)
         elif (lock := self._locks.by_name.get(primary_lock(service_id))) is not None:
             yield from (
                 claim.instance for claim in filter(self._locks.is_eligible, lock.waiters.values()) if claim.instance
@@ -63,17 +71,32 @@ class Primaries(Part):
         """The instance of a record with the metadata that its client sent, for a write that changes a part of it."""
         return self._roles.as_registered(record)
 
-    def _available(self, service_id: str) -> Iterator[InstanceKey]:
+    def _available(self, service_id: str, log_format: int) -> Iterator[InstanceKey]:
         """The available instances of a service, the longest-registered first, and last those that protection holds."""
-        held = self._catalog.leases.table.held.until_ms_by_id
-        silent = []
+        held = []
         for record in self._catalog.index.service(service_id) or ():
             if record.source == "own" and self._catalog.is_available(record):
-                if record.lease_id in held:
-                    silent.append(record.key)
+                if self._is_held(record, log_format):
+                    held.append(record.key)
                 else:
                     yield record.key
-        yield from silent
+        yield from held
+
+    def _is_held(self, record: Record | None, log_format: int) -> bool:
+        if record is None:
+            return False
+        if record.lease_id in self._catalog.leases.table.held.until_ms_by_id:
+            return True
+        return log_format >= REPLACES_HELD_FORMAT and record.lease_id in self._census.held_records.until_ms_by_id
+
+    def _may_be_chosen(self, key: InstanceKey | None, log_format: int) -> bool:
+        """Whether an instance may become or stay the primary that the cluster chooses."""
+        if key is None or not self._is_available(key):
+            return False
+        if log_format < REPLACES_HELD_FORMAT or not self._is_held(self._catalog.find_own(key), log_format):
+            return True
+        best = next(self._available(key.service_id, log_format))
+        return self._is_held(self._catalog.find_own(best), log_format)
 
     def _is_available(self, key: InstanceKey | None) -> bool:
         record = None if key is None else self._catalog.find_own(key)
@@ -120,8 +143,9 @@ class Primaries(Part):
             current = None if holder is None or holder.revoked else holder.instance
         if current is not None and current.instance_id == command.to:
             return Coordinated(state.revision, False)
-        target = next((key for key in self.candidates(service_id) if command.to in (None, key.instance_id)), None)
-        if target is None:
+        candidates = self.candidates(service_id, state.log_format)
+        target = next((key for key in candidates if command.to in (None, key.instance_id)), None)
+        if target is None or (lock is None and not self._may_be_chosen(target, state.log_format)):
             return Refused(state.revision, "conflict")
 
         if lock is None:
@@ -134,9 +158,10 @@ class Primaries(Part):
         return Coordinated(state.revision, True)
 
     def advance(self, state: State) -> None:
-        if state.revision == state.revision_before_entry:
+        changed = self._with_changed_holds() if state.log_format >= REPLACES_HELD_FORMAT else []
+        if state.revision == state.revision_before_entry and not changed:
             return
-        changed = state.part(ChangeHistory).changed_in_entry(self.elections, state)
+        changed += state.part(ChangeHistory).changed_in_entry(self.elections, state)
         events = self._sessions.events.since(state.revision_before_entry)
         if isinstance(events, Compacted):
             locks = self._locks.names.with_prefix(PRIMARY_PREFIX)
@@ -147,11 +172,23 @@ class Primaries(Part):
             for service_id in sorted({*changed, *filter(None, map(elected_service, locks))}):
                 self._review(service_id, state)
 
+    def _with_changed_holds(self) -> list[str]:
+        """Services with a chosen primary whose held instances have changed. That draws no revision."""
+        leases = self._catalog.leases.table.held
+        checks = self._census.held_records
+        before = self._held_ids
+        self._held_ids = {}
+        if not self.elections:
+            return []
+        for service_id in filter(self._is_enabled, chain(leases.services, checks.services)):
+            self._held_ids[service_id] = leases.ids(service_id), checks.ids(service_id)
+        return [service_id for service_id, ids in self._held_ids.items() if ids != before.get(service_id)]
+
     def _review(self, service_id: str, state: State) -> None:
         election = self.elections.get(service_id)
         if election is not None and election.kind == "cluster":
-            if not self._is_available(election.primary):
-                self._choose(service_id, next(self._available(service_id), None), state)
+            if not self._may_be_chosen(election.primary, state.log_format):
+                self._choose(service_id, next(self._available(service_id, state.log_format), None), state)
             return
         lock = self._locks.by_name.get(primary_lock(service_id))
         if lock is None:

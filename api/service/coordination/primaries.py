@@ -53,13 +53,14 @@ class PrimaryService:
         election = primaries.elections.get(service_id)
         if election is None:
             return None
+        candidates = primaries.candidates(service_id, self._node.registry.log_format)
         return PrimaryInfo(
             service_id=service_id,
             kind=election.kind,
             instance_id=None if election.primary is None else self._instance_id(election.primary),
             token=election.token or None,
             since_at=election.since_at_ms if election.token else None,
-            candidates=[self._instance_id(key) for key in islice(primaries.candidates(service_id), CANDIDATES_MAX)],
+            candidates=[self._instance_id(key) for key in islice(candidates, CANDIDATES_MAX)],
         )
 
     async def page(self, after: str, limit: int) -> tuple[list[PrimaryInfo], bool]:
