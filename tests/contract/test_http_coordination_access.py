@@ -8,6 +8,7 @@ import orjson
 import pytest
 
 from artemis import snapshot
+from artemis.api.config.settings import HttpSettings
 from tests.support.coordination import Caller, encoded, until
 from tests.support.replica import frozen_bytes
 from tests.support.secured_api import Secured
@@ -126,3 +127,42 @@ def test_writes_are_audited_and_values_appear_nowhere(secured, caplog):
     )
     assert secret.decode() not in shown
     assert encoded(secret) not in shown
+
+
+def test_a_token_that_loses_a_prefix_cannot_keep_its_lock(secured):
+    app = secured.caller("app", locks=["a/", "b/"])
+    kept, lost = app.session(), app.session()
+    app.acquire("a/1", kept)
+    app.acquire("b/1", lost)
+    successor = secured.admin.session(60_000)
+    secured.admin.acquire("b/1", successor)
+
+    app = secured.caller("app", locks=["a/"])
+    secured.site.cluster.advance(9_000)
+    refused = app.send("POST", "sessions/renew", id=lost)
+    assert (refused.status_code, "'b/1'" in refused.text) == (403, True)
+    assert app.send("GET", "sessions/watch", id=lost, since=0).status_code == 403
+    assert status(app, "sessions/renew", id=kept) == 200
+    assert secured.admin.claims("b/1") == {lost: "held", successor: "waiting"}
+    secured.site.cluster.advance(2_000)
+    assert secured.admin.claims("b/1") == {successor: "held"}
+    assert app.claims("a/1") == {kept: "held"}
+
+
+def test_a_token_that_loses_a_service_cannot_stay_its_primary(secured):
+    app = secured.caller("app", "register", locks=["primary/"])
+    secured.admin.register("orders", "1")
+    session = app.campaign("orders", "1")["session"]
+    assert status(app, "sessions/renew", id=session) == 200
+    app = secured.caller("app", "register", locks=["primary/"], services=["stock"])
+    assert status(app, "sessions/renew", id=session) == 403
+
+
+def test_a_token_that_loses_a_prefix_cannot_keep_its_consul_lock():
+    secured = Secured(http=HttpSettings(consul=True))
+    app = secured.caller("app", write_keys=["a/", "b/"])
+    session = app.send("PUT", "../v1/session/create", TTL="10s").json()["ID"]
+    assert app.send("PUT", f"../v1/kv/b/leader?acquire={session}").json() is True
+    assert app.send("PUT", f"../v1/session/renew/{session}").status_code == 200
+    app = secured.caller("app", write_keys=["a/"])
+    assert app.send("PUT", f"../v1/session/renew/{session}").status_code == 403

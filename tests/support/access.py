@@ -47,7 +47,8 @@ class Site:
         http: HttpSettings | None = None,
         **settings: Any,
     ) -> None:
-        self.node = LoopbackCluster("n1")["n1"]
+        self.cluster = LoopbackCluster("n1")
+        self.node = self.cluster["n1"]
         self.now_ms = NOW_MS
         self.url = "http://node.test"
         self.certificate: list[str] = []

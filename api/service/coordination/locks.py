@@ -69,9 +69,7 @@ class LockService:
         fields: dict[str, object] = {"lock": command.lock[: limits.NAME_BYTES_MAX], "session": command.session_id}
         call.describe = lambda: fields
         self._validate(command)
-        self._authorize(call.principal, command.lock)
-        if denial := self._campaign_denial(call.principal, command):
-            raise PermissionDenied(denial)
+        self._sessions.authorize_claim(call.principal, command.lock)
         await self._sessions.require(call, command.session_id)
         await commit(self._node, call, command, (Coordinated,))
 
@@ -128,11 +126,6 @@ class LockService:
     def _authorize(self, principal: Principal | None, lock: str) -> None:
         if denial := self._authorizer.prefix_denial(principal, "locks", lock):
             raise PermissionDenied(denial)
-
-    def _campaign_denial(self, principal: Principal | None, command: Acquire) -> str | None:
-        """A campaign changes what lookups show of a service, as a registration does."""
-        service_id = elected_service(command.lock)
-        return None if service_id is None else self._authorizer.service_denial(principal, service_id)
 
     def _claim(self, command: Acquire) -> Claim | None:
         registry = self._node.registry

@@ -20,7 +20,7 @@ from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import LIGHT_BATCH_SIZE
 from artemis.api.service.work import pause
 from artemis.coordination.commands import CloseSession, OpenSession
-from artemis.coordination.model import Session, SessionTerms
+from artemis.coordination.model import Session, SessionTerms, elected_service
 from artemis.deduplication import RequestId
 from artemis.errors import InvalidInput
 from artemis.outcomes import Coordinated, SessionOpened
@@ -71,6 +71,7 @@ class SessionService:
         A claim that is not revoked then was not revoked when the renewal was applied, so the renewal extends it.
         """
         session = await self.require(call, session_id)
+        self._authorize_locks(call.principal, session_id)
         timeout_ms = call.deadline.remaining_ms()
         if not session.ttl_ms:  # there is nothing to renew, but the session may have ended at another node
             await self._node.barrier(timeout_ms=timeout_ms)
@@ -89,10 +90,21 @@ class SessionService:
         """Return a session once it has changed after revision ``since``, or when ``wait`` is over."""
         revision = await self._watches.wait_for_revision(since, call.deadline.remaining_ms())
         await self.require(call, session_id)
+        self._authorize_locks(call.principal, session_id)
         while (session := self.describe(session_id)).revision <= revision and not wait.is_over:
             await self._wakeups.wait(Topic("session", session_id), wait)
         self._watches.check_health(idle=session.revision <= revision)
         return session
+
+    def _authorize_locks(self, principal: Principal | None, session_id: str) -> None:
+        """Raise unless ``principal`` may still use the locks of a session. Its token may have been replaced."""
+        registry = self._node.registry
+        for claim in registry.locks.claims_of(session_id):
+            self.authorize_claim(principal, claim.lock)
+        for key in registry.keys.of_session.get(session_id, ()):
+            is_consul_lock = registry.keys.by_name[key].locked
+            if is_consul_lock and (denial := self._authorizer.prefix_denial(principal, "write-keys", key)):
+                raise PermissionDenied(denial)
 
     async def page(self, principal: Principal | None, after: str, limit: int) -> tuple[list[SessionInfo], bool]:
         """The sessions that ``principal`` may use, by id, and whether there are more."""
@@ -110,6 +122,15 @@ class SessionService:
         return found, False
 
     # For the services of locks and keys
+
+    def authorize_claim(self, principal: Principal | None, lock: str) -> None:
+        """Raise ``PermissionDenied`` unless ``principal`` may hold a lock or wait for it."""
+        if denial := self._authorizer.prefix_denial(principal, "locks", lock):
+            raise PermissionDenied(denial)
+        # A campaign changes what lookups show of a service, as a registration does.
+        service_id = elected_service(lock)
+        if service_id is not None and (denial := self._authorizer.service_denial(principal, service_id)):
+            raise PermissionDenied(denial)
 
     async def find(self, call: CallContext, session_id: str) -> Session | None:
         """The session with this id, even a restored one. None is final. Raises if it belongs to another token."""
