@@ -28,7 +28,7 @@ from artemis.client.runtime.base import Environment, Runtime
 TransportT = TypeVar("TransportT")
 RegistrationT = TypeVar("RegistrationT", bound=RegistrationView)
 LockT = TypeVar("LockT", bound=LockHandle)
-CampaignT = TypeVar("CampaignT", bound=CampaignHandle)
+CampaignT = TypeVar("CampaignT", bound=CampaignHandle[Any])
 KeysT = TypeVar("KeysT", bound=KeysHandle)
 SessionT = TypeVar("SessionT", bound=SessionHandle)
 

@@ -38,6 +38,9 @@ from artemis.sorted_names import SortedNames
 WORK_MAX = 5_000
 """Locks that one entry reviews, and revoked tenures that it ends. Part of the log format, like the next value."""
 RESTORE_GRACE_MS_MAX = 60_000
+RESTORE_GRACE_MS_MIN = 10_000
+"""Time for a holder that the backup does not know to reach the new cluster, learn of its loss, and stop."""
+RESTORE_GRACE_MIN_FORMAT = 8
 
 
 class Lock:
@@ -371,7 +374,10 @@ class Locks(Part):
                 self.revoke(replace(claim, revoked=None), "restored", state)
             else:
                 self._end(claim, "left", state)
-        if grace_ms := min(self._sessions.longest_ttl_ms, RESTORE_GRACE_MS_MAX):
+        grace_ms = self._sessions.longest_ttl_ms
+        if state.log_format >= RESTORE_GRACE_MIN_FORMAT:
+            grace_ms = max(grace_ms, RESTORE_GRACE_MS_MIN)
+        if grace_ms := min(grace_ms, RESTORE_GRACE_MS_MAX):
             self.blocked_until_ms = deadline_after(state.clock_ms, grace_ms)
 
 

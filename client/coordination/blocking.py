@@ -30,16 +30,16 @@ class Lock(LockHandle):
     wait_lost = blocking(AsyncLock.wait_lost)
 
     def __enter__(self) -> Self:
-        run_sync(self._enter())
-        return self
+        return run_sync(self._enter())
 
     def __exit__(self, *_: object) -> None:
-        self.release()
+        run_sync(self._contender.leave_block())
 
 
-class Campaign(CampaignHandle):
+class Campaign(CampaignHandle[Lock]):
     """A campaign of an ``ArtemisClient``."""
 
+    _lock_type = Lock
     resign = blocking(AsyncCampaign.resign)
 
 

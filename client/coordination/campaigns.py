@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.locks import AsyncLock, LockHandle, contender_of
@@ -18,10 +18,13 @@ from artemis.model import InstanceKey, canonical
 logger = logging.getLogger("artemis.client")
 
 Callback = Callable[..., object] | None
+LockT = TypeVar("LockT", bound=LockHandle)
 
 
-class CampaignHandle:
+class CampaignHandle(Generic[LockT]):
     """The candidacy of one instance. After it is deposed, it joins the end of the queue."""
+
+    _lock_type: type[LockT]
 
     def __init__(
         self,
@@ -48,8 +51,8 @@ class CampaignHandle:
         self.instance_key: InstanceKey | None = instance.key
         self._client = client
         self._pid = os.getpid()
-        self._lock = AsyncLock(client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
-        self._contender = contender_of(self._lock)
+        self._new_lock = partial(self._lock_type, client, fields, ttl_ms=ttl_ms, timeout_s=None, owner=None)
+        self._lock = self._next_lock()
         self._on_elected, self._on_deposed = callbacks
         self._resigned = client.runtime.new_event()
         self._finished = client.runtime.new_event()
@@ -70,29 +73,45 @@ class CampaignHandle:
         return self._lock.held
 
     @property
-    def lock(self) -> LockHandle:
-        """The lock behind the election, with its fencing ``token``, its ``deadline`` and its ``lost_reason``."""
+    def lock(self) -> LockT:
+        """The lock of the current or last term, with its fencing ``token``, its ``deadline`` and its ``lost_reason``.
+
+        Each term has its own, so a worker that keeps one cannot write in a later term. Before the first election, this
+        is the lock of the first term.
+        """
         return self._lock
 
     @property
     def token(self) -> int | None:
         """The fencing token while the instance is the primary, otherwise None."""
-        return self._lock.token if self._lock.held else None
+        lock = self._lock
+        return lock.token if lock.held else None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._lock.name!r} {'primary' if self.is_primary else 'not primary'}>"
 
     async def shut_down(self, budget_s: float | None) -> None:
-        """Resign, and wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
-        if os.getpid() != self._pid:  # the campaign runs in the parent, so a forked child would wait for ever
-            return
-        self._resigned.set()
-        self._contender.abandon("it resigned")
-        if self._runner is not self._client.runtime.current_task():  # a callback that resigns cannot wait for itself
+        """Resign, without waiting for the end of the term."""
+        if os.getpid() == self._pid:  # a forked child leaves the campaign to its parent
+            self._resigned.set()
+            self._contender.abandon("it resigned")
+
+    async def wait_released(self, budget_s: float | None) -> None:
+        """Wait up to ``budget_s`` seconds until ``on_deposed`` has returned and the lock is released."""
+        # A forked child would wait for ever, and so would a callback that resigns.
+        if os.getpid() == self._pid and self._runner is not self._client.runtime.current_task():
             await self._client.runtime.wait(self._finished, budget_s)
+
+    def _next_lock(self) -> LockT:
+        """Create the lock of the next term, and compete with it from now on."""
+        lock = self._new_lock()
+        self._contender = contender_of(lock)
+        self._contender.is_campaign = True
+        return lock
 
     async def _run(self) -> None:
         client = self._client
+        lock = self._lock
         failures = client.connection.failure_log(f"the campaign for {self._lock.name!r}")
         try:
             while not (self._resigned.is_set() or client.runtime.is_closed):
@@ -108,7 +127,9 @@ class CampaignHandle:
                 failures.succeeded()
                 self.last_error = None
                 if outcome:
+                    self._lock = lock
                     await self._serve()
+                    lock = self._next_lock()
         finally:
             client.forget(self)
             self._finished.set()
@@ -116,22 +137,24 @@ class CampaignHandle:
     async def _serve(self) -> None:
         """Run one term. The lock is released only after ``on_deposed``, so that the successor starts after it."""
         client = self._client
+        tenure = self._contender.tenure
+        assert tenure is not None
         # Otherwise closing the client would release the lock while ``on_deposed`` still runs.
         with client.runtime.lock:
-            client.forget(self._contender.granted())
+            client.forget(tenure)
             is_wanted = self._lock.held and not client.runtime.is_closed
         if not is_wanted:
-            await self._contender.release()
+            await self._contender.free()
             return
         startup = await client.runtime.start_callback(lambda: self._notify("on_elected", self._on_elected))
         try:
-            await self._contender.granted().wait_ended(None)
+            await tenure.wait_ended(None)
             logger.info("no longer the primary of %r: %s", self._lock.name, self._lock.lost_reason)
         finally:
             if startup is not None:
                 await startup.stop()
             await self._notify("on_deposed", self._on_deposed)
-            await self._contender.release()
+            await self._contender.free()
 
     async def _notify(self, name: str, callback: Callback) -> None:
         if callback is None:
@@ -148,17 +171,20 @@ class CampaignHandle:
             if name == "on_elected":
                 # An instance that failed to start must not stay the primary. The delay keeps it from spinning.
                 await runtime.wait(self._resigned, self._client.factory.pause_s())
-                self._contender.granted().end("on_elected raised an exception")
+                self._contender.abandon("on_elected raised an exception")
         finally:
             self._runner = None
 
 
-class AsyncCampaign(CampaignHandle):
+class AsyncCampaign(CampaignHandle[AsyncLock]):
     """A campaign of an ``AsyncArtemisClient``."""
+
+    _lock_type = AsyncLock
 
     async def resign(self) -> None:
         """End the campaign. If the instance is the primary, ``on_deposed`` runs and then the next one is elected."""
         await self.shut_down(None)
+        await self.wait_released(None)
 
 
 def _takes_an_argument(callback: Callable[..., Any]) -> bool:

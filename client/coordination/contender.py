@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import math
+import sys
 from collections.abc import Mapping
+from weakref import WeakKeyDictionary, WeakSet
 
 from artemis.client.connection.factory import checked_ttl
 from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
-from artemis.client.coordination.keeper import CANCEL_S, SessionKeeper, process_name
+from artemis.client.coordination.keeper import CANCEL_S, RELEASED, SessionKeeper, process_name
 from artemis.client.errors import Refused
 from artemis.errors import InvalidInput
+
+logger = logging.getLogger("artemis.client")
 
 
 class Contender:
@@ -36,55 +41,64 @@ class Contender:
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self._owner = owner
         self._keeper: SessionKeeper | None = None
-        """The current or last session, also while it waits."""
-        self.is_acquired = False
+        """The session of the current acquisition, also while it waits."""
+        self.tenure: SessionKeeper | None = None
+        """The session that holds the lock, or last held it."""
+        self.is_campaign = False
+        """Whether a campaign frees the lock, after ``on_deposed``. ``release`` then only ends the tenure."""
+        self._is_acquired = False
         """Whether ``acquire`` has begun and ``release`` has not followed."""
         self._is_abandoned = False
+        self._acquisitions = 0
+        self._open_blocks = 0
+        self._empty_handed = WeakKeyDictionary[object, int]()
+        """Threads or tasks that do not hold the lock but may still call ``release``, typically in a ``finally`` clause
+        after a failed ``acquire``. The value is the number of acquisitions that had begun by then."""
+        self._refusals = WeakSet[BaseException]()
+        """The errors of refused acquisitions. They identify such a ``finally`` clause if another task was refused on
+        its behalf, as with ``asyncio.wait_for``."""
 
     @property
     def name(self) -> str:
         return str(self._fields["name"])
 
-    @property
-    def held(self) -> bool:
-        """Whether the lock is held. Turns False before anyone else can hold it, without needing the network."""
-        keeper = self._keeper
-        return keeper is not None and keeper.token is not None and keeper.is_alive
-
-    @property
-    def lost_reason(self) -> str | None:
-        """Why the lock is no longer held; None while it is."""
-        if self.held or self._keeper is None:
-            return None
-        return "it belongs to the parent process" if self._keeper.is_inherited else self._keeper.end_reason
-
-    def granted(self) -> SessionKeeper:
-        """Return the session that holds the lock, or last held it. Raises ``InvalidInput`` if there is none."""
-        if self._keeper is None or self._keeper.token is None:
-            raise InvalidInput("lock", f"{self.name!r} has not been acquired")
-        return self._keeper
-
-    async def acquire(self) -> bool:
+    async def acquire(self, *, is_in_block: bool = False) -> bool:
         """Wait for the lock. Return False after the timeout, or after ``abandon``."""
-        if self.is_acquired:
-            raise InvalidInput("lock", f"{self.name!r} is already acquired; release it first")
-        self.is_acquired = True
-        clock = self._client.runtime.clock
-        give_up_at = clock() + self.timeout_s
+        runtime = self._client.runtime
+        caller = runtime.current_task()
+        with runtime.lock:
+            if not is_in_block:  # a ``with`` statement that fails does not release
+                self._empty_handed[caller] = self._acquisitions
+            if self._is_acquired:
+                refusal = InvalidInput("lock", f"{self.name!r} is already acquired; release it first")
+                self._refusals.add(refusal)
+                raise refusal
+            self._is_acquired = True
+            self._acquisitions += 1
+        give_up_at = runtime.clock() + self.timeout_s
         try:
             # A waiter whose session ends, for example because its process was paused, joins the queue again.
             while not self._is_abandoned and await self._wait_in_queue(give_up_at):
-                # A closing client releases its locks one by one, and may thereby grant one to its own waiter.
-                self._client.runtime.check_usable()
-                if self.held:
-                    return True
-                await self._close_session()
-                if clock() >= give_up_at:
+                keeper = self._keeper
+                assert keeper is not None
+                with runtime.lock:
+                    # A closing client releases its locks one by one, and may thereby grant one to its own waiter.
+                    runtime.check_usable()
+                    if keeper.token is not None and keeper.is_alive:
+                        keeper.holder = caller
+                        keeper.is_in_block = is_in_block
+                        self._empty_handed.pop(caller, None)
+                        if is_in_block:
+                            self._open_blocks += 1
+                        self.tenure = keeper
+                        return True
+                await keeper.close()
+                if runtime.clock() >= give_up_at:
                     break
         except BaseException:
-            await self.release(CANCEL_S)
+            await self.free(CANCEL_S)
             raise
-        await self.release(CANCEL_S)
+        await self.free(CANCEL_S)
         return False
 
     async def _wait_in_queue(self, give_up_at: float) -> bool:
@@ -111,16 +125,49 @@ class Contender:
     def abandon(self, reason: str) -> None:
         """Stop waiting or holding, from another thread or task. The owner still has to release the lock."""
         self._is_abandoned = True
-        if self._keeper is not None:
-            self._keeper.end(reason)
+        if (keeper := self._keeper) is not None:
+            keeper.end(reason)
 
-    async def _close_session(self, budget_s: float = math.inf) -> None:
-        if self._keeper is not None:
-            await self._keeper.close(budget_s)
+    async def release(self, tenure: SessionKeeper | None) -> None:
+        """Release ``tenure`` for the calling thread or task, which may have been handed the lock by another."""
+        runtime = self._client.runtime
+        caller = runtime.current_task()
+        with runtime.lock:
+            failed_at = self._empty_handed.pop(caller, None)
+            if tenure is None or tenure is not self._keeper:
+                return
+            if self.is_campaign:
+                tenure.end(RELEASED)
+                return
+            if caller is not tenure.holder and (failed_at is not None or sys.exception() in self._refusals):
+                if tenure.is_in_block or failed_at in (None, self._acquisitions):
+                    logger.warning("the lock %r was not released: the caller had failed to acquire it", self.name)
+                else:
+                    # The failure is older than this tenure, so the lock may have been handed over since. Freeing it
+                    # could be too early, and renewing it could be for ever.
+                    tenure.end("a thread or task that had failed to acquire it tried to release it")
+                return
+            self._keeper = None
+            self._is_acquired = False
+        await tenure.close()
 
-    async def release(self, budget_s: float = math.inf) -> None:
-        """Close the session, which frees the lock or leaves its queue."""
-        try:
-            await self._close_session(budget_s)
-        finally:
-            self.is_acquired = False
+    async def leave_block(self) -> None:
+        """End a ``with`` statement. If its body has released the lock, another thread or task may hold it by now."""
+        runtime = self._client.runtime
+        with runtime.lock:
+            tenure = self.tenure
+            assert tenure is not None
+            self._open_blocks -= 1
+            # ``ExitStack`` can end a block in another thread or task than the one that began it.
+            is_own = tenure.holder is runtime.current_task() or (tenure.is_in_block and not self._open_blocks)
+        if is_own:
+            await self.release(tenure)
+
+    async def free(self, budget_s: float = math.inf) -> None:
+        """Close the session of the caller's own acquisition, which frees the lock or leaves its queue."""
+        with self._client.runtime.lock:
+            keeper = self._keeper
+            self._keeper = None
+            self._is_acquired = False
+        if keeper is not None:
+            await keeper.close(budget_s)

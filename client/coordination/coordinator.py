@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 from artemis.client.connection.connection import Connection
@@ -17,7 +17,10 @@ class HeldResource(Protocol):
     """The instance whose unregistration ends it too."""
 
     async def shut_down(self, budget_s: float) -> None:
-        """Give the resource up, within ``budget_s`` seconds."""
+        """Give the resource up within ``budget_s`` seconds, or tell the application's code that uses it to stop."""
+
+    async def wait_released(self, budget_s: float) -> None:
+        """After ``shut_down``, wait up to ``budget_s`` seconds until that code has stopped."""
 
 
 class Coordinator:
@@ -59,8 +62,10 @@ class Coordinator:
             resources = tuple(self._held)
         await self._give_up(resources)
 
-    async def _give_up(self, resources: Iterable[HeldResource]) -> None:
+    async def _give_up(self, resources: Sequence[HeldResource]) -> None:
         clock = self.runtime.clock
         deadline = clock() + CLOSE_STEP_S
         for resource in resources:
             await resource.shut_down(max(0.001, deadline - clock()))
+        for resource in resources:
+            await resource.wait_released(max(0.0, deadline - clock()))

@@ -1,7 +1,7 @@
 """Keeps one session alive, and knows without the network until when it is safe to rely on it.
 
 The cluster ends a session no earlier than one TTL after the client *sent* its last acknowledged renewal. So that time,
-on the client's monotonic clock, is a deadline before which nobody else can hold the session's lock. Only a renewal
+on a clock that counts suspend, is a deadline before which nobody else can hold the session's lock. Only a renewal
 whose response still lists the claim extends it: once a lock is revoked, renewals no longer delay the successor.
 
 Each lock has a session of its own. Closing the session then cancels an acquisition whatever its outcome was, and a
@@ -20,6 +20,7 @@ from artemis.client.coordination import calls
 from artemis.client.coordination.calls import Claim, SessionState
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.errors import Refused
+from artemis.client.runtime.clock import WAKE_CHECK_S
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import InstanceKey
 
@@ -30,13 +31,16 @@ RENEW_AFTER = 1 / 3
 """Part of the TTL after which a session is renewed."""
 MARGIN = 1 / 10
 """Part of the TTL by which a loss is reported before the deadline: time to stop, and for clocks of different rates."""
+STOP_S_MAX = 2.0
+"""Upper bound of the time to stop once the cluster may have given the lock away. After a restore, it grants no lock for
+``RESTORE_GRACE_MS_MIN``, which has to cover this and the time to reconnect."""
 POLL_S_MAX = 30.0
 CANCEL_S = 1.0
 """How long an operation that gives up tries to close its session."""
 RETRY_S = 0.1
 """Delay after a failed request. The request itself has already backed off."""
 
-_RELEASED = "it was released"
+RELEASED = "it was released"
 _NOT_RENEWED = "no renewal was acknowledged in time"
 _EXPIRED = "its session has expired"
 _TOKEN_REFUSED = ("http-401", "http-403")
@@ -68,9 +72,14 @@ class SessionKeeper:
         self._has_claim = False
         self._is_waiting = False
         """A waiter relies on nothing yet, so it outlasts its deadline and keeps its place through an outage."""
-        self._is_closed = False
+        self._is_closing = False
+        self._closed = client.runtime.new_event()
         self.id = session.id
         self.token: int | None = None
+        self.holder: object = None
+        """The thread or task that acquired the lock."""
+        self.is_in_block = False
+        """Whether a ``with`` statement acquired the lock, and will release it."""
         self.end_reason: str | None = None
         self.settled = client.runtime.new_event()
         """Set when the lock is granted or the session ends."""
@@ -125,7 +134,7 @@ class SessionKeeper:
     @property
     def was_released(self) -> bool:
         """Whether the session's owner ended it."""
-        return self.end_reason == _RELEASED
+        return self.end_reason == RELEASED
 
     async def claim(self, fields: Mapping[str, object]) -> bool:
         """Acquire a lock or join its queue. Return False if the lock is taken and ``fields`` forbid queueing."""
@@ -163,7 +172,8 @@ class SessionKeeper:
             if clock() >= give_up_at:
                 return False
             # The caller's own timer notices the deadline, even if a renewal hangs.
-            await self._client.runtime.wait(self.ended, max(0.0, min(self.remaining_s, give_up_at - clock())))
+            wait_s = min(self.remaining_s, give_up_at - clock(), WAKE_CHECK_S)
+            await self._client.runtime.wait(self.ended, max(0.0, wait_s))
         return True
 
     async def close(self, budget_s: float = float("inf")) -> None:
@@ -171,12 +181,12 @@ class SessionKeeper:
         if self.is_inherited:  # a forked child must not release what its parent holds
             return
         client = self._client
-        self.end(_RELEASED)
+        self.end(RELEASED)
         with client.runtime.lock:
-            was_closed, self._is_closed = self._is_closed, True
+            if self._is_closing:
+                return
+            self._is_closing = True
             client.forget(self)
-        if was_closed:
-            return
         what, body = "end of a session", {"id": self.id}
         call = calls.post(
             client.factory, what, "/sessions/close", body, calls.Acknowledgement, idempotent=True, budget_s=budget_s
@@ -185,16 +195,29 @@ class SessionKeeper:
             await client.connection.call(call)
         except ArtemisError as exc:
             logger.warning("a session could not be closed, so it will expire after its TTL: %s", exc)
+        finally:
+            self._closed.set()
 
     async def shut_down(self, budget_s: float) -> None:
-        """Close the session because the client closes."""
+        """End the session because the client closes. A lock under which work may be running is left to its holder."""
         self.end("the client was closed")
-        await self.close(budget_s)
+        if self.holder is None or not (self.is_in_block or self._client.runtime.may_be_working(self.holder)):
+            await self.close(budget_s)
 
-    def _end_at_once(self, reason: str) -> None:
-        """End a session that the cluster no longer honors. Its owner is left only the margin to stop."""
+    async def wait_released(self, budget_s: float) -> None:
+        """Give the holder of the lock time to release it."""
+        runtime = self._client.runtime
+        if self.holder is None or not runtime.may_be_working(self.holder):
+            return
+        await runtime.wait(self._closed, budget_s)
+        if not self._is_closing:
+            logger.warning("%s is still in use, so it will expire unless its holder releases it", self._subject)
+
+    def _end_within(self, stop_s: float, reason: str) -> None:
+        """End a session that the cluster may no longer honor, and leave its owner at most ``stop_s`` to stop."""
         with self._client.runtime.lock:
-            self._renewed_at = min(self._renewed_at, self._client.runtime.clock() - (1 - MARGIN) * self._ttl_s)
+            deadline = self._client.runtime.clock() + min(stop_s, STOP_S_MAX)
+            self._renewed_at = min(self._renewed_at, deadline - self._ttl_s)
             self.end(reason)
 
     async def _run(self) -> None:
@@ -230,8 +253,12 @@ class SessionKeeper:
             return
         code = error.code if isinstance(error, Refused) else None
         if code == calls.SESSION_NOT_FOUND:
-            self._end_at_once(_EXPIRED)
-        elif is_renewal or code in _TOKEN_REFUSED:
+            self._end_within(MARGIN * self._ttl_s, _EXPIRED)
+        elif code in _TOKEN_REFUSED:
+            # This may be a restored cluster, which knows neither the token nor the lock.
+            self._log_loss(error)
+            self._end_within(STOP_S_MAX, error.message)
+        elif is_renewal:
             self._log_loss(error)
             self.end(error.message)
 
@@ -276,7 +303,7 @@ class SessionKeeper:
             self._revision = max(self._revision, session.revision)
             claim = session.claims[0] if session.claims else None
             if self._has_claim and claim is None:
-                self._end_at_once("it was taken away by force")
+                self._end_within(MARGIN * self._ttl_s, "it was taken away by force")
                 return
             if renewed_at is not None and (claim is None or claim.state != "revoked"):
                 self._renewed_at = max(self._renewed_at, renewed_at)

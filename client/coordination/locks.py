@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Mapping
 from types import TracebackType
 from typing import Self
@@ -11,6 +12,8 @@ from artemis.client.coordination.contender import Contender
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import SessionKeeper
 from artemis.client.errors import LockLost, LockTimeout
+from artemis.client.runtime.clock import to_monotonic
+from artemis.errors import InvalidInput
 
 
 class SessionHandle:
@@ -44,7 +47,10 @@ class AsyncSession(SessionHandle):
 
 
 class LockHandle:
-    """One contender for a lock. It is not reentrant, and threads or tasks each need their own."""
+    """One contender for a lock. It is not reentrant, and threads or tasks each need their own.
+
+    The handle that a ``with`` statement yields belongs to that tenure. It stays lost if the lock is acquired again.
+    """
 
     def __init__(
         self,
@@ -57,6 +63,16 @@ class LockHandle:
     ) -> None:
         """``fields`` are those of the request that acquires the lock."""
         self._contender = Contender(client, fields, ttl_ms=ttl_ms, timeout_s=timeout_s, owner=owner)
+        self._pinned: SessionKeeper | None = None
+
+    @property
+    def _tenure(self) -> SessionKeeper | None:
+        return self._pinned or self._contender.tenure
+
+    def _granted(self) -> SessionKeeper:
+        if (tenure := self._tenure) is None:
+            raise InvalidInput("lock", f"{self.name!r} has not been acquired")
+        return tenure
 
     @property
     def name(self) -> str:
@@ -65,33 +81,45 @@ class LockHandle:
     @property
     def held(self) -> bool:
         """Whether the lock is held. Turns False before anyone else can hold it, without needing the network."""
-        return self._contender.held
+        tenure = self._tenure
+        return tenure is not None and tenure.is_alive
 
     @property
     def token(self) -> int:
         """The fencing token, which is higher for each later holder. Raises ``InvalidInput`` before ``acquire``."""
-        token = self._contender.granted().token
+        token = self._granted().token
         assert token is not None
         return token
 
     @property
     def deadline(self) -> float:
-        """The ``time.monotonic()`` before which nobody else gets the lock, unless it is released or taken by force."""
-        return self._contender.granted().deadline
+        """The ``time.monotonic()`` before which nobody else gets the lock, unless it is released or taken by force.
+
+        That clock stops while the machine is suspended. Read the deadline again instead of storing it, or use ``held``.
+        """
+        return to_monotonic(self._granted().deadline)
 
     @property
     def lost_reason(self) -> str | None:
         """Why the lock is no longer held; None while it is."""
-        return self._contender.lost_reason
+        tenure = self._tenure
+        if tenure is None or tenure.is_alive:
+            return None
+        return "it belongs to the parent process" if tenure.is_inherited else tenure.end_reason
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} {'held' if self.held else 'not held'}>"
 
-    async def _enter(self) -> None:
-        if not await self._contender.acquire():
+    async def _enter(self) -> Self:
+        """Acquire the lock for a ``with`` statement, and return a handle of this tenure."""
+        if not await self._contender.acquire(is_in_block=True):
             timeout_s = self._contender.timeout_s
             waited = f"was not free within {timeout_s:g} s" if timeout_s else "is taken"
             raise LockTimeout(f"the lock {self.name!r} {waited}")
+        self._pinned = None
+        handle = copy.copy(self)
+        handle._pinned = self._contender.tenure
+        return handle
 
 
 def contender_of(lock: LockHandle) -> Contender:
@@ -100,7 +128,10 @@ def contender_of(lock: LockHandle) -> Contender:
 
 
 class AsyncLock(LockHandle):
-    """A lock of an ``AsyncArtemisClient``. If it is lost, the body of ``async with`` is cancelled."""
+    """A lock of an ``AsyncArtemisClient``. If it is lost, the body of ``async with`` is cancelled.
+
+    That does not stop work in other threads, such as that of ``asyncio.to_thread``.
+    """
 
     async def acquire(self) -> bool:
         """Wait for the lock. Return False if the ``timeout_s`` of the lock passed first.
@@ -108,40 +139,46 @@ class AsyncLock(LockHandle):
         Raises ``InvalidInput``, ``Refused``, ``ClientClosed``, or ``Unavailable`` if it cannot join the queue. Once it
         is in the queue, it waits through outages.
         """
-        return await self._contender.acquire()
+        is_granted = await self._contender.acquire()
+        if is_granted:
+            self._pinned = None
+        return is_granted
 
     async def release(self) -> None:
-        """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat."""
-        await self._contender.release()
+        """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat.
+
+        Any thread or task may release the lock, except one whose own ``acquire`` has just failed.
+        """
+        await self._contender.release(self._tenure)
 
     async def wait_lost(self, timeout_s: float | None = None) -> bool:
         """Wait until the lock is no longer held. Return False if it still is after ``timeout_s`` seconds."""
-        return await self._contender.granted().wait_ended(timeout_s)
+        return await self._granted().wait_ended(timeout_s)
 
     async def __aenter__(self) -> Self:
-        await self._enter()
+        handle = await self._enter()
         # A timeout without a deadline: it cancels the body when rescheduled, and tells that from other cancellations.
         self._body = asyncio.timeout(None)
         await self._body.__aenter__()
-        self._canceller = asyncio.create_task(self._cancel_body_when_lost())
-        return self
+        self._canceller = asyncio.create_task(self._cancel_body_when_lost(handle._granted()))
+        return handle
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._canceller.cancel()
         # A body that blocked the event loop, or suppressed its cancellation, ends normally although the lock is lost.
-        is_lost = kind is None and not self.held and not self._contender.granted().was_released
+        is_lost = kind is None and not self.held and not self._granted().was_released
         try:
             await self._body.__aexit__(kind, error, traceback)
         except TimeoutError:
             is_lost = True
         finally:
-            await self._contender.release()
+            await self._contender.leave_block()
         if is_lost:
             raise LockLost(f"the lock {self.name!r} was lost: {self.lost_reason}") from None
 
-    async def _cancel_body_when_lost(self) -> None:
-        await self.wait_lost()
-        if self._contender.is_acquired and not self._contender.granted().was_released:
+    async def _cancel_body_when_lost(self, tenure: SessionKeeper) -> None:
+        await tenure.wait_ended(None)
+        if not tenure.was_released:
             self._body.reschedule(0)

@@ -11,6 +11,7 @@ from artemis.client.registration.keepalive import LeaseKeeper
 from artemis.client.registration.leases import Lease, LeaseState
 from artemis.client.results import InstanceVersion
 from artemis.client.runtime.blocking import blocking
+from artemis.client.runtime.clock import to_monotonic
 from artemis.model import Instance
 
 Callback = Callable[[Any], object] | None
@@ -53,7 +54,7 @@ class RegistrationView:
     def last_renewed(self) -> float:
         """Start of the last acknowledged renewal, in seconds of ``time.monotonic()``. The registry keeps the instance
         for at least one TTL from then."""
-        return self._lease.last_renewed
+        return to_monotonic(self._lease.last_renewed)
 
     @property
     def last_error(self) -> str | None:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import logging
 import os
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from artemis.client.errors import ClientClosed
+from artemis.client.runtime.clock import now
 
 logger = logging.getLogger("artemis.client")
 
@@ -31,7 +31,7 @@ Work = Callable[[], Awaitable[None]]
 class Environment:
     """Time and randomness, which tests replace."""
 
-    clock: Callable[[], float] = time.monotonic
+    clock: Callable[[], float] = now
     wait: Callable[[Any, float | None], Awaitable[object]] | None = None
     """Waits for an event with a timeout in seconds. None uses real time."""
     seed: int | None = None
@@ -142,6 +142,10 @@ class Runtime(ABC):
     @abstractmethod
     def current_task(self) -> object:
         """The identity of the running thread or asyncio task."""
+
+    @abstractmethod
+    def may_be_working(self, task: object) -> bool:
+        """Whether the work that ``task``, a result of ``current_task``, has begun may be running beside the caller."""
 
     @abstractmethod
     async def run_file_io(self, work: Callable[[], None]) -> None:

@@ -105,6 +105,10 @@ class EventLoopRuntime(Runtime):
     def current_task(self) -> object:
         return asyncio.current_task()
 
+    def may_be_working(self, task: object) -> bool:
+        # ``asyncio.wait_for`` and ``gather`` run a coroutine in a task that ends with it.
+        return isinstance(task, asyncio.Task) and not task.done() and task is not asyncio.current_task()
+
     async def run_file_io(self, work: Callable[[], None]) -> None:
         await asyncio.to_thread(work)
 

@@ -12,6 +12,7 @@ import importlib
 import os
 import socket
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 from artemis.client.runtime.signal_safe_event import SignalSafeEvent
@@ -21,6 +22,8 @@ EXIT_WAIT_S = 10.0
 
 _os_threads: dict[GeventEvent, int] = {}
 """The end of each running OS thread, and its process."""
+
+_is_deferred_handler = ContextVar("artemis_is_deferred_handler", default=False)
 
 
 def socket_patcher() -> str | None:
@@ -125,8 +128,18 @@ def is_in_hub() -> bool:
     return socket_patcher() == "gevent" and isinstance(_gevent().getcurrent(), _gevent("hub").Hub)
 
 
+def is_deferred_handler() -> bool:
+    """Whether this is a greenlet of ``run_before_exit``, which stands for a signal handler of the main thread."""
+    return _is_deferred_handler.get()
+
+
 def run_before_exit(run: Callable[[], None]) -> None:
     """Start ``run`` in a greenlet that the interpreter waits for when it exits."""
-    greenlet = _gevent().spawn(run)
+
+    def run_deferred() -> None:
+        _is_deferred_handler.set(True)
+        run()
+
+    greenlet = _gevent().spawn(run_deferred)
     atexit.register(greenlet.join, EXIT_WAIT_S)
     greenlet.rawlink(lambda _: atexit.unregister(greenlet.join))

@@ -165,6 +165,10 @@ class ThreadRuntime(Runtime):
     def current_task(self) -> object:
         return threading.current_thread()
 
+    def may_be_working(self, task: object) -> bool:
+        # Even a thread that has ended may have handed its work to another.
+        return task is not (threading.main_thread() if greenlets.is_deferred_handler() else threading.current_thread())
+
     async def run_file_io(self, work: Callable[[], None]) -> None:
         work()
 

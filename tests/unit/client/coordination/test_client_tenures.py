@@ -1,0 +1,262 @@
+"""A lock excludes the application's work: handles of past tenures, other threads, closing, and suspend."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from artemis.client import Instance, InvalidInput, LockLost
+from artemis.client.testing import registry
+from tests.support.waiting import until
+
+LONG_MS = 600_000
+
+
+@pytest.fixture
+def running():
+    with registry() as started:
+        yield started
+
+
+@pytest.fixture
+def client(running):
+    with running.client() as opened:
+        yield opened
+
+
+@pytest.fixture
+def other_thread():
+    """Runs a function in one other thread, and returns its result."""
+    with ThreadPoolExecutor(1) as pool:
+        yield lambda function, *arguments: pool.submit(function, *arguments).result(60)
+
+
+def instance(name):
+    return Instance(service_id="orders", instance_id=name, url=f"http://{name}.test/")
+
+
+def is_taken(client):
+    return bool(client.request("/api/locks", {"name": "job"}).content["locks"])
+
+
+def move_primary(client, to):
+    until(lambda: client.request("/api/primaries").content["primaries"][0]["candidates"])
+    client.request("/api/primaries/move", body={"service_id": "orders"})
+    until(lambda: to.is_primary)
+
+
+# Handles of past tenures
+
+
+def test_a_worker_of_an_earlier_term_cannot_overwrite_the_update_of_another_primary(client):
+    a = client.campaign(client.register(instance("a")))
+    kept = a.lock  # possibly before the election
+    until(lambda: a.is_primary)
+    client.keys.put("state", "of a", lock=kept)
+    b = client.campaign(client.register(instance("b")))
+    move_primary(client, b)
+    client.keys.put("state", "of b", lock=b.lock)
+    with pytest.raises(LockLost):
+        client.keys.put("state", "between terms", lock=a.lock)
+    move_primary(client, a)
+
+    with pytest.raises(LockLost):
+        client.keys.put("state", "outdated", lock=kept)
+    kept.release()
+    assert client.keys.get("state").value == b"of b"
+    assert (kept.held, kept.lost_reason, a.lock.held) == (False, "an operator moved the primary", True)
+    assert kept.token < b.lock.token < a.lock.token
+
+
+def test_the_handle_of_a_with_statement_belongs_to_its_tenure(client):
+    lock = client.lock("job")
+    with lock as first:
+        pass
+    with lock as second:
+        with pytest.raises(LockLost):
+            client.keys.put("state", "outdated", lock=first)
+        first.release()
+        assert (first.held, second.held, lock.held) == (False, True, True)
+        second.release()
+        assert second.acquire()
+        client.keys.put("state", "current", lock=second)
+    assert not is_taken(client)
+
+
+def test_the_lock_of_a_blocking_campaign_waits_for_its_loss(running, client):
+    campaign = client.campaign(client.register(instance("a")), ttl_ms=LONG_MS)
+    until(lambda: campaign.is_primary)
+    lock = campaign.lock
+    assert lock.wait_lost(0.01) is False
+    running.lose_lock("primary/orders")
+    assert lock.wait_lost() is True
+
+
+def test_releasing_the_lock_of_a_campaign_frees_it_only_after_on_deposed(client):
+    deposed, stopped = threading.Event(), threading.Event()
+    a = client.campaign(client.register(instance("a")), on_deposed=lambda: (deposed.set(), stopped.wait(60)))
+    until(lambda: a.is_primary)
+    b = client.campaign(client.register(instance("b")))
+    until(lambda: client.request("/api/primaries").content["primaries"][0]["candidates"])
+    a.lock.release()
+    assert deposed.wait(60)
+    assert client.request("/api/primaries").content["primaries"][0]["instance_id"] == "a"
+    stopped.set()
+    until(lambda: b.is_primary)
+
+
+# Closing the client
+
+
+@pytest.mark.parametrize("how", ["with", "acquire"])
+def test_closing_the_client_does_not_free_the_lock_of_another_thread(running, client, other_thread, how):
+    closing = running.client()
+    lock = closing.lock("job", ttl_ms=LONG_MS)
+    other_thread(lock.__enter__ if how == "with" else lock.acquire)
+    closing.close()
+    assert (lock.held, lock.lost_reason, is_taken(client)) == (False, "the client was closed", True)
+    other_thread(lock.__exit__ if how == "with" else lock.release)
+    assert not is_taken(client)
+
+
+def test_a_lock_that_its_holder_never_releases_expires_after_the_client_is_closed(running, client, other_thread):
+    with running.client() as closing:
+        other_thread(closing.lock("job", ttl_ms=60_000).acquire)
+    running.advance(61)
+    assert not is_taken(client)
+
+
+def test_closing_the_client_inside_a_with_statement_frees_the_lock_at_its_end(running, client):
+    closing = running.client()
+    with closing.lock("job"):
+        closing.close()  # as a signal handler would
+        assert is_taken(client)
+    assert not is_taken(client)
+
+
+def test_with_asyncio_closing_the_client_lets_the_body_clean_up_under_the_lock(running, client):
+    async def main():
+        entered, was_taken = asyncio.Event(), []
+
+        async def work():
+            async with closing.lock("job"):
+                entered.set()
+                try:
+                    await asyncio.sleep(60)
+                finally:
+                    await asyncio.sleep(0.05)
+                    was_taken.append(is_taken(client))
+
+        async with running.async_client() as closing:
+            worker = asyncio.create_task(work())
+            await entered.wait()
+        with pytest.raises(LockLost, match="closed"):
+            await worker
+        assert (was_taken, is_taken(client)) == ([True], False)
+
+    asyncio.run(main())
+
+
+# Releasing in another thread or task
+
+
+@pytest.mark.parametrize("is_error_handled", [False, True])
+def test_a_refused_thread_does_not_release_the_lock(client, other_thread, is_error_handled):
+    lock = client.lock("job")
+
+    def intrude():
+        try:
+            with suppress(*[InvalidInput] * is_error_handled):
+                lock.acquire()
+        finally:
+            lock.release()
+
+    assert lock.acquire()
+    with suppress(InvalidInput):
+        other_thread(intrude)
+    assert (lock.held, is_taken(client)) == (True, True)
+    other_thread(lock.release)  # now it is handed over
+    assert not is_taken(client)
+
+
+def test_a_thread_that_timed_out_does_not_free_a_later_tenure(client, other_thread):
+    lock = client.lock("job", timeout_s=0)
+    with client.lock("job"):
+        assert not other_thread(lock.acquire)
+    assert lock.acquire()
+    other_thread(lock.release)
+    assert (lock.held, is_taken(client)) == (False, True)
+    lock.release()
+    assert not is_taken(client)
+
+
+def test_a_refused_thread_does_not_disturb_one_that_waits(client):
+    lock = client.lock("job")
+    with ThreadPoolExecutor(1) as pool:
+        with client.lock("job"):
+            waiting = pool.submit(lock.acquire)
+            until(lambda: client.request("/api/locks").content["locks"][0]["waiters"])
+            for _ in range(2):
+                with pytest.raises(InvalidInput):
+                    lock.acquire()
+                lock.release()
+        assert waiting.result(60)
+    lock.release()
+    assert not is_taken(client)
+
+
+def test_a_with_statement_that_released_early_leaves_the_next_holder_alone(client, other_thread):
+    lock = client.lock("job")
+    with lock:
+        lock.release()
+        assert other_thread(lock.acquire)
+    assert (lock.held, is_taken(client)) == (True, True)
+    other_thread(lock.release)
+
+
+def test_a_with_statement_may_end_in_another_thread(client, other_thread):
+    stack = ExitStack()
+    stack.enter_context(client.lock("job"))
+    other_thread(stack.close)
+    assert not is_taken(client)
+
+
+def test_with_asyncio_a_refused_task_does_not_release_the_lock(running):
+    async def intrude(lock):
+        try:
+            await asyncio.create_task(lock.acquire())  # as wait_for does before Python 3.12
+        finally:
+            await lock.release()
+
+    async def main():
+        async with running.async_client() as client, client.lock("job") as lock:
+            with pytest.raises(InvalidInput):
+                await asyncio.create_task(intrude(lock))
+            assert lock.held
+
+    asyncio.run(main())
+
+
+# Suspend
+
+
+@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="simulates the clocks of Linux")
+def test_a_suspend_counts_towards_the_deadline(running, client, monkeypatch):
+    def after_suspend(clock_id, read=time.clock_gettime):
+        return read(clock_id) + (3_600 if clock_id == time.CLOCK_BOOTTIME else 0)
+
+    registration = client.register(instance("a"), ttl_ms=LONG_MS)
+    with client.lock("job", ttl_ms=LONG_MS) as lock, client.session(ttl_ms=LONG_MS) as session:
+        with client.lock("other", ttl_ms=LONG_MS) as other, ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(other.wait_lost, 60)
+            until(waiting.running)
+            monkeypatch.setattr(time, "clock_gettime", after_suspend)
+            assert waiting.result(30)
+        assert (lock.held, session.alive, registration.state) == (False, False, "lost")
+        assert lock.deadline < time.monotonic()
+        assert registration.last_renewed < time.monotonic() - 3_000
+    with client.lock("job", ttl_ms=LONG_MS) as lock:
+        assert time.monotonic() + 500 < lock.deadline <= time.monotonic() + 600
