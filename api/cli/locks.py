@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+import random
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,9 +16,14 @@ from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
+from artemis.api.cli.relay import SignalRelay
+from artemis.errors import ArtemisError
 
-EXIT_LOCK_LOST = 75
-"""EX_TEMPFAIL of sysexits.h: the command was stopped, and may be run again."""
+if TYPE_CHECKING:
+    from artemis.client import ArtemisClient, Lock
+
+RETRY_S = 1.0
+"""Average delay before another attempt to join the queue of a lock."""
 
 
 @click.command(cls=CliCommand, short_help="Run a program while holding a lock.")
@@ -38,32 +46,60 @@ EXIT_LOCK_LOST = 75
 def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, limit: int) -> int:
     """Wait for the lock NAME, run COMMAND, and release the lock.
 
-    COMMAND gets the fencing token in ARTEMIS_LOCK_TOKEN. If the lock is lost, its process group gets SIGTERM, and
-    SIGKILL before anyone else can hold the lock. That also happens if this command is killed.
+    COMMAND gets the fencing token in ARTEMIS_LOCK_TOKEN. If the lock is lost, all its processes get SIGTERM, and
+    SIGKILL before anyone else can hold the lock. That also happens if this command is killed. The lock is also held
+    for processes that COMMAND leaves behind.
 
     The exit code is that of COMMAND, 1 if the lock was not free within --wait, or 75 if it was lost.
 
     Example: artemis lock reports/nightly -- ./report.sh
     """
-    from artemis.client import LockTimeout, exit_on_sigterm
+    from artemis.api.cli.guard import EXIT_LOCK_LOST, GuardedProgram
+    from artemis.client import exit_on_sigterm
 
-    exit_on_sigterm()  # so that a waiter leaves the queue
-    with connect() as client:
-        programs.show_client_log()
+    with SignalRelay() as signals:
+        exit_on_sigterm()  # so that a waiter leaves the queue
+        with connect() as client, ExitStack() as stack:
+            programs.show_client_log()
+            held = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
+            signals.start()
+            with GuardedProgram(command, held, ttl, signals) as program:
+                while program.is_running:
+                    program.poll()
+                program.wait_for_leftovers(is_primary=False)
+                reason = program.lost_reason
+        if reason is not None or program.exit_code is None:
+            raise CommandError(f"lost the lock {name!r} while the command ran: {reason}", EXIT_LOCK_LOST, "lock-lost")
+        return signals.finish(program.exit_code)
+
+
+def _wait_for_lock(
+    client: ArtemisClient, stack: ExitStack, name: str, ttl_ms: int, wait_s: float | None, limit: int
+) -> Lock:
+    """Acquire a lock until ``stack`` is closed. Unlike the client, wait also while its queue cannot be joined."""
+    from artemis.client import ClusterUnavailable, LockTimeout, Refused
+
+    give_up_at = time.monotonic() + (math.inf if wait_s is None else wait_s)
+    timeout_s = wait_s
+    is_first = True
+    while True:
         try:
-            with client.lock(name, ttl_ms=round(ttl * 1000), timeout_s=wait, limit=limit) as held:
-                signals = programs.queue_signals()
-                with programs.GuardedProgram(command, held, ttl) as program:
-                    while (code := program.poll()) is None and held.held:
-                        if number := programs.next_signal(signals, programs.LOCK_POLL_S):
-                            program.send_signal(number)
-                    if code is not None and held.held:
-                        return code
-                    program.stop()
-                message = f"lost the lock {name!r} while the command ran: {held.lost_reason}"
-                raise CommandError(message, EXIT_LOCK_LOST, "lock-lost")
+            return stack.enter_context(client.lock(name, ttl_ms=ttl_ms, timeout_s=timeout_s, limit=limit))
         except LockTimeout as exc:
-            raise CommandError(f"{exc.message}; see artemis locks", code="lock-timeout") from exc
+            state = f"was not free within {wait_s:g} s" if wait_s else "is taken"
+            raise CommandError(f"the lock {name!r} {state}; see artemis locks", code="lock-timeout") from exc
+        except ArtemisError as exc:
+            if not programs.is_temporary(exc) or time.monotonic() >= give_up_at:
+                raise
+            # Nobody wants to wait for ever at a wrong address.
+            is_unreachable = isinstance(exc, ClusterUnavailable) and not any(each.reached for each in exc.attempts)
+            if is_unreachable and is_first and wait_s is None:
+                raise
+            if is_first and isinstance(exc, Refused):  # the client logs outages itself
+                hint(f"artemis: waiting to join the queue: {printable(exc.message)}")
+        is_first = False
+        time.sleep(max(0.0, min(RETRY_S * random.uniform(0.5, 1.5), give_up_at - time.monotonic())))
+        timeout_s = None if wait_s is None else max(0.0, give_up_at - time.monotonic())
 
 
 @click.command(cls=CliCommand, short_help="List locks with their holders, or revoke one.")

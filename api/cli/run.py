@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -27,16 +26,14 @@ from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable
 from artemis.api.cli.register import instance_fields, instance_options
+from artemis.api.cli.relay import ENDING, Received, SignalRelay
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
-    from artemis.client import ArtemisClient, Check, Instance, Registration
-    from artemis.client.coordination.locks import LockHandle
+    from artemis.client import ArtemisClient, Check, Instance, Lock, Registration
 
 POLL_S = 0.1
 """Interval between attempts to connect to the program's port."""
-_ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
-"""Signals that end a candidate while it waits. Others, such as SIGHUP, are meant for a program that does not run."""
 
 
 @click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
@@ -76,13 +73,17 @@ def run(
         )
     fields = instance_fields(service, instance, given)
     checks = [Check(**check) for check in check_fields(given, fields["url"])]
-    with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
-        signals = programs.queue_signals()
-        programs.show_client_log()
-        if primary:
-            return _Candidate(command, signals, client, Instance(**fields), round(ttl * 1000), checks).run()
-        child = programs.start(command)
-        return _RegisteredProcess(child, signals, client, Instance(**fields), round(ttl * 1000), drain, checks).wait()
+    ttl_ms = round(ttl * 1000)
+    with SignalRelay() as signals:
+        with connect() as client:  # first, so that a bad option does not leave the program running unsupervised
+            signals.start()
+            programs.show_client_log()
+            if primary:
+                code = _Candidate(command, signals, client, Instance(**fields), ttl_ms, checks).run()
+            else:
+                child = programs.start(command, signals)
+                code = _RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks).wait()
+        return signals.finish(code)
 
 
 @dataclass
@@ -90,7 +91,7 @@ class _RegisteredProcess:
     """A child process that is registered once it listens, and drained before it is terminated."""
 
     _child: subprocess.Popen[bytes]
-    _signals: SimpleQueue[int]
+    _signals: SignalRelay
     _client: ArtemisClient
     _instance: Instance
     _ttl_ms: int
@@ -107,26 +108,29 @@ class _RegisteredProcess:
                 self._registration = self._client.register(
                     self._instance, self._ttl_ms, checks=self._checks, wait=False
                 )
-            number = self._next_signal()
-            if number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
-                self._drain(self._registration)
-            elif number is not None:
-                self._child.send_signal(number)
+            if (received := self._next_signal()) is not None:
+                self._forward(received)
             if self._terminate_at is not None and time.monotonic() >= self._terminate_at:
                 self._child.terminate()
                 self._terminate_at = float("inf")
         return programs.shell_code(code)
 
-    def _next_signal(self) -> int | None:
+    def _forward(self, received: Received) -> None:
+        child_has_it = received.has_reached(self._child.pid)
+        if received.number == signal.SIGTERM and self._registration is not None and self._terminate_at is None:
+            self._drain(self._registration)
+            if child_has_it:
+                self._terminate_at = float("inf")
+        elif not child_has_it:
+            self._child.send_signal(received.number)
+
+    def _next_signal(self) -> Received | None:
         """Wait for a signal to forward. Returns None when the process or a deadline needs checking instead."""
         if self._terminate_at is not None:
             timeout_s = max(0.0, min(self._terminate_at - time.monotonic(), 3600.0))
         else:
             timeout_s = POLL_S if self._registration is None else 3600.0
-        number = programs.next_signal(self._signals, timeout_s)
-        # The terminal sends Ctrl-C to the whole process group, so forwarding it would deliver it twice.
-        child_got_it = number == signal.SIGINT and sys.stdin is not None and sys.stdin.isatty()
-        return None if child_got_it else number
+        return self._signals.receive(timeout_s)
 
     def _drain(self, registration: Registration) -> None:
         """Unregister, and give clients time to notice before the program is terminated."""
@@ -145,7 +149,7 @@ class _Candidate:
     """
 
     _command: Sequence[str]
-    _signals: SimpleQueue[int]
+    _signals: SignalRelay
     _client: ArtemisClient
     _instance: Instance
     _ttl_ms: int
@@ -155,7 +159,7 @@ class _Candidate:
 
     def run(self) -> int:
         """Compete until the program exits by itself or a signal ends the wait. Return the exit code."""
-        from artemis.client import Unavailable
+        from artemis.api.cli import guard
 
         if shutil.which(self._command[0]) is None:  # rather now than at the first failover
             raise CommandError(
@@ -174,9 +178,9 @@ class _Candidate:
                         return code
                 finally:
                     term_ended.set()
-            elif (number := programs.next_signal(self._signals, programs.LOCK_POLL_S)) in _ENDING_SIGNALS:
-                return 128 + (number or 0)
-            elif (error := campaign.last_error) is not None and not isinstance(error, Unavailable):
+            elif (received := self._signals.receive(guard.POLL_S)) and received.number in ENDING:
+                return 128 + received.number
+            elif (error := campaign.last_error) is not None and not programs.is_temporary(error):
                 raise error
 
     def _wait_out_term(self) -> None:
@@ -185,25 +189,29 @@ class _Candidate:
         self._terms.put(term_ended)
         term_ended.wait()
 
-    def _serve(self, lock: LockHandle) -> int | None:
+    def _serve(self, lock: Lock) -> int | None:
         """Run the program for one term. Return its exit code, or None if the instance was deposed."""
+        from artemis.api.cli.guard import GuardedProgram
+
         hint(f"artemis: elected with the token {lock.token}")
         registration: Registration | None = None
-        is_ending = False
-        with programs.GuardedProgram(self._command, lock, self._ttl_ms / 1000) as program:
-            while (code := program.poll()) is None and lock.held:
-                if registration is None and not is_ending and _is_listening(self._instance):
+        with GuardedProgram(self._command, lock, self._ttl_ms / 1000, self._signals) as program:
+            # No drain after SIGTERM: clients have nowhere to go until the successor starts, after this program.
+            while program.is_running:
+                program.poll()
+                is_starting = registration is None and program.is_running and signal.SIGTERM not in program.received
+                if is_starting and _is_listening(self._instance):
                     registration = self._register(self._instance.status)
-                if number := programs.next_signal(self._signals, programs.LOCK_POLL_S):
-                    # No drain: clients have nowhere to go until the successor starts, which is after this program.
-                    is_ending = is_ending or number == signal.SIGTERM
-                    program.send_signal(number)
-            if code is not None and lock.held:
-                return code
-            hint(f"artemis: no longer the primary, because {lock.lost_reason}; stopping the program")
-            program.stop()
-            if is_ending:
-                return 128 + signal.SIGTERM
+            program.wait_for_leftovers(is_primary=True)
+            if (reason := program.lost_reason) is None:
+                return program.exit_code
+            hint(f"artemis: no longer the primary, because {reason}; stopping the program")
+            if signal.SIGTERM not in program.received:
+                program.received.clear()  # the program has survived them
+        for number in ENDING:
+            if number in program.received:
+                return 128 + number
+        lock.release()  # the watchdog may have ended the term, and not the cluster
         self._register("starting")
         return None
 

@@ -6,20 +6,15 @@ import select
 import signal
 import subprocess
 import sys
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 from artemis.api.cli import tools
 from artemis.client import ArtemisClient, Instance
 from tests.support.waiting import until
+from tests.support.wrapped_programs import ARTEMIS, is_running, pid_in
 
 pytestmark = pytest.mark.cluster
-
-ARTEMIS = Path(sys.executable).with_name("artemis")
-# The grandchild ignores SIGTERM, so only SIGKILL for the whole group ends it.
-STUBBORN = "trap '' TERM; sleep 300 & echo $! > \"$0\"; wait"
 
 
 @pytest.fixture
@@ -55,33 +50,12 @@ def start(client):
         process.wait()
 
 
-def pid_in(path):
-    until(lambda: path.exists() and path.read_text().endswith("\n"))
-    return int(path.read_text())
-
-
-def is_running(pid):
-    with suppress(FileNotFoundError, ProcessLookupError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    return False
-
-
 def test_lock_passes_the_token_and_the_exit_code(start, client, tmp_path):
     process = start("lock", "job", "--", "sh", "-c", 'echo $ARTEMIS_LOCK_TOKEN > "$0"; exit 7', tmp_path / "token")
     assert process.wait(60) == 7
     with client.lock("job", timeout_s=0) as lock:
         assert 0 < int((tmp_path / "token").read_text()) < lock.token
         assert start("lock", "job", "--wait", "0", "--", "true").wait(60) == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
-def test_the_program_does_not_outlive_the_lock_of_its_wrapper(start, client, service, tmp_path, fault):
-    wrapper = start("lock", service, "--ttl", "3s", "--", "sh", "-c", STUBBORN, tmp_path / "pid")
-    grandchild = pid_in(tmp_path / "pid")
-    os.kill(wrapper.pid, fault)
-    with client.lock(service, timeout_s=60):
-        assert not is_running(grandchild)
 
 
 @pytest.mark.slow

@@ -1,0 +1,281 @@
+"""No process of a program under ``artemis lock`` or ``artemis run --primary`` works outside its lock."""
+
+import gzip
+import os
+import signal
+import subprocess
+import sys
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from artemis.client import ArtemisClient, Instance
+from jepsen_lite.cluster import HOST, Cluster, free_ports, node_command
+from jepsen_lite.proxy import Proxies
+from tests.cluster.calls import checked
+from tests.support.waiting import until
+from tests.support.wrapped_programs import ARTEMIS, is_running, pid_in, with_default_signals
+
+pytestmark = pytest.mark.cluster
+slow = pytest.mark.slow
+
+# Only SIGKILL ends it. The loop is bounded, in case a test fails.
+STUBBORN = "trap '' TERM; echo $$ > pid; for n in $(seq 3000); do echo $n >> log; sleep 0.1; done"
+# Three ways to leave the process group, and to lose the parent.
+ESCAPING = 'timeout 300 sh -c \'(setsid sh -c "$0" &); sleep 300\' "$0"; echo done'
+CLEANS_UP = "trap 'sleep 0.5; echo clean > result; exit' TERM; echo $$ > pid; sleep 300 & wait"
+SHORT_LEFTOVER_TIME = "from artemis.api.cli import guard; guard.LEFTOVER_S = 3"
+
+
+@pytest.fixture
+def client(cluster, monkeypatch):
+    urls = [address.url for address in cluster.addresses.values()]
+    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(urls))
+    with ArtemisClient(urls) as opened:
+        yield opened
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Starts ``artemis`` in a session of its own, with its stderr in the file ``errors``."""
+    started = []
+
+    def start(*arguments, setup=None, prefix=()):
+        program = [ARTEMIS]
+        if setup is not None:
+            program = [sys.executable, "-c", f"{setup}\nfrom artemis.api.cli import tools; exit(tools.main())"]
+        with (tmp_path / "errors").open("a") as errors:
+            command = with_default_signals(*prefix, *program, *arguments)
+            started.append(
+                subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=errors, cwd=tmp_path, start_new_session=True)
+            )
+        return started[-1]
+
+    yield start
+    for process in started:
+        process.kill()
+        process.wait()
+    with suppress(FileNotFoundError, ProcessLookupError, ValueError):
+        pid = int((tmp_path / "pid").read_text())
+        if is_running(pid) and Path(f"/proc/{pid}/cwd").resolve() == tmp_path.resolve():
+            os.kill(pid, signal.SIGKILL)
+
+
+def errors(tmp_path):
+    return (tmp_path / "errors").read_text()
+
+
+def revoke(client, name, **fields):
+    client.request("/api/locks/revoke", body={"name": name, **fields})
+
+
+def is_taken(client, name):
+    return bool(client.request("/api/locks", {"name": name}).content["locks"])
+
+
+def watchdog_of(wrapper):
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            is_child = int(stat.read_text().rpartition(")")[2].split()[1]) == wrapper.pid
+            if is_child and b"watchdog.py" in stat.with_name("cmdline").read_bytes():
+                return int(stat.parent.name)
+    raise AssertionError("there is no watchdog")
+
+
+# Losing the lock
+
+
+@slow
+@pytest.mark.parametrize(
+    "fault",
+    ["revoke", "cut", "kill", "pause", "kill the job", "pause the job", "kill the watchdog", "pause the watchdog"],
+)
+def test_no_descendant_outlives_the_lock(start, cluster, client, service, tmp_path, fault):
+    with closing(Proxies([*cluster.ids, "holder"])) as proxies:
+        proxies.start({node: address.http_port for node, address in cluster.addresses.items()})
+        servers = ",".join(f"{HOST}:{proxies.ports['holder', node]}" for node in cluster.ids)
+        wrapper = start("lock", service, "--server", servers, "--ttl", "6s", "--", "sh", "-c", ESCAPING, STUBBORN)
+        worker = pid_in(tmp_path / "pid")
+        number = signal.SIGKILL if fault.startswith("kill") else signal.SIGSTOP
+        if fault == "cut":
+            proxies.isolate("holder")
+        elif fault in ("kill", "pause"):
+            os.kill(wrapper.pid, number)
+        elif fault.endswith("job"):
+            os.killpg(wrapper.pid, number)
+        elif fault.endswith("watchdog"):
+            os.kill(watchdog_of(wrapper), number)
+        if fault in ("revoke", "pause the watchdog"):
+            revoke(client, service)
+        with client.lock(service, timeout_s=60):
+            assert not is_running(worker)
+        proxies.heal()
+        with suppress(ProcessLookupError):
+            os.killpg(wrapper.pid, signal.SIGCONT)
+        assert wrapper.wait(60) == (-signal.SIGKILL if fault in ("kill", "kill the job") else 75), errors(tmp_path)
+
+
+@slow
+def test_no_descendant_of_a_primary_serves_beside_its_successor(start, client, service, tmp_path):
+    options = "--url", "http://127.0.0.1/", "--primary", "--ttl", "6s"
+    wrapper = start("run", service, *options, "--", "sh", "-c", ESCAPING, STUBBORN)
+    worker = pid_in(tmp_path / "pid")
+    successor = client.campaign(client.register(Instance(service_id=service, instance_id="b", url="http://b.test/")))
+    until(lambda: client.request("/api/primaries", {"service_id": service}).content["primaries"][0]["candidates"])
+    client.request("/api/primaries/move", body={"service_id": service})
+    until(lambda: successor.is_primary)
+    assert not is_running(worker)
+    wrapper.terminate()
+    assert wrapper.wait(60) == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize("fault", ["revoke", pytest.param("terminate", marks=slow), pytest.param("kill", marks=slow)])
+def test_a_worker_below_a_shell_gets_sigterm_and_time_to_clean_up(start, client, service, tmp_path, fault):
+    wrapper = start("lock", service, "--ttl", "2m", "--", "sh", "-c", 'sh -c "$0"; echo done > result', CLEANS_UP)
+    worker = pid_in(tmp_path / "pid")
+    if fault == "revoke":
+        revoke(client, service)
+    else:
+        getattr(wrapper, fault)()
+    assert wrapper.wait(60) == {"revoke": 75, "terminate": 128 + signal.SIGTERM, "kill": -signal.SIGKILL}[fault]
+    if fault == "kill":
+        until(lambda: not is_running(worker))
+    assert (tmp_path / "result").read_text() == "clean\n"
+
+
+@slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_process_that_cannot_be_signalled_is_reported_and_does_not_block(start, client, service, tmp_path):
+    as_nobody = "sh", "-c", "echo $$ > pid; exec setpriv --reuid=65534 sleep 300"
+    wrapper = start("lock", service, "--ttl", "6s", "--", *as_nobody, prefix=("setpriv", "--bounding-set=-kill"))
+    worker = pid_in(tmp_path / "pid")
+    until(lambda: Path(f"/proc/{worker}/comm").read_text() == "sleep\n")
+    revoke(client, service)
+    assert wrapper.wait(60) == 75
+    assert f"cannot stop sleep (pid {worker})" in errors(tmp_path)
+
+
+@slow
+def test_without_a_subreaper_the_group_and_the_visible_tree_are_ended(start, client, service, tmp_path):
+    other_system = "from artemis.api.cli import watchdog; watchdog._has_proc = lambda: False"
+    (tmp_path / "watchdog.py").write_text(f"import sys; sys.path = {sys.path!r}; {other_system}; watchdog.main()")
+    setup = f"{other_system}; watchdog.__file__ = {str(tmp_path / 'watchdog.py')!r}"
+    script = '(sleep 300 & echo $! > orphan); timeout 300 sh -c "$0"; echo done'
+    wrapper = start("lock", service, "--ttl", "10s", "--", "sh", "-c", script, STUBBORN, setup=setup)
+    workers = pid_in(tmp_path / "pid"), pid_in(tmp_path / "orphan")
+    revoke(client, service)
+    assert wrapper.wait(60) == 75
+    assert not any(map(is_running, workers))
+
+
+# Processes that the program leaves behind
+
+
+@pytest.mark.parametrize("command", ["lock", pytest.param("run", marks=slow)])
+def test_output_through_a_process_substitution_is_whole_before_the_lock_is_free(
+    start, client, service, tmp_path, command
+):
+    os.mkfifo(tmp_path / "gate")
+    script = "exec > >(read < gate; gzip > out.gz); echo $$ > pid; seq 1000"
+    options = ("--url", "http://127.0.0.1/", "--primary") if command == "run" else ()
+    wrapper = start(command, service, *options, "--", "bash", "-c", script)
+    shell = pid_in(tmp_path / "pid")
+    until(lambda: "is held for bash (pid" in errors(tmp_path))
+    assert (is_running(shell), is_taken(client, f"primary/{service}" if options else service)) == (False, True)
+    (tmp_path / "gate").write_text("\n")
+    assert wrapper.wait(60) == 0
+    assert gzip.decompress((tmp_path / "out.gz").read_bytes()).split()[-1] == b"1000"
+
+
+@slow
+@pytest.mark.parametrize(("event", "exit_code"), [("idle", 3), ("terminate", 3), ("revoke", 75)])
+def test_a_child_that_stays_is_stopped(start, client, service, tmp_path, event, exit_code):
+    setup = SHORT_LEFTOVER_TIME if event == "idle" else None
+    wrapper = start("lock", service, "--", "sh", "-c", "sleep 300 & echo $! > pid; exit 3", setup=setup)
+    child = pid_in(tmp_path / "pid")
+    until(lambda: f"sleep (pid {child})" in errors(tmp_path))
+    if event == "terminate":
+        wrapper.terminate()
+    elif event == "revoke":
+        revoke(client, service)
+    assert (wrapper.wait(60), is_running(child), is_taken(client, service)) == (exit_code, False, False)
+    assert ("stopping what the program has left behind" in errors(tmp_path)) == (event == "idle")
+
+
+@slow
+def test_a_child_that_works_is_waited_for(start, client, service, tmp_path):
+    script = "(for n in $(seq 50); do sleep 0.1; done; echo whole > result) &"
+    assert start("lock", service, "--", "sh", "-c", script, setup=SHORT_LEFTOVER_TIME).wait(120) == 0
+    assert (tmp_path / "result").read_text() == "whole\n"
+
+
+@slow
+@pytest.mark.parametrize("closes_descriptors", [True, False])
+def test_a_daemon_outlives_a_program_that_ends_by_itself(start, client, service, tmp_path, closes_descriptors):
+    launcher = (
+        "import subprocess;"
+        f"p = subprocess.Popen(['sleep', '300'], start_new_session=True, close_fds={closes_descriptors});"
+        "open('pid', 'w').write(f'{p.pid}\\n')"
+    )
+    assert start("lock", service, "--", sys.executable, "-c", launcher, setup=SHORT_LEFTOVER_TIME).wait(60) == 0
+    assert (is_running(pid_in(tmp_path / "pid")), is_taken(client, service)) == (True, False)
+    assert ("daemons go on without the lock" in errors(tmp_path)) != closes_descriptors
+
+
+@slow
+def test_a_primary_that_crashes_leaves_nothing_behind(start, client, service, tmp_path):
+    script = "setsid sleep 300 & echo $! > pid; exit 3"
+    wrapper = start("run", service, "--url", "http://127.0.0.1/", "--primary", "--", "sh", "-c", script)
+    assert (wrapper.wait(60), is_running(pid_in(tmp_path / "pid"))) == (3, False)
+
+
+# Waiting for the cluster
+
+
+@slow
+def test_lock_waits_for_a_leader(start, cluster, client, service, tmp_path):
+    cluster.kill("n2", "n3")
+    waiters = [start("lock", service, "--timeout", "1s", *wait, "--", "true") for wait in (("--wait", "10m"), ())]
+    # It has failed several times when it gives up, and so have the others.
+    assert start("lock", service, "--timeout", "1s", "--wait", "5s", "--", "true").wait(60) in (3, 5)
+    assert [each.poll() for each in waiters] == [None, None]
+    cluster.heal()
+    assert [each.wait(60) for each in waiters] == [0, 0]
+
+
+def test_lock_does_not_wait_for_ever_at_a_wrong_address(start):
+    wrapper = start("lock", "job", "--timeout", "0.2s", "--server", f"{HOST}:{free_ports(1)[0]}", "--", "true")
+    assert wrapper.wait(60) == 3
+
+
+@slow
+def test_lock_and_run_wait_at_a_full_session_quota(start, tmp_path):
+    with checked(Cluster(tmp_path / "cluster", size=1, arguments=("--quota-sessions=1",))) as cluster:
+        server = "--server", cluster.addresses["n1"].url
+        with ArtemisClient([server[1]]) as client, client.session(ttl_ms=600_000):
+            lock = start("lock", "job", *server, "--", "true")
+            run = start("run", "orders", *server, "--url", "http://127.0.0.1/", "--primary", "--", "true")
+            until(lambda: errors(tmp_path).count("quota_sessions") >= 2)
+            assert start("lock", "job", *server, "--wait", "2s", "--", "true").wait(60) == 1
+        assert (lock.wait(60), run.wait(60)) == (0, 0)
+
+
+# Restoring a backup
+
+
+@slow
+def test_a_holder_that_reaches_a_restored_cluster_stops_before_its_successor_starts(start, tmp_path):
+    with checked(Cluster(tmp_path / "cluster", size=1)) as cluster:
+        url = cluster.addresses["n1"].url
+        token = "--token-file", cluster.data_dir("n1") / "admin-token"
+        assert start("snapshot", "save", "backup", "--server", url, *token).wait(60) == 0, errors(tmp_path)
+        wrapper = start("lock", "job", "--server", url, "--ttl", "5m", "--", "sh", "-c", STUBBORN)
+        worker = pid_in(tmp_path / "pid")
+        cluster.kill("n1")
+        flags = cluster.command_of("n1")[len(node_command()) :]
+        assert start("snapshot", "restore", "backup", "--replace", *flags).wait(60) == 0, errors(tmp_path)
+        cluster.heal()
+        with ArtemisClient([url]) as client, client.lock("job", timeout_s=90):
+            assert not is_running(worker)
+        assert wrapper.wait(60) == 75

@@ -1,0 +1,182 @@
+"""A program sees no difference between util-linux's ``flock``, ``artemis lock`` and ``artemis run``.
+
+Each case runs under all of them, with the same expectation. The intended differences are in
+``docs/reference/coordination.md``.
+"""
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.waiting import until
+from tests.support.wrapped_programs import ARTEMIS, Terminal, is_running, pid_in, state_of, with_default_signals
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("flock") is None, reason="needs flock"),
+]
+
+# Lists the signals that it gets, until SIGUSR2. They are blocked, so that each is taken as soon as it arrives.
+RECORDER = """
+import os, signal
+wanted = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+open("pid", "w").write(f"{os.getpid()}\\n")
+while (number := signal.sigwait(wanted)) != signal.SIGUSR2:
+    open("signals", "a").write(f"{signal.Signals(number).name}\\n")
+"""
+
+
+@pytest.fixture(params=["flock", "lock", "run", "run --primary"])
+def kind(request):
+    return request.param
+
+
+@pytest.fixture
+def wrapper(kind, cluster, service, tmp_path, monkeypatch):
+    """The beginning of a command line, to which the program is added."""
+    monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(address.url for address in cluster.addresses.values()))
+    monkeypatch.chdir(tmp_path)
+    if kind == "flock":
+        return "flock lock-file"
+    if kind == "lock":
+        return f"{ARTEMIS} lock {service} --ttl 2m --"
+    return f"{ARTEMIS} {kind} {service} --quiet --url http://127.0.0.1/ --ttl 2m --"
+
+
+def bash(script):
+    command = with_default_signals("bash", "-c", script)
+    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120).stdout
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        pytest.param(
+            "echo in | W sh -c 'cat - $0; echo three >&3; echo err >&2' <(echo hi) 3>&1 2>&1",
+            "in\nhi\nthree\nerr\n",
+            id="descriptors",
+        ),
+        pytest.param(
+            "W sh -c 'for n in 1 2; do test -e /proc/$$/fd/$n || echo closed $n >&3; done' 3>&1 <&- >&- 2>&-",
+            "closed 1\nclosed 2\n",
+            id="closed descriptors",
+        ),
+        pytest.param(
+            "echo 'echo \"$1\"; exit 3' > job; chmod +x job; PATH=$PWD:$PATH W job 'a b'; echo $?",
+            "a b\n3\n",
+            id="script without #!",
+        ),
+        pytest.param(
+            "V=$'\\xff\\n' W sh -c 'printf %s \"$V$0$1$2\"' '' $'\\xfe' --json | od -An -tx1 | tr -d ' '",
+            "ff0afe2d2d6a736f6e\n",
+            id="arguments and variables",
+        ),
+        pytest.param(
+            "umask 027; ulimit -n 200; nice -n 19 W sh -c 'umask; ulimit -n; nice'", "0027\n200\n19\n", id="attributes"
+        ),
+        pytest.param("W sh -c 'kill -KILL $$'; echo $?", "137\n", id="death by a signal"),
+        pytest.param("W yes | head -1; echo ${PIPESTATUS[0]}", "y\n141\n", id="broken pipe"),
+        pytest.param(
+            "W env --list-signal-handling true 2>&1; echo $?",
+            "0\n",
+            id="default signals",
+        ),
+        pytest.param(
+            "trap '' HUP INT QUIT USR1 TSTP; W sh -c 'for s in HUP INT QUIT USR1 TSTP; do kill -$s $$; done; echo up'",
+            "up\n",
+            id="ignored signals",
+        ),
+        pytest.param(
+            "W timeout 0.1 nohup setsid env nice sleep 300 2>/dev/null; echo $?", "124\n", id="common wrappers"
+        ),
+        pytest.param(
+            "W cut -d' ' -f5,6 /proc/self/stat /proc/$$/stat | uniq | wc -l",
+            "1\n",
+            id="process group and session",
+        ),
+    ],
+)
+def test_a_script_gives_the_same_result(wrapper, script, expected):
+    assert bash(script.replace("W ", f"{wrapper} ")) == expected
+
+
+def test_a_signal_for_the_process_group_arrives_once(wrapper, kind, tmp_path):
+    command = with_default_signals(*shlex.split(wrapper), sys.executable, "-c", RECORDER)
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
+    program, log = pid_in(tmp_path / "pid"), tmp_path / "signals"
+    try:
+        if kind != "flock":
+            # Forwarded, which shows that the wrapper knows of the program. flock would die from it.
+            process.send_signal(signal.SIGUSR1)
+            until(log.exists)
+        log.write_text("")
+        os.killpg(process.pid, signal.SIGHUP)
+        until(log.read_text)
+        # A wrapper forwards signals in order, so a second SIGHUP would come before this.
+        os.kill(program if kind == "flock" else process.pid, signal.SIGUSR2)
+        until(lambda: not is_running(program))
+        assert log.read_text() == "SIGHUP\n"
+    finally:
+        if is_running(program):
+            os.kill(program, signal.SIGKILL)
+        process.wait(60)
+
+
+def test_ctrl_c_ends_a_loop_of_the_shell(wrapper, tmp_path):
+    (tmp_path / "loop").write_text(f'for n in 1 2; do {wrapper} sh -c "echo round $n; exec sleep 300"; done')
+    with Terminal(tmp_path) as terminal:
+        terminal.type("bash loop\n")
+        terminal.expect("round 1")
+        terminal.type("\x03")
+        assert "round 2" not in terminal.expect("prompt>")
+        terminal.type("echo status $?\n")
+        terminal.expect("status 130")
+
+
+def test_ctrl_z_stops_the_job_and_fg_continues_it(wrapper, tmp_path):
+    with Terminal(tmp_path) as terminal:
+        terminal.type(f"{wrapper} sh -c 'echo $$ > pid; read line; echo got $line; exit 7'\n")
+        program = pid_in(tmp_path / "pid")
+        terminal.type("\x1a")
+        terminal.expect("Stopped")
+        until(lambda: state_of(program) == "T")
+        terminal.type("fg\n")
+        until(lambda: state_of(program) != "T")
+        terminal.type("it\n")
+        terminal.expect("got it")
+        terminal.expect("prompt>")
+        terminal.type("echo status $?\n")
+        terminal.expect("status 7")
+
+
+def test_a_background_job_that_reads_the_terminal_stops_until_fg(wrapper, tmp_path):
+    with Terminal(tmp_path) as terminal:
+        terminal.type(f"set -b; {wrapper} sh -c 'echo $$ > pid; read line; echo got $line' &\n")
+        program = pid_in(tmp_path / "pid")
+        terminal.expect("Stopped")
+        terminal.type("fg\n")
+        until(lambda: state_of(program) != "T")
+        terminal.type("it\n")
+        terminal.expect("got it")
+        terminal.expect("prompt>")
+
+
+@pytest.mark.parametrize("kind", ["flock", "lock"])
+def test_ctrl_c_ends_a_loop_that_waits_for_the_lock(wrapper, kind, tmp_path, artemis, service):
+    (tmp_path / "loop").write_text(f"for n in 1 2; do echo round $n; {wrapper} true; done")
+    with subprocess.Popen([*shlex.split(wrapper), "sh", "-c", "echo $$ > pid; cat"], stdin=subprocess.PIPE):
+        pid_in(tmp_path / "pid")
+        with Terminal(tmp_path) as terminal:
+            terminal.type("bash loop\n")
+            terminal.expect("round 1")
+            until(lambda: kind == "flock" or "waiting" in artemis(f"locks {service}").out)
+            terminal.type("\x03")
+            assert "round 2" not in terminal.expect("prompt>")
+            assert "waiting" not in artemis(f"locks {service}").out
