@@ -122,7 +122,8 @@ def under_faults(driver: Path, system: str, directory: Path, seconds: float) -> 
 
     settings = locks.Settings(seed=1, seconds=seconds, plan=nemesis.plan(1, seconds), key_clients=0)
     with _cluster(system, directory) as cluster:
-        result, report = locks.locks(cluster, settings, etcd_contender if system == "etcd" else locks.python_contender)
+        contender = etcd_contender if system == "etcd" else locks.python_contender
+        result, report = locks.locks(cluster, settings, {"lock": [contender]})
     return f"{report}\n{result}"
 
 

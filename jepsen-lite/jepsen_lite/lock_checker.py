@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Tenure:
-    """The first and the last time at which one process believed that it held the lock with one token."""
+    """The first and the last time at which one process worked with one token, or believed that it held the lock."""
 
     process: str
     token: int

@@ -154,6 +154,9 @@ class Proxies:
         except OSError:
             near.transport.abort()
             return
+        except asyncio.CancelledError:  # the proxies are closed during a cut
+            near.transport.abort()
+            raise
         tape = bytearray()
         if pair in self.tapes and len(self.tapes[pair]) < TAPES_MAX:
             self.tapes[pair].append(tape)

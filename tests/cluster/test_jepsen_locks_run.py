@@ -34,15 +34,47 @@ def test_a_client_without_a_deadline_is_caught(tmp_path):
     def contender(nodes, settings):
         return [sys.executable, "-c", planted, *locks.python_contender(nodes, settings)[3:]]
 
-    settings = locks.Settings(
-        seed=1,
-        seconds=20,
-        plan=[nemesis.Fault(kind="pause", target="follower", lasts_s=0.1, then_quiet_s=20)],
-        key_clients=0,
+    assert_caught(tmp_path, contender, "overlap of")
+
+
+@pytest.mark.tools
+def test_a_wrapper_that_lets_its_work_escape_is_caught(tmp_path):
+    # A watchdog that finds no process, and takes the program with it but not its descendants.
+    watchdog = tmp_path / "watchdog.py"
+    blind = "from artemis.api.cli import watchdog; watchdog.ProcessTree.scan = lambda _: []"
+    watchdog.write_text(f"import sys; sys.path = {sys.path!r}; {blind}; watchdog.main()")
+    planted = f"{blind}; watchdog.__file__ = {str(watchdog)!r}; from artemis.api.cli import tools; exit(tools.main())"
+
+    def contender(nodes, settings):
+        return [sys.executable, "-c", planted, *locks.lock_wrapper(nodes, settings)[1:]]
+
+    assert_caught(tmp_path, contender, "overlap of")
+
+
+@pytest.mark.tools
+def test_a_campaign_whose_old_handles_get_the_new_token_is_caught(tmp_path):
+    planted = (
+        "import runpy; from artemis.client import Campaign;"
+        "first = Campaign._next_lock; Campaign._next_lock = lambda self: vars(self).get('_lock') or first(self);"
+        f"runpy.run_path({lock_contender.__file__!r}, run_name='__main__')"
     )
-    with Cluster(tmp_path) as cluster:
-        result, report = locks.locks(cluster, settings, contender)
-    assert (result, "overlap of" in report) == ("invalid", True), report
+
+    def contender(nodes, settings):
+        return [sys.executable, "-c", planted, *locks.campaign_contender(nodes, settings)[3:]]
+
+    assert_caught(tmp_path, contender, "lost update: the key")
+
+
+def assert_caught(tmp_path, contender, violation):
+    """Whether a fault hits a holder at the right moment is a matter of chance, so a few runs may be needed."""
+    plan = [nemesis.Fault(kind="pause", target="follower", lasts_s=0.1, then_quiet_s=15)]
+    with Cluster(tmp_path / "cluster") as cluster:
+        for seed in range(1, 6):
+            settings = locks.Settings(seed=seed, seconds=15, plan=plan, contenders=2, key_clients=0)
+            result, report = locks.locks(cluster, settings, {"lock": [contender]})
+            if result == "invalid":
+                break
+    assert (result, violation in report) == ("invalid", True), report
 
 
 @pytest.mark.tools
