@@ -61,6 +61,7 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, li
         exit_on_sigterm()  # so that a waiter leaves the queue
         with connect() as client, ExitStack() as stack:
             programs.show_client_log()
+            signals.replace_witness()  # for Ctrl-C during the wait
             held = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
             signals.start()
             with GuardedProgram(command, held, ttl, signals) as program:

@@ -49,7 +49,6 @@ class SignalRelay:
         self._was_interrupted = False
 
     def __enter__(self) -> Self:
-        self.replace_witness()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -65,6 +64,8 @@ class SignalRelay:
         """Queue signals from now on. SIGCHLD only wakes up ``receive``."""
         for number in (*FORWARDED, signal.SIGCHLD):
             self.handle(number)
+        if self._witness is None:
+            self.replace_witness()
 
     def handle(self, number: int) -> None:
         """Queue this signal too."""
