@@ -51,7 +51,7 @@ def _print_schema(context: click.Context, _option: click.Parameter, is_given: bo
 )
 @click.option("--dry-run", is_flag=True, help="Only show the difference. The exit code is 1 if there is one.")
 @click.option("--prune", is_flag=True, help="Delete what this set has created and the files no longer define.")
-@click.option("--prune-all", is_flag=True, help="Prune even if the files are empty or unrelated to the set.")
+@click.option("--prune-all", is_flag=True, help="Prune without asking, even if the files are empty or unrelated.")
 @single_option(
     "--set",
     "set_name",

@@ -1,9 +1,9 @@
-"""Finds and reads the files of a set, and remembers where each definition came from."""
+"""Parses the files of a set, and remembers where each definition came from."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,17 +11,12 @@ from msgspec import inspect
 
 from artemis.api.cli.apply import formats, locations
 from artemis.api.cli.apply.formats import SUFFIXES, Document
+from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
 from artemis.api.config.text_files import decode_text
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
 from artemis.ownership import ObjectRef
 
-FILE_BYTES_MAX = 16 * 1024 * 1024
-ENTRIES_MAX = 100_000
-"""Files and directories that are looked at. It ends the search of a mistyped directory, such as ``/``."""
-
-_EDITOR_FILE = re.compile(r"\..*|#.*#|.*~|.*\.schema\.json", re.S)
-"""Also matches ``..data`` and the dated directory of a mounted ConfigMap, whose files have links at the top."""
 _PATH_PART = re.compile(r"\[(\d+)\]|([^.\[]+)")
 
 
@@ -69,21 +64,20 @@ class FileSet:
         """By the path of the definition in the request, such as ``instances[3]``."""
         self.set_name: str | None = None
         self.set_source: Source | None = None
-        self.files: list[Path] = []
-        self.ignored: list[Path] = []
-        """Files whose name ends otherwise. They may be mistakes, such as ``orders.yaml.txt``."""
+        scan = stable_scan(paths)
+        self.files = list(scan.contents)
+        self.ignored = scan.ignored
+        self.without_definitions = list(scan.empty_directories)
+        """Files and directories that define nothing, and so may have lost their content."""
         self.blank: list[Path] = []
         """Files with nothing but white space, as a failed export or download leaves them."""
-        self.errors: list[FileError] = []
+        self.errors = [FileError(str(path), None, "", message) for path, message in scan.errors.items()]
         self._environment = environment
         self._file_type = inspect.type_info(File)
         self._first_sources: dict[ObjectRef, Source] = {}
-        self._visited = set[Path]()
-        for path in paths:
-            self.files += self._find(path, is_named=True)
-        for file in self.files:
+        for file, content in scan.contents.items():
             first_error = len(self.errors)
-            self._read(file)
+            self._parse(file, content.data)
             self.errors[first_error:] = sorted(self.errors[first_error:], key=lambda error: error.line or 0)
         if len(self.sources) > OBJECTS_MAX:
             message = f"a set may define {OBJECTS_MAX} objects, not {len(self.sources)}; split it into several sets"
@@ -95,60 +89,27 @@ class FileSet:
         source = self.sources.get(element)
         return FileError("", None, "", message) if source is None else source.error(field, message)
 
-    def _find(self, path: Path, *, is_named: bool = False) -> Iterator[Path]:
-        """The files at or below a path, each once however many links lead to it."""
-        if len(self._visited) > ENTRIES_MAX:
-            return
+    def _parse(self, file: Path, data: bytes) -> None:
         try:
-            real_path = path.resolve(strict=True)
-            children = sorted(path.iterdir()) if path.is_dir() else None
-        except (OSError, RuntimeError) as exc:  # a loop of links is a RuntimeError before Python 3.13
-            # Even a broken link without a suffix: it may be a directory whose objects would be pruned.
-            self._refuse(path, f"cannot be read: {getattr(exc, 'strerror', None) or exc}")
-            return
-        if children is None and path.suffix.lower() not in SUFFIXES:
-            if is_named:
-                self._refuse(path, f"must be a directory, or end in {', '.join(SUFFIXES)}")
-            else:
-                self.ignored.append(path)
-        elif real_path in self._visited:
-            return
-        elif children is None and not path.is_file():
-            self._refuse(path, "is not a regular file")
-        elif children is None:
-            yield path
-        if children is not None or path.suffix.lower() in SUFFIXES:
-            self._visited.add(real_path)
-        if len(self._visited) + len(self.ignored) > ENTRIES_MAX:
-            self._refuse(path, f"the directories have more than {ENTRIES_MAX} entries")
-            self._visited.update(self.ignored)
-        for child in children or ():
-            if not _EDITOR_FILE.fullmatch(child.name):
-                yield from self._find(child)
-
-    def _refuse(self, path: Path, message: str) -> None:
-        self.errors.append(FileError(str(path), None, "", message))
-
-    def _read(self, file: Path) -> None:
-        try:
-            with file.open("rb") as stream:
-                data = stream.read(FILE_BYTES_MAX + 1)
-            if len(data) > FILE_BYTES_MAX:
-                raise ValueError(f"must have at most {FILE_BYTES_MAX} bytes")
             text = decode_text(data)
-        except OSError as exc:
-            self._refuse(file, f"cannot be read: {exc.strerror}")
-            return
         except ValueError as exc:
-            self._refuse(file, str(exc))
+            self.errors.append(FileError(str(file), None, "", str(exc)))
             return
         if not text.strip():
             self.blank.append(file)
         documents, flaws = formats.parse(text, SUFFIXES[file.suffix.lower()])
         self.errors += [FileError(str(file), flaw.line, _field_name(flaw.path), flaw.message) for flaw in flaws]
+        defined_before = len(self.sources)
         for document in documents:
             if not is_null(document.value):  # such as after a final ---
                 self._add(str(file), document)
+        # One file may exist only to name the set.
+        only_names_set = any(
+            isinstance(each.value, dict) and set(each.value) - {"$schema"} == {"set"} for each in documents
+        )
+        is_first_name = self.set_source is not None and self.set_source.file == str(file)
+        if len(self.sources) == defined_before and not (only_names_set and is_first_name):
+            self.without_definitions.append(file)
 
     def _add(self, file: str, document: Document) -> None:
         assert isinstance(self._file_type, inspect.StructType)

@@ -12,8 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from artemis.api.cli import api_client
+from artemis.api.cli import changes as traffic_changes
 from artemis.api.cli.apply import report
 from artemis.api.cli.apply.files import FileError, FileSet
+from artemis.api.cli.apply.pruning import confirm_prune, prune_warnings
 from artemis.api.cli.options import options
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
@@ -69,12 +71,15 @@ class Run:
         self._request = request
         self._done: list[Change] = []
         self._revision: int | None = None
+        self._prune_warnings: list[str] = []
 
     def execute(self) -> int:
         """Apply the set, or only compare it, and return the exit code."""
         api_client.allow_long_requests()
         # If a response is lost, this plan tells what the request has done.
         plan = self._send(replace(self._request, dry_run=True))
+        if not self._request.prune_all:
+            self._review_deletions(plan)
         if self._request.dry_run:
             self._report(plan, plan.changes)
             return EXIT_NO if plan.changes else 0
@@ -93,6 +98,15 @@ class Run:
             fewest_pending = min(fewest_pending, len(pending))
             pending = self._apply_in_parts(pending, len(self._done) - done_before)
         raise self._failure(CommandError("another apply keeps changing the same objects", EXIT_UNAVAILABLE))
+
+    def _review_deletions(self, plan: ApplyResult) -> None:
+        """Warn before a doubtful prune, or ask if there is a terminal."""
+        self._prune_warnings = prune_warnings(self._files, plan)
+        if self._prune_warnings and not self._request.dry_run and traffic_changes.is_interactive():
+            confirm_prune(self._request.set, plan, self._prune_warnings)
+        else:
+            for warning in self._prune_warnings:
+                warn(warning)
 
     def _apply_in_parts(self, pending: list[Change], batch_size: int) -> list[Change]:
         """Send the pending definitions a few at a time, and return the changes that are left, such as deletions.
@@ -172,7 +186,10 @@ class Run:
         if changes and not request.dry_run:
             line += f" (revision {self._revision})"
         warnings = [str(self._files.locate(each.path, each.message)._replace(field="")) for each in result.warnings]
-        self._show(changes, {"unchanged": result.unchanged, "unpruned": result.unpruned, "warnings": warnings}, [line])
+        all_warnings = self._prune_warnings + warnings
+        self._show(
+            changes, {"unchanged": result.unchanged, "unpruned": result.unpruned, "warnings": all_warnings}, [line]
+        )
         for warning in warnings:
             warn(warning)
         if result.unpruned:
