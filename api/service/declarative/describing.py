@@ -24,6 +24,7 @@ from artemis.api.service.declarative.definitions import (
     address_in,
     has_valid_address,
 )
+from artemis.api.service.declarative.excerpts import excerpts
 from artemis.api.service.registration import input_warnings
 from artemis.health.definitions import CheckDefinition
 from artemis.keys.model import KeyEntry
@@ -183,9 +184,9 @@ def difference(old: Definition | None, new: Definition) -> list[FieldChange]:
     fields = [field for field in after | before if before.get(field) != after.get(field)]
     if old is None:
         fields = [field for field in fields if field not in _IDENTITY]
-    changes = [FieldChange(each, _shown(each, before.get(each)), _shown(each, after.get(each))) for each in fields]
-    if len(changes) > SHOWN_FIELDS_MAX:
-        changes[SHOWN_FIELDS_MAX:] = [FieldChange("…", None, f"{len(changes) - SHOWN_FIELDS_MAX} more fields")]
+    changes = [_field_change(each, before.get(each), after.get(each)) for each in fields[:SHOWN_FIELDS_MAX]]
+    if len(fields) > SHOWN_FIELDS_MAX:
+        changes.append(FieldChange("…", None, f"{len(fields) - SHOWN_FIELDS_MAX} more fields"))
     return changes
 
 
@@ -211,11 +212,25 @@ def _leaves(path: str, value: object) -> Iterator[tuple[str, str]]:
         yield path, value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def _shown(field: str, text: str | None) -> str | None:
+def _field_change(field: str, old: str | None, new: str | None) -> FieldChange:
+    old = _masked(field, old)
+    new = _masked(field, new)
+    if old and new and old != new and max(len(old), len(new)) > SHOWN_CHARACTERS_MAX:
+        return FieldChange(field, *excerpts(old, new))
+    return FieldChange(field, _shortened(old), _shortened(new))
+
+
+def _masked(field: str, text: str | None) -> str | None:
     if text is None:
         return None
     if _HEADER.match(field):
         return HIDDEN
     if _CHECK_URL.fullmatch(field) and "?" in text:
-        text = f"{text.partition('?')[0]}?{HIDDEN}"
-    return text if len(text) <= SHOWN_CHARACTERS_MAX else f"({len(text)} characters)"
+        return f"{text.partition('?')[0]}?{HIDDEN}"
+    return text
+
+
+def _shortened(text: str | None) -> str | None:
+    if text is None or len(text) <= SHOWN_CHARACTERS_MAX:
+        return text
+    return f"({len(text)} characters)"

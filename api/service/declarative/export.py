@@ -30,6 +30,9 @@ from artemis.registry import Registry
 
 PAGE_ROWS_MAX = 1_000
 PAGE_BYTES_MAX = 1024 * 1024
+BRIDGE_RECEIPTS = "_bridge/"
+"""Prefix of the keys by which ``artemis bridge`` recognizes its copies. Writing one again would invalidate it."""
+_RECEIPTS_SKIPPED = f"the bridge's receipts below {BRIDGE_RECEIPTS}"
 
 Row = tuple[ObjectRef, Definition | str]
 """An object with its definition, or with the reason why it can have none."""
@@ -68,7 +71,10 @@ class DefinitionReads:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
         try:
             async for ref, found in rows:
-                if isinstance(found, str):
+                if kind == "key" and ref.name.startswith(BRIDGE_RECEIPTS):
+                    if _RECEIPTS_SKIPPED not in page.skipped:
+                        page.skipped.append(_RECEIPTS_SKIPPED)
+                elif isinstance(found, str):
                     page.skipped.append(f"{label_of(ref)}: {found}")
                 else:
                     page.definitions.append(as_written(found))

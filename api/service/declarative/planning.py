@@ -34,6 +34,7 @@ from artemis.api.service.declarative.describing import (
 from artemis.api.service.declarative.rule_weights import new_weights, without_rolled_back
 from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.regions.failover import FailoverService
+from artemis.api.service.registration.input_warnings import value_warnings
 from artemis.api.service.registration.service import NO_EXTRAS, RegistrationService
 from artemis.api.service.registration.validation import InstanceSpec, ItemFailure, WritePolicy, WriteValidator
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, slices
@@ -174,6 +175,7 @@ class ObjectPlanner:
             message = checked.message.removeprefix("instance.")
             raise PermissionDenied(message) if checked.reason == "forbidden" else Rejected(message)
         self._planned.setdefault(ref.service_id, {})[ref.instance_key] = instance
+        warnings += [warning.text for warning in value_warnings(instance)]
 
         old = None if stored is None else describe_instance(stored, stored_checks, self._home_region)
         fields = difference(old, describe_instance(instance, checked.checks, self._home_region))

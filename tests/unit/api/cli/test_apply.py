@@ -632,3 +632,43 @@ def test_a_key_from_the_environment_is_not_printed(site, monkeypatch):
     monkeypatch.delenv("DB_PASSWORD")
     assert "the value in the cluster stays" in site.run("apply -f team")
     assert site.keys() == {"password": b"s3cret too"}
+
+
+def test_an_export_leaves_out_the_receipts_of_the_bridge(site):
+    for key in "_bridge/consul/1", "_bridge/consul/2", "config/a":
+        site.post("keys/put", key=key, value="")
+    assert site.run("export --json").count("Left out the bridge's receipts") == 1
+    assert json.loads(site.stdout) == {"keys": [{"key": "config/a", "value": ""}]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [({"ip": "127.0.0.1:80"}, "without scheme, brackets or port"), ({"status": "healthy"}, "Did you mean 'up'?")],
+)
+def test_an_apply_warns_of_values_that_clients_cannot_use(site, fields, text):
+    write(TEAM, instances=[instance(**fields)])
+    assert text in site.run("apply -f team --dry-run", code=1)
+    assert text in site.run("apply -f team")
+
+
+LINES = [f"setting_{number} = {number}" for number in range(1, 301)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (LINES, [*LINES[:99], "changed", *LINES[100:]], ["line 100: setting_100 = 100 -> line 100: changed"]),
+        (LINES, ["first", *LINES[:-1]], ["line 300: setting_300 = 300 -> line 1: first"]),
+        (LINES, [*LINES, "more"], ["(no such lines) -> line 301: more"]),
+        (LINES, [LINES[1], LINES[0], *LINES[2:]], ["-line 1: setting_1 = 1", "+line 1: setting_2 = 2"]),
+        (LINES, [line.upper() for line in LINES], ["+line 1: SETTING_1 = 1", "more lines"]),
+        (["a" * 3_000 + "old" + "z" * 3_000], ["a" * 3_000 + "new" + "z" * 3_000], ["aaoldzz", "aanewzz"]),
+    ],
+)
+def test_the_difference_of_a_long_value_shows_what_has_changed(site, old, new, expected):
+    write(TEAM, keys=[{"key": "conf", "value": "\n".join(old)}])
+    site.run("apply -f team")
+    write(TEAM, keys=[{"key": "conf", "value": "\n".join(new)}])
+    printed = site.run("apply -f team --dry-run", code=1)
+    assert [text for text in expected if text not in printed] == []
+    assert len(printed) < 6_000
