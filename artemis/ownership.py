@@ -2,13 +2,17 @@
 
 An ownership holds the *version* of its object: a hash that changes when anyone replaces or edits the object. The other
 parts therefore need not know about sets. An object whose version differs has been changed since the last apply.
+
+Since log format 8, the part also keeps *notes*: which other sets define an object, so that it is not pruned from under
+them, and which of its fields came from environment variables, so that they are not printed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, islice
 from typing import Literal
 from zlib import crc32
 
@@ -29,8 +33,12 @@ from artemis.regions.failover import Failover
 SET_OBJECTS_MAX = 10_000
 OWNERSHIP_BYTES_MAX = 16 * 1024 * 1024
 """Size of the ownerships of all sets."""
+NOTES_BYTES_MAX = 32 * 1024 * 1024
+"""Size of all shares and origins."""
 _ROW_BYTES = 100
-"""What an ownership counts in addition to its names."""
+"""What an ownership or a note counts in addition to its names."""
+
+_RECENT_SETS_MAX = 1_000
 
 Kind = Literal["instance", "rule", "primary", "failover", "key"]
 ABSENT = b""
@@ -65,6 +73,47 @@ class SetOwner(Command, frozen=True, tag=145):
         return len(self.owned) + len(self.released)
 
 
+Role = Literal["own", "adopt", "share", "leave"]
+"""What a set becomes to an object.
+
+``own``: its owner; a former owner still shares it. ``adopt``: its owner, in place of the former one.
+``share``: it defines the object without owning it. ``leave``: nothing; a set that shares the object inherits it.
+"""
+
+
+class SetEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """What an apply records about one object. None leaves that part of the record as it is."""
+
+    ref: ObjectRef
+    role: Role | None = None
+    variables: tuple[tuple[str, str], ...] | None = None
+    """See ``Origin``."""
+
+
+class UpdateSet(Command, frozen=True, tag=146):
+    """A step of a transaction: record objects as the earlier steps have left them. It succeeds ``SetOwner``."""
+
+    since_format = 8
+    set_name: str
+    entries: tuple[SetEntry, ...]
+
+    def work(self) -> int:
+        return len(self.entries)
+
+    def as_set_owner(self) -> SetOwner:
+        """The part of this step that log format 7 can express."""
+        owned = tuple(entry.ref for entry in self.entries if entry.role in ("own", "adopt"))
+        released = tuple(entry.ref for entry in self.entries if entry.role == "leave")
+        return SetOwner(self.set_name, owned, released)
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The fields of an object that came from environment variables, each with the name of its variable."""
+
+    version: bytes
+    variables: tuple[tuple[str, str], ...]
+
+
 class ObjectIs(Precondition, frozen=True, tag=145):
     """The object has this version."""
 
@@ -73,7 +122,7 @@ class ObjectIs(Precondition, frozen=True, tag=145):
 
 
 class GenerationIs(Precondition, frozen=True, tag=146):
-    """No ``SetOwner`` was performed since ``Ownership.generation`` had this value. It serializes applies."""
+    """No set was written since ``Ownership.generation`` had this value. It serializes applies."""
 
     generation: int
 
@@ -105,7 +154,7 @@ class Ownership(Part):
 
     name = "ownership"
     since_format = 7
-    steps = (SetOwner,)
+    steps = (SetOwner, UpdateSet)
     conditions = (ObjectIs, GenerationIs)
 
     def __init__(self, state: State) -> None:
@@ -114,34 +163,132 @@ class Ownership(Part):
         self.owners: dict[ObjectRef, str] = {}
         self.generation = 0
         self.size_bytes = 0
+        self.shares: dict[str, set[ObjectRef]] = {}
+        """For each set, the objects that it defines without owning them."""
+        self.sharers: dict[ObjectRef, frozenset[str]] = {}
+        self.origins: dict[ObjectRef, Origin] = {}
+        self.notes_bytes = 0
         self._checksum = 0
+        self._recent_sets = deque[str](maxlen=_RECENT_SETS_MAX)
+        """The sets of the latest generations. Snapshots lack them, so no command may depend on them."""
+
+    def applied_version(self, ref: ObjectRef) -> bytes | None:
+        """The version that the owner's last apply left of an object. None if it has no owner."""
+        owner = self.owners.get(ref)
+        return None if owner is None else self.sets[owner][ref]
+
+    def may_have_changed(self, set_name: str, generation: int) -> bool:
+        """Whether a set may have been applied after ``generation``. Only for proposers."""
+        count = self.generation - generation
+        return count > len(self._recent_sets) or set_name in islice(reversed(self._recent_sets), count)
 
     def holds(self, condition: ObjectIs | GenerationIs, state: State) -> bool:
         if isinstance(condition, GenerationIs):
             return condition.generation == self.generation
         return version_of(condition.ref, state) == condition.version
 
-    def plan(self, step: SetOwner, plan: Plan, state: State) -> RefusalReason | None:
-        owners = plan.ledger(_OwnerLedger).owners
+    def plan(self, step: SetOwner | UpdateSet, plan: Plan, state: State) -> RefusalReason | None:
+        ledger = plan.ledger(_OwnerLedger)
+        if isinstance(step, UpdateSet):
+            ledger.notes_bytes += sum(self._added_notes_bytes(step.set_name, entry) for entry in step.entries)
+            step = step.as_set_owner()
+        owners = ledger.owners
         for ref in step.released:
             if owners.get(ref, self.owners.get(ref)) == step.set_name:
                 owners[ref] = None
         owners |= dict.fromkeys(step.owned, step.set_name)
         return None
 
-    def perform(self, step: SetOwner, state: State) -> Configured:
+    def _added_notes_bytes(self, set_name: str, entry: SetEntry) -> int:
+        """An upper bound of the room that an entry needs for notes."""
+        ref = entry.ref
+        owner = self.owners.get(ref, set_name)
+        added = 0
+        if entry.role == "share" and set_name not in self.sharers.get(ref, ()):
+            added += _size(set_name, ref)
+        if entry.role == "own" and owner != set_name:
+            added += _size(owner, ref)
+        if entry.variables is not None:
+            added += _origin_size(ref, entry.variables)
+            if ref in self.origins:
+                added -= _origin_size(ref, self.origins[ref].variables)
+        return added
+
+    def perform(self, step: SetOwner | UpdateSet, state: State) -> Configured:
         self.generation += 1
-        for ref in step.released:
-            if self.owners.get(ref) == step.set_name:
-                self._drop(ref)
-        for ref in step.owned:
-            if ref in self.owners:
-                self._drop(ref)
-            if (version := version_of(ref, state)) != ABSENT:
-                self._add(step.set_name, ref, version)
+        self._recent_sets.append(step.set_name)
+        if isinstance(step, UpdateSet):
+            entries = step.entries
+        else:
+            released = (SetEntry(ref, "leave") for ref in step.released)
+            entries = (*released, *(SetEntry(ref, "adopt") for ref in step.owned))
+        for entry in entries:
+            self._record(step.set_name, entry, version_of(entry.ref, state))
         return Configured(state.revision)
 
+    def _record(self, set_name: str, entry: SetEntry, version: bytes) -> None:
+        ref = entry.ref
+        owner = self.owners.get(ref)
+        if entry.role in ("own", "adopt"):
+            if owner is not None:
+                self._drop(ref)
+                if entry.role == "own" and owner != set_name:
+                    self._share(owner, ref)
+            if version != ABSENT:
+                self._add(set_name, ref, version)
+        elif entry.role == "share" and owner != set_name:
+            self._share(set_name, ref)
+        elif entry.role == "leave":
+            self._unshare(set_name, ref)
+            if owner == set_name:
+                is_unchanged = self.applied_version(ref) == version
+                self._drop(ref)
+                if is_unchanged and ref in self.sharers:
+                    self._add(min(self.sharers[ref]), ref, version)
+
+        if entry.variables is not None:
+            self._set_origin(ref, Origin(version, entry.variables))
+        elif self.has_obsolete_origin(ref, version):
+            self._set_origin(ref, None)
+
+    def has_obsolete_origin(self, ref: ObjectRef, version: bytes) -> bool:
+        """Whether an object has an origin that no set needs. That of a secret lasts as long as its object."""
+        origin = self.origins.get(ref)
+        if origin is None or ref in self.owners or ref in self.sharers:
+            return False
+        return version == ABSENT or not origin.variables
+
+    def _share(self, set_name: str, ref: ObjectRef) -> None:
+        sharers = self.sharers.get(ref, frozenset())
+        if set_name not in sharers:
+            self.sharers[ref] = sharers | {set_name}
+            self.shares.setdefault(set_name, set()).add(ref)
+            self.notes_bytes += _size(set_name, ref)
+            self._checksum += crc32(_encoder.encode((set_name, ref)))
+
+    def _unshare(self, set_name: str, ref: ObjectRef) -> None:
+        if set_name not in self.sharers.get(ref, ()):
+            return
+        self.sharers[ref] -= {set_name}
+        if not self.sharers[ref]:
+            del self.sharers[ref]
+        self.shares[set_name].remove(ref)
+        if not self.shares[set_name]:
+            del self.shares[set_name]
+        self.notes_bytes -= _size(set_name, ref)
+        self._checksum -= crc32(_encoder.encode((set_name, ref)))
+
+    def _set_origin(self, ref: ObjectRef, origin: Origin | None) -> None:
+        if (former := self.origins.pop(ref, None)) is not None:
+            self.notes_bytes -= _origin_size(ref, former.variables)
+            self._checksum -= crc32(_encoder.encode((ref, former)))
+        if origin is not None:
+            self.origins[ref] = origin
+            self.notes_bytes += _origin_size(ref, origin.variables)
+            self._checksum += crc32(_encoder.encode((ref, origin)))
+
     def _add(self, set_name: str, ref: ObjectRef, version: bytes) -> None:
+        self._unshare(set_name, ref)
         self.sets.setdefault(set_name, {})[ref] = version
         self.owners[ref] = set_name
         self.size_bytes += _size(set_name, ref)
@@ -161,20 +308,36 @@ class Ownership(Part):
     def freeze(self, state: State) -> Section:
         sets = {name: objects.copy() for name, objects in self.sets.items()}
         rows = ((name, ref, version) for name, objects in sets.items() for ref, version in objects.items())
-        return Section(chain([(self.generation, len(self.owners))], rows))
+        notes: Iterable[object] = ()
+        if state.log_format >= UpdateSet.since_format:
+            shares = ((ref, sorted(names)) for ref, names in self.sharers.copy().items())
+            notes = chain([(len(self.sharers), len(self.origins))], shares, self.origins.copy().items())
+        return Section(chain([(self.generation, len(self.owners))], rows, notes))
 
     def restore(self, reader: SectionReader, state: State) -> None:
         self.generation, count = reader.row(tuple[int, int])
         for _ in range(count):
             self._add(*reader.row(tuple[str, ObjectRef, bytes]))
+        if state.log_format < UpdateSet.since_format:
+            return
+        shared_count, origin_count = reader.row(tuple[int, int])
+        for _ in range(shared_count):
+            ref, names = reader.row(tuple[ObjectRef, list[str]])
+            for name in names:
+                self._share(name, ref)
+        for _ in range(origin_count):
+            self._set_origin(*reader.row(tuple[ObjectRef, Origin]))
 
 
 class _OwnerLedger(Ledger):
     def __init__(self) -> None:
         self.owners: dict[ObjectRef, str | None] = {}
+        self.notes_bytes = 0
 
     def refusal(self, plan: Plan, state: State) -> RefusalReason | None:
         part = state.part(Ownership)
+        if self.notes_bytes > 0 and part.notes_bytes + self.notes_bytes > NOTES_BYTES_MAX:
+            return "ownership-quota"
         added_bytes = 0
         added_counts: dict[str, int] = {}
         for ref, new_owner in self.owners.items():
@@ -192,3 +355,7 @@ class _OwnerLedger(Ledger):
 
 def _size(set_name: str, ref: ObjectRef) -> int:
     return _ROW_BYTES + len(set_name) + len(_encoder.encode(ref))
+
+
+def _origin_size(ref: ObjectRef, variables: tuple[tuple[str, str], ...]) -> int:
+    return _ROW_BYTES + len(_encoder.encode((ref, variables)))

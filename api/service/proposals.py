@@ -20,7 +20,7 @@ from artemis.keys.model import SESSION_KEYS_MAX
 from artemis.management.edits import Manage
 from artemis.management.part import SIZE_BYTES_MAX
 from artemis.outcomes import Refused
-from artemis.ownership import OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
+from artemis.ownership import NOTES_BYTES_MAX, OWNERSHIP_BYTES_MAX, SET_OBJECTS_MAX
 from artemis.part import Command
 from artemis.regions.commands import IMPORTS_MAX, POLICIES_MAX, DeleteImport, PutImport, SetFailover
 from artemis.registry import Registry
@@ -104,7 +104,8 @@ def error_for(outcome: object, command: Command, registry: Registry) -> ArtemisE
         case "ownership-quota", _:
             return QuotaExceeded(
                 f"a set may own {SET_OBJECTS_MAX} objects, and the records of all sets may take "
-                f"{OWNERSHIP_BYTES_MAX} bytes; prune some first"
+                f"{OWNERSHIP_BYTES_MAX} bytes, plus {NOTES_BYTES_MAX} for shared objects and variables; "
+                "prune some first"
             )
         case "reserved", _:
             return PermissionDenied("an id is reserved: those that end in @ and an imported region are read-only")

@@ -11,8 +11,10 @@ from artemis.api.cli import api_client, tools
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import AccessSettings, CheckSettings, HttpSettings
 from artemis.client import ArtemisClient, RetryPolicy
-from tests.support.http import ADMIN
+from artemis.commands import LOG_FORMAT
+from tests.support.http import ADMIN, Api
 from tests.support.linked_node import LinkedNode
+from tests.support.loopback import LoopbackCluster
 
 SETTINGS = HttpSettings(
     region_id="lab",
@@ -31,6 +33,18 @@ class Site(LinkedNode):
         self._monkeypatch, self._capsys = monkeypatch, capsys
         self.credentials = ADMIN
         self.before_request = lambda request: None
+
+    def use_log_format(self, log_format):
+        """Start again with an empty cluster that uses this format, as during a rolling upgrade."""
+        self.cluster = LoopbackCluster("n1", log_format=log_format)
+        self.node = self.cluster["n1"]
+        self.api = Api(self.node, SETTINGS)
+        self.post("keys/put", key="first", value="")  # a cluster without writes would wait for a newer format
+        self.post("keys/delete", key="first")
+
+    def finish_upgrade(self):
+        self.cluster.log_format = LOG_FORMAT
+        self.cluster.advance(0)
 
     def run(self, line, code=0):
         """Run a command, and return its stdout followed by its stderr."""

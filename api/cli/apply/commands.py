@@ -137,7 +137,8 @@ def export(
     """Write the permanent instances, route rules, primaries, failover policies and keys as files for artemis apply.
 
     DIRECTORY gets a file for each kind. Without it, one file goes to stdout. With --service or --keys, only what they
-    name is exported. The headers and queries of checks become references to environment variables.
+    name is exported. The headers and queries of checks, and what came from environment variables, become references
+    to variables.
 
     Example: artemis export registry --format yaml --service orders --keys config/orders/
     """
@@ -154,9 +155,10 @@ def export(
     api_client.need_leader()
     api_client.allow_long_requests()
     found: dict[str, list[dict[str, Any]]] = {}
+    unverified: list[str] = []
     for section in SECTIONS:
         prefixes = key_prefixes if section == "keys" else [prefix.lower() for prefix in services]
-        if rows := _read_section(section, list(prefixes) if services or key_prefixes else [""]):
+        if rows := _read_section(section, list(prefixes) if services or key_prefixes else [""], unverified):
             found[section] = rows
     head = {} if set_name is None else {"set": set_name}
 
@@ -174,9 +176,15 @@ def export(
         line = f"wrote {counted(sum(counts.values()), 'object')} to {directory}"
         show({"files": list(contents), **counts}, [printable(line)])
     _remark_on(found)
+    if unverified:
+        warn(
+            f"{counted(len(unverified), 'object')} may contain a secret in clear, such as {unverified[0]}: an older "
+            "version has applied them, and did not record their variables. After the upgrade, apply their files again."
+        )
 
 
-def _read_section(section: str, prefixes: list[str]) -> list[dict[str, Any]]:
+def _read_section(section: str, prefixes: list[str], unverified: list[str]) -> list[dict[str, Any]]:
+    """Return the definitions of a section, and add to ``unverified`` those that may contain a secret."""
     from artemis.api.cli.apply.run import cluster_error
 
     rows: list[dict[str, Any]] = []
@@ -188,6 +196,7 @@ def _read_section(section: str, prefixes: list[str]) -> list[dict[str, Any]]:
         except ArtemisError as exc:
             raise cluster_error(exc) from exc
         rows += page["definitions"]
+        unverified += page.get("unverified", ())  # version 0.4.0 lacks it
         for sentence in page["skipped"]:
             warn(f"Left out {sentence}.")
     return rows
@@ -201,7 +210,8 @@ def _remark_on(found: dict[str, list[dict[str, Any]]]) -> None:
         hint("There is nothing to export.")
     checks = [check for instance in found.get("instances", ()) for check in instance.get("checks", ())]
     values = [value for check in checks for value in (check.get("url"), *check.get("headers", {}).values())]
+    values += [key.get("value") for key in found.get("keys", ())]
     if secrets := sum(isinstance(value, dict) for value in values):
-        hint(f"The files refer to {counted(secrets, 'variable')} for secrets of checks. Set them for another cluster.")
+        hint(f"The files refer to {counted(secrets, 'variable')} for secrets. Set them for another cluster.")
     if sum(map(len, found.values())) > OBJECTS_MAX or len(msgspec.json.encode(found)) > HttpSettings().body_bytes_max:
         warn("This is more than one apply takes. Export it in parts, with --service and --keys.")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 from msgspec import inspect
 
@@ -39,7 +41,8 @@ class Source(NamedTuple):
     file: str
     document: Document
     path: locations.Path
-    has_secret: bool = False
+    variables: Mapping[str, str] = {}
+    """The variable of each field that refers to one, such as ``checks[0].url``."""
 
     def error(self, field: str, message: str) -> FileError:
         """An error in a field of the definition, such as ``checks[0].url``. Empty: in all of it."""
@@ -87,7 +90,13 @@ class FileSet:
         """Place an error that the cluster has reported for a path in the request."""
         element, _, field = path.partition(".")
         source = self.sources.get(element)
-        return FileError("", None, "", message) if source is None else source.error(field, message)
+        if source is None:
+            return FileError("", None, "", message)
+        if field in source.variables and field.endswith("].url"):
+            with contextlib.suppress(ValueError):  # the cluster quotes no part of a malformed URL
+                if host := urlsplit(self._environment.get(source.variables[field], "")).hostname:
+                    message = re.sub(f"^{re.escape(host)} ", "its host ", message, flags=re.I)
+        return source.error(field, message)
 
     def _parse(self, file: Path, data: bytes) -> None:
         try:
@@ -119,12 +128,14 @@ class FileSet:
             self.errors.append(FileError(file, document.line_of(path), _field_name(path), message))
         if isinstance(name := fields.get("set"), str):
             self._name_set(name, Source(file, document, ("set",)))
-        with_secrets = {path[:2] for path in validator.secrets}
+        variables: dict[locations.Path, dict[str, str]] = {}
+        for path, variable in validator.variables.items():
+            variables.setdefault(path[:2], {})[_field_name(path[2:])] = variable
         for section in SECTIONS:
             elements = fields.get(section)
             for position, definition in enumerate(elements if isinstance(elements, list) else ()):
                 if definition is not INVALID:
-                    source = Source(file, document, (section, position), (section, position) in with_secrets)
+                    source = Source(file, document, (section, position), variables.get((section, position), {}))
                     self._define(section, definition, source)
 
     def _name_set(self, name: str, source: Source) -> None:

@@ -32,7 +32,7 @@ from artemis.api.cli.output import (
     warn,
 )
 from artemis.api.service.declarative.definitions import Definition, Objects
-from artemis.api.service.declarative.describing import HIDDEN, FieldChange
+from artemis.api.service.declarative.describing import HIDDEN, may_hold_secret
 from artemis.api.service.declarative.service import ApplyRequest, ApplyResult, Change
 from artemis.api.service.text import counted
 from artemis.errors import ArtemisError
@@ -72,12 +72,14 @@ class Run:
         self._done: list[Change] = []
         self._revision: int | None = None
         self._prune_warnings: list[str] = []
+        self._sends_variables = False
 
     def execute(self) -> int:
         """Apply the set, or only compare it, and return the exit code."""
         api_client.allow_long_requests()
         # If a response is lost, this plan tells what the request has done.
         plan = self._send(replace(self._request, dry_run=True))
+        self._sends_variables = plan.records_variables
         if not self._request.prune_all:
             self._review_deletions(plan)
         if self._request.dry_run:
@@ -146,6 +148,14 @@ class Run:
             element, dot, field = path.partition(".")
             return (whole_paths or {}).get(element, element) + dot + field
 
+        if self._sends_variables:
+            paths = whole_paths or {path: path for path in self._files.sources}
+            variables = {
+                f"{path}.{field}": name
+                for path, whole in paths.items()
+                for field, name in self._files.sources[whole].variables.items()
+            }
+            request = replace(request, variables=variables)
         body, dry_run = msgspec.to_builtins(request), request.dry_run
         try:
             with api_client.connect() as client:
@@ -204,14 +214,15 @@ class Run:
         show({**found, "changes": rows, **details}, [*report.change_lines(changes), *last_lines])
 
     def _without_secrets(self, change: Change) -> Change:
-        """Hide what came from the environment. The cluster cannot tell that from what is in the files."""
+        """Hide what comes from a variable, and old values that the cluster cannot vouch for."""
         source = self._files.sources.get(change.path)
-        if source is None or not source.has_secret:
-            return change
-        fields = [
-            FieldChange(each.field, each.old and HIDDEN, each.new and HIDDEN)
-            if each.field.startswith("value") or each.field.endswith("].url")
-            else each
-            for each in change.fields
-        ]
+        has_variables = source is not None and bool(source.variables)
+        fields = []
+        for field in change.fields:
+            shown = field
+            if may_hold_secret(field.field) and (has_variables or change.may_be_secret):
+                shown = replace(shown, old=field.old and HIDDEN)
+            if may_hold_secret(field.field) and has_variables:
+                shown = replace(shown, new=field.new and HIDDEN)
+            fields.append(shown)
         return replace(change, fields=fields)

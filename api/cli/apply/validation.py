@@ -27,8 +27,8 @@ class Validator:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
         self.errors: list[tuple[Path, str]] = []
-        self.secrets: list[Path] = []
-        """The fields whose values came from the environment."""
+        self.variables: dict[Path, str] = {}
+        """The name of the variable for each field that refers to one, whether or not it is set."""
 
     def convert(self, value: object, kind: inspect.Type, path: Path) -> object:
         """The value as its type, or ``INVALID``. In a list, only the elements with an error are ``INVALID``."""
@@ -84,10 +84,12 @@ class Validator:
         return fields
 
     def _resolved(self, value: object, path: Path) -> object:
-        # CI systems set a secret that does not exist to the empty string.
-        if not isinstance(value, Secret) or not (text := self._environment.get(value.env)):
+        if not isinstance(value, Secret):
             return value
-        self.secrets.append(path)
+        self.variables[path] = value.env
+        # CI systems set a secret that does not exist to the empty string.
+        if not (text := self._environment.get(value.env)):
+            return value
         return self._error(path, f"the variable {value.env} is not UTF-8") if _SURROGATE.search(text) else text
 
     def _scalar(self, value: object, kind: inspect.Type, path: Path) -> object:

@@ -46,6 +46,7 @@ async def definitions(deps: Dependencies, request: DialectRequest) -> ApiRespons
         return {
             "definitions": _verbatim(page.definitions),
             "skipped": page.skipped,
+            "unverified": page.unverified,
             "next": None if page.last is None else msgspec.json.encode(page.last).decode(),
         }
 

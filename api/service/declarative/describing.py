@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from zlib import crc32
 
 import msgspec
@@ -25,8 +25,9 @@ from artemis.api.service.declarative.definitions import (
     has_valid_address,
 )
 from artemis.api.service.declarative.excerpts import excerpts
+from artemis.api.service.declarative.variables import StoredSecrets
 from artemis.api.service.registration import input_warnings
-from artemis.health.definitions import CheckDefinition
+from artemis.health.definitions import INSTANCE_CHECKS_MAX, CheckDefinition
 from artemis.keys.model import KeyEntry
 from artemis.management.model import GroupKey, RouteRule
 from artemis.management.routes import fixed_weight
@@ -98,21 +99,52 @@ def _describe_check(definition: CheckDefinition) -> Check:
     return Check(**fields)
 
 
-def without_secrets(instance: PermanentInstance) -> PermanentInstance:
-    """Replace what no route of the API shows, the header values and queries of checks, by references to variables."""
+def without_secrets(instance: PermanentInstance, secrets: StoredSecrets) -> PermanentInstance:
+    """Put references to variables in place of header values, and of URLs that have a query or came from a variable."""
     checks = []
-    for number, check in enumerate(instance.checks, 1):
-        place = (instance.service_id, instance.instance_id, str(number))
-        headers: dict[str, str | Secret] = {name: _variable(*place, name) for name in check.headers}
-        url = _variable(*place, "url") if isinstance(check.url, str) and "?" in check.url else check.url
+    numbers = _check_numbers(instance, secrets)
+    for position, check in enumerate(instance.checks):
+        place = (instance.service_id, instance.instance_id, str(numbers[position]))
+        headers: dict[str, str | Secret] = {name: _variable("CHECK", *place, name) for name in check.headers}
+        url = check.url
+        if isinstance(url, str) and ("?" in url or secrets.covers(f"checks[{position}].url")):
+            url = _variable("CHECK", *place, "url")
         checks.append(replace(check, url=url, headers=headers))
     return replace(instance, checks=checks)
 
 
-def _variable(*parts: str) -> Secret:
+def _check_numbers(instance: PermanentInstance, secrets: StoredSecrets) -> list[int]:
+    """The number in the variables of each check. One that was applied from an export keeps its number when it moves.
+
+    Otherwise a second export would give it the variables that the cluster has recorded for another check.
+    """
+    candidates = range(1, INSTANCE_CHECKS_MAX + 1)
+    kept: dict[int, int] = {}
+    for position, check in enumerate(instance.checks):
+        prefix = f"checks[{position}]."
+        recorded = {name for field, name in secrets.variables.items() if field.startswith(prefix)}
+        if not recorded or not secrets.is_current:
+            continue
+        for number in candidates:
+            place = (instance.service_id, instance.instance_id, str(number))
+            names = {_variable("CHECK", *place, name).env for name in ("url", *check.headers)}
+            if names & recorded and number not in kept.values():
+                kept[position] = number
+    unused = (number for number in candidates if number not in kept.values())
+    return [kept.get(position) or next(unused) for position in range(len(instance.checks))]
+
+
+def key_without_secret(entry: KeyEntry, secrets: StoredSecrets) -> Key:
+    """The definition of a key, with a reference in place of a value that came from a variable."""
+    if secrets.covers("value"):
+        return Key(key=entry.key, value=_variable("KEY", entry.key), flags=entry.flags)
+    return describe_entry(entry)
+
+
+def _variable(prefix: str, *parts: str) -> Secret:
     # The checksum keeps apart the ids that differ only in characters that a variable cannot have.
     readable = re.sub(r"[^A-Z0-9]+", "_", "_".join(parts).upper())[:200]
-    return Secret(env=f"CHECK_{readable}_{crc32(msgspec.json.encode(parts)) % 0x10000:04X}")
+    return Secret(env=f"{prefix}_{readable}_{crc32(msgspec.json.encode(parts)) % 0x10000:04X}")
 
 
 def released_weights(rule: RouteRule) -> dict[GroupKey, int]:
@@ -175,8 +207,18 @@ def as_written(value: object) -> object:
     return list(map(as_written, value)) if isinstance(value, list) else value
 
 
-def difference(old: Definition | None, new: Definition) -> list[FieldChange]:
-    """The fields in which two definitions differ, without the secrets of checks."""
+def may_hold_secret(field: str) -> bool:
+    """Whether a field of a difference is the value of a key or the URL of a check. Headers are always hidden."""
+    return field in ("value", "value_base64") or _CHECK_URL.fullmatch(field) is not None
+
+
+def difference(
+    old: Definition | None,
+    new: Definition,
+    was_secret: Callable[[str], bool] = lambda _: False,
+    is_secret: Callable[[str], bool] = lambda _: False,
+) -> list[FieldChange]:
+    """The fields in which two definitions differ. The functions tell which old and new fields came from variables."""
     if old == new:  # as most objects of a large set are
         return []
     before = {} if old is None else dict(_flattened(old))
@@ -184,7 +226,11 @@ def difference(old: Definition | None, new: Definition) -> list[FieldChange]:
     fields = [field for field in after | before if before.get(field) != after.get(field)]
     if old is None:
         fields = [field for field in fields if field not in _IDENTITY]
-    changes = [_field_change(each, before.get(each), after.get(each)) for each in fields[:SHOWN_FIELDS_MAX]]
+    changes = []
+    for field in fields[:SHOWN_FIELDS_MAX]:
+        old_text = _masked(field, before.get(field), was_secret)
+        new_text = _masked(field, after.get(field), is_secret)
+        changes.append(_field_change(field, old_text, new_text))
     if len(fields) > SHOWN_FIELDS_MAX:
         changes.append(FieldChange("…", None, f"{len(fields) - SHOWN_FIELDS_MAX} more fields"))
     return changes
@@ -213,17 +259,15 @@ def _leaves(path: str, value: object) -> Iterator[tuple[str, str]]:
 
 
 def _field_change(field: str, old: str | None, new: str | None) -> FieldChange:
-    old = _masked(field, old)
-    new = _masked(field, new)
-    if old and new and old != new and max(len(old), len(new)) > SHOWN_CHARACTERS_MAX:
+    if old and new and old not in (new, HIDDEN) and max(len(old), len(new)) > SHOWN_CHARACTERS_MAX:
         return FieldChange(field, *excerpts(old, new))
     return FieldChange(field, _shortened(old), _shortened(new))
 
 
-def _masked(field: str, text: str | None) -> str | None:
+def _masked(field: str, text: str | None, is_secret: Callable[[str], bool]) -> str | None:
     if text is None:
         return None
-    if _HEADER.match(field):
+    if _HEADER.match(field) or (may_hold_secret(field) and is_secret(field)):
         return HIDDEN
     if _CHECK_URL.fullmatch(field) and "?" in text:
         return f"{text.partition('?')[0]}?{HIDDEN}"

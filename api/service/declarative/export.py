@@ -11,13 +11,14 @@ from artemis.api.service.access.auth import Authorizer, Principal
 from artemis.api.service.declarative.definitions import GROUPS_MAX, Definition, Primary, label_of
 from artemis.api.service.declarative.describing import (
     as_written,
-    describe_entry,
     describe_instance,
     describe_policy,
     describe_rule,
     foreign_protocol,
+    key_without_secret,
     without_secrets,
 )
+from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer, slices
 from artemis.api.service.traffic.rules import WEIGHTED
@@ -43,6 +44,8 @@ class ExportPage(NamedTuple):
     """Plain values, as they are written in files."""
     skipped: list[str]
     """What is left out, such as each object that no definition can express."""
+    unverified: list[str]
+    """The objects with a value that may have come from a variable, which their apply did not record."""
     last: ObjectRef | None
     """Where the next page continues. None on the last page."""
 
@@ -61,7 +64,7 @@ class DefinitionReads:
         A token gets only the services to which it is limited, and the keys that it may read.
         """
         registry = self._node.registry
-        page, size, slicer = ExportPage([], [], None), 0, Slicer(HEAVY_BATCH_SIZE)
+        page, size, slicer = ExportPage([], [], [], None), 0, Slicer(HEAVY_BATCH_SIZE)
         if kind == "key":
             readable = self._authorizer.visible_prefixes(principal, "read-keys")
             if not after.name and not prefix.startswith(readable):
@@ -78,6 +81,9 @@ class DefinitionReads:
                     page.skipped.append(f"{label_of(ref)}: {found}")
                 else:
                     page.definitions.append(as_written(found))
+                    has_plain_value = any(isinstance(value, str) for _, value in secret_capable_fields(found))
+                    if has_plain_value and stored_secrets(ref, registry).is_unknown:
+                        page.unverified.append(label_of(ref))
                 row_bytes = len(msgspec.json.encode((ref, found)))
                 size += row_bytes
                 if len(page.definitions) + len(page.skipped) >= PAGE_ROWS_MAX or size >= PAGE_BYTES_MAX:
@@ -95,7 +101,8 @@ class DefinitionReads:
             for name in names:
                 entry = registry.keys.by_name.get(name)
                 if entry is not None and entry.session_id is None and name.startswith(readable):
-                    yield ObjectRef("key", name=name), describe_entry(entry)
+                    ref = ObjectRef("key", name=name)
+                    yield ref, key_without_secret(entry, stored_secrets(ref, registry))
             await slicer.spend(len(names))
 
     async def _of_services(
@@ -148,7 +155,7 @@ class DefinitionReads:
         if protocol := foreign_protocol(record):
             return f"it was registered through the API of {protocol}"
         instance, checks = registry.primaries.as_registered(record), registry.health.definitions_of(record)
-        return without_secrets(describe_instance(instance, checks, self._home_region))
+        return without_secrets(describe_instance(instance, checks, self._home_region), stored_secrets(ref, registry))
 
 
 def _rule(rule: RouteRule, routing: Routing) -> Definition | str:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
 from artemis.api.service.access.auth import Authorizer, Principal
-from artemis.api.service.checks.targets import without_credentials
 from artemis.api.service.coordination.keys import KeyService
 from artemis.api.service.declarative.definitions import (
-    Check,
     Definition,
     FailoverPolicy,
     Key,
@@ -32,6 +30,13 @@ from artemis.api.service.declarative.describing import (
     foreign_protocol,
 )
 from artemis.api.service.declarative.rule_weights import new_weights, without_rolled_back
+from artemis.api.service.declarative.variables import (
+    FilledChecks,
+    kept_secret,
+    missing_secret,
+    stored_secrets,
+    unset_variables,
+)
 from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.regions.failover import FailoverService
 from artemis.api.service.registration.input_warnings import value_warnings
@@ -46,7 +51,7 @@ from artemis.coordination.commands import SetElection
 from artemis.coordination.model import primary_lock
 from artemis.errors import InvalidInput
 from artemis.health.commands import RegisterChecked
-from artemis.health.definitions import CheckDefinition, address_fields
+from artemis.health.definitions import address_fields
 from artemis.keys.model import DeleteKey, PutKey, WriteKeys
 from artemis.management.edits import DeleteRule, End, Manage
 from artemis.management.model import Author, GroupKey
@@ -79,6 +84,8 @@ class Comparison(NamedTuple):
     """None if it matches."""
     fields: Sequence[FieldChange] = ()
     warnings: Sequence[str] = ()
+    credentials: Mapping[str, str] = {}
+    """See ``FilledChecks``."""
 
 
 class ObjectPlanner:
@@ -134,7 +141,7 @@ class ObjectPlanner:
             case FailoverPolicy():
                 return self._failover(definition, ref)
             case Key():
-                return self._key(definition)
+                return self._key(definition, ref)
 
     def removal(self, ref: ObjectRef) -> Command:
         """The step that deletes an object."""
@@ -162,10 +169,10 @@ class ObjectPlanner:
 
         # A secret stays only with the address that it was given for. Otherwise an apply could send it anywhere.
         same_address = stored is not None and _address_of(stored) == _address_of(instance)
-        checks, warnings = [], list[str]()
-        for position, check in enumerate(definition.checks):
-            former = stored_checks[position] if same_address and position < len(stored_checks) else None
-            checks.append(_with_kept_secrets(check, former, f"checks[{position}]", warnings).to_spec())
+        secrets = stored_secrets(ref, registry)
+        filled = FilledChecks(definition.checks, stored_checks if same_address else (), secrets)
+        checks = [check.to_spec() for check in filled.checks]
+        warnings = filled.warnings
 
         spec = InstanceSpec(**asdict(instance), permanent=True, checks=checks)
         checked = validator.check(spec, _POLICY, self._principal) or validator.checked_registration(
@@ -178,15 +185,16 @@ class ObjectPlanner:
         warnings += [warning.text for warning in value_warnings(instance)]
 
         old = None if stored is None else describe_instance(stored, stored_checks, self._home_region)
-        fields = difference(old, describe_instance(instance, checked.checks, self._home_region))
+        new = describe_instance(instance, checked.checks, self._home_region)
+        fields = difference(old, new, secrets.covers, lambda field: field in unset_variables(definition))
         if record is not None and not record.permanent:
             fields.append(FieldChange("permanent", "false", "true"))
             warnings.append("it has a lease now; if its application registers again, that replaces the definition")
         if record is not None and not fields:
-            return Comparison(warnings=warnings)
+            return Comparison(warnings=warnings, credentials=filled.credentials)
         if record is not None and (protocol := foreign_protocol(record)):
             raise Rejected(f"instance_id: it was registered through the API of {protocol}; deregister it there first")
-        return Comparison(RegisterChecked((checked,)), fields, warnings)
+        return Comparison(RegisterChecked((checked,)), fields, warnings, filled.credentials)
 
     async def _rule(self, rule: Rule, ref: ObjectRef) -> Comparison:
         sizes = await self._count_groups(ref.service_id)
@@ -263,20 +271,21 @@ class ObjectPlanner:
         step = SetFailover(ref.service_id, tuple(wanted.regions), min_up, self._by)
         return Comparison(step, difference(old, wanted))
 
-    def _key(self, definition: Key) -> Comparison:
+    def _key(self, definition: Key, ref: ObjectRef) -> Comparison:
         entry, value, warnings = self._registry.keys.by_name.get(definition.key), definition.data(), list[str]()
         if entry is not None and entry.session_id is not None:
             raise InvalidInput("key", "belongs to a session, which would delete or release it")
         if value is None:
             assert isinstance(definition.value, Secret)
             if entry is None:
-                raise _missing_secret("value", definition.value)
+                raise missing_secret("value", definition.value)
             value = entry.value
-            warnings.append(_kept_secret(definition.value))
+            warnings.append(kept_secret(definition.value))
         if entry is not None and (entry.value, entry.flags) == (value, definition.flags):
             return Comparison(warnings=warnings)
         old = None if entry is None else describe_entry(entry)
-        fields = difference(old, describe_key(definition.key, value, definition.flags))
+        new = describe_key(definition.key, value, definition.flags)
+        fields = difference(old, new, stored_secrets(ref, self._registry).covers)
         return Comparison(WriteKeys((PutKey(definition.key, value, definition.flags),)), fields, warnings)
 
 
@@ -287,38 +296,3 @@ def _group_of(instance: Instance) -> GroupKey:
 
 def _address_of(instance: Instance) -> list[object]:
     return [value or None for value in address_fields(instance)]
-
-
-def _with_kept_secrets(check: Check, former: CheckDefinition | None, path: str, warnings: list[str]) -> Check:
-    """Fill the references that the client could not resolve with the values of the stored check."""
-    url = check.url
-    if isinstance(url, Secret):
-        if former is None or former.url is None:
-            raise _missing_secret(f"{path}.url", url)
-        warnings.append(_kept_secret(url))
-        check = replace(check, url=former.url)
-
-    kept: dict[str, str] = {}
-    wanted = without_credentials(check.to_spec().to_definition())
-    if former is not None and _destination_of(former) == _destination_of(wanted):
-        kept = {name.lower(): value for name, value in former.headers}
-    headers = dict(check.headers)
-    for name, value in check.headers.items():
-        if isinstance(value, Secret):
-            if name.lower() not in kept:
-                raise _missing_secret(f"{path}.headers.{name}", value)
-            warnings.append(_kept_secret(value))
-            headers[name] = kept[name.lower()]
-    return replace(check, headers=headers)
-
-
-def _destination_of(check: CheckDefinition) -> tuple[object, ...]:
-    return check.url, check.tls_server_name, check.tls_skip_verify
-
-
-def _missing_secret(field: str, secret: Secret) -> InvalidInput:
-    return InvalidInput(field, f"the variable {secret.env} is not set, and the cluster has no such value to keep")
-
-
-def _kept_secret(secret: Secret) -> str:
-    return f"the variable {secret.env} is not set, so the value in the cluster stays"

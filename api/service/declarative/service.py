@@ -1,30 +1,32 @@
 """Applies the definitions of a set.
 
 All definitions are validated first, and the whole result is compared with the quotas. Then the changes are committed as
-one transaction, on the condition that neither their objects nor any set has changed meanwhile. Changes that do not fit
+one transaction, on the condition that neither their objects nor the set has changed meanwhile. Changes that do not fit
 into the transaction are reported as pending, and the client repeats its request.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from artemis.api.service.context import CallContext
 from artemis.api.service.coordination.limits import TRANSACTION_BYTES_MAX
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, Objects, SetName, label_of
 from artemis.api.service.declarative.describing import FieldChange
 from artemis.api.service.declarative.planning import Comparison, ObjectPlanner, Services
+from artemis.api.service.declarative.variables import secret_capable_fields, stored_secrets, unset_variables
 from artemis.api.service.errors import PermissionDenied, Rejected
 from artemis.api.service.log_format import wait_for_log_format
-from artemis.api.service.optimistic import Outdated, commit_if, until_committed
+from artemis.api.service.optimistic import ATTEMPTS_MAX, Outdated, commit_if, until_committed
 from artemis.api.service.proposals import error_for, idempotency_key
 from artemis.api.service.replicated_registry import ReplicatedRegistry
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, MEDIUM_BATCH_SIZE, Slicer, slices
 from artemis.api.service.text import counted, shown
 from artemis.api.service.traffic.edit_limits import WRITTEN_BYTES_MAX, written_bytes
 from artemis.api.service.transactions import earlier_result
@@ -34,13 +36,27 @@ from artemis.keys.model import WriteKeys
 from artemis.management.edits import Manage, RoutesAre
 from artemis.management.model import Author
 from artemis.outcomes import RefusalReason, Refused
-from artemis.ownership import ABSENT, GenerationIs, ObjectIs, ObjectRef, Ownership, SetOwner, version_of
+from artemis.ownership import (
+    ABSENT,
+    GenerationIs,
+    ObjectIs,
+    ObjectRef,
+    Origin,
+    Ownership,
+    Role,
+    SetEntry,
+    SetOwner,
+    UpdateSet,
+    version_of,
+)
 from artemis.part import Command, Plan, Precondition
 from artemis.registry import Registry
 from artemis.transactions import WORK_MAX, Transaction
 
 _OVERHEAD_BYTES = 1_024
 """More than a transaction takes besides its operations."""
+_OBSOLETE_ORIGINS_MAX = 100
+"""How many one apply removes."""
 _FIELD = re.compile(r"([a-z_0-9]+(?:\[\d+\])?(?:\.[^\s:]+)*): (.*)", re.S)
 """An error message that begins with the name of a field."""
 
@@ -55,6 +71,9 @@ class ApplyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     dry_run: bool = False
     by: Annotated[str, Meta(max_length=200)] = ""
     reason: Annotated[str, Meta(max_length=1_000)] = ""
+    variables: dict[str, Annotated[str, Meta(max_length=255)]] | UnsetType = UNSET
+    """The variables that the client has resolved, by paths such as ``keys[0].value``. Version 0.4.0 neither sends nor
+    accepts this field, so a client first waits for ``ApplyResult.records_variables``."""
 
 
 class Problem(Struct, frozen=True):
@@ -71,6 +90,8 @@ class Change(Struct):
     fields: Sequence[FieldChange] = ()
     path: str = ""
     applied: bool = False
+    may_be_secret: bool = True
+    """The cluster cannot tell whether the old values came from variables. Version 0.4.0 never can, and omits this."""
 
 
 class ApplyResult(Struct, kw_only=True):
@@ -85,6 +106,11 @@ class ApplyResult(Struct, kw_only=True):
     """The transaction was full. Repeat the request."""
     replayed: bool = False
     """An earlier attempt with this request id was applied. ``changes`` are what it has left to do."""
+    records_variables: bool = False
+    """Every member accepts ``ApplyRequest.variables``."""
+
+
+_Holders = tuple[str | None, frozenset[str] | None]
 
 
 class _Operation(Struct):
@@ -93,9 +119,17 @@ class _Operation(Struct):
     ref: ObjectRef
     conditions: list[Precondition]
     step: Command | None = None
-    owns: bool | None = None
-    """Whether the set owns the object afterwards. None leaves that as it is."""
+    role: Role | None = None
     change: Change | None = None
+    variables: tuple[tuple[str, str], ...] | None = None
+    holders: _Holders = (None, None)
+    """The sets that owned and shared the object when the operation was planned."""
+
+    def entry(self) -> SetEntry:
+        return SetEntry(self.ref, self.role, self.variables)
+
+    def is_empty(self) -> bool:
+        return self.step is None and self.role is None and self.variables is None
 
 
 class _Plan:
@@ -108,9 +142,10 @@ class _Plan:
         self._planner = ObjectPlanner(services, registry, call.principal, by)
         self._slicer = Slicer(HEAVY_BATCH_SIZE // 4)
         self._defined: dict[ObjectRef, str] = {}
-        self.generation = self._ownership.generation
+        self._generation = self._ownership.generation
+        self._has_notes = registry.log_format >= UpdateSet.since_format
         self.operations: list[_Operation] = []
-        self.result = ApplyResult()
+        self.result = ApplyResult(records_variables=self._has_notes)
 
     async def compute(self) -> None:
         for section in SECTIONS:
@@ -126,7 +161,12 @@ class _Plan:
                 await self._slicer.spend(1 + len(msgspec.json.encode(definition)) // (4 * INSTANCE_BYTES))
         if not self.result.problems:
             await self._review_undefined()
+        if not self.result.problems and self._request.prune:
+            await self._end_undefined_shares()
         if not self.result.problems:
+            await self._remove_obsolete_origins()
+            # Changes first, so that mere records do not spread them over several transactions.
+            self.operations.sort(key=lambda each: each.change is None)
             await self._check_quotas()
         self.result.succeeded = not self.result.problems
         if self.result.succeeded:
@@ -148,18 +188,66 @@ class _Plan:
         exists, is_own = version != ABSENT, owner == request.set
         if step is not None and exists and owner is not None and not is_own and not request.adopt:
             raise Rejected(f"{label_of(ref)} belongs to the set {shown(owner)}; to move it to this one, use --adopt")
+        operation = _Operation(ref, conditions, step, holders=self._holders(ref))
         if step is not None:
-            change = Change("update" if exists else "create", label_of(ref), comparison.fields, path)
-            owns = True if is_own or request.adopt or not exists else None
-            self.operations.append(_Operation(ref, conditions, step, owns, change))
+            may_be_secret = not self._has_notes or stored_secrets(ref, self._registry).is_unknown
+            action: Literal["create", "update"] = "update" if exists else "create"
+            operation.change = Change(action, label_of(ref), comparison.fields, path, may_be_secret=may_be_secret)
         elif request.adopt and not is_own:
-            change = Change("adopt", label_of(ref), [FieldChange("set", owner, request.set)], path)
-            self.operations.append(_Operation(ref, conditions, None, True, change))
+            operation.change = Change("adopt", label_of(ref), [FieldChange("set", owner, request.set)], path)
         else:
             self.result.unchanged += 1
-            if is_own and self._ownership.sets[request.set][ref] != version:
-                # Someone has changed the object, and the files now agree with that.
-                self.operations.append(_Operation(ref, conditions, None, True))
+
+        if is_own:
+            # Even without a step: someone may have changed the object, and the files now agree with that.
+            if step is not None or self._ownership.applied_version(ref) != version:
+                operation.role = "own"
+        elif request.adopt:
+            operation.role = "adopt"
+        elif not exists:
+            operation.role = "own"
+        elif request.set not in self._ownership.sharers.get(ref, ()):
+            self._begin_to_share(operation, owner, path)
+
+        variables = self._variables(definition, ref, path, comparison)
+        if variables is not None and (operation.change or not self._is_recorded(ref, Origin(version, variables))):
+            operation.variables = variables
+        if not operation.is_empty():
+            self.operations.append(operation)
+
+    def _is_recorded(self, ref: ObjectRef, origin: Origin) -> bool:
+        """Whether the origin of an unchanged object may stay. A set that shares the object only adds to its secrets."""
+        stored = self._ownership.origins.get(ref)
+        if stored is None or stored.version != origin.version:
+            return False
+        if self._ownership.owners.get(ref) in (None, self._request.set):
+            return stored == origin
+        return dict(origin.variables).keys() <= dict(stored.variables).keys()
+
+    def _begin_to_share(self, operation: _Operation, owner: str | None, path: str) -> None:
+        if self._has_notes:
+            operation.role = "share"
+        if owner is not None:
+            text = f"{label_of(operation.ref)}: the set {shown(owner)} defines it too, and owns it"
+            if not self._has_notes:
+                text += "; until every member runs 0.5.0, that set can prune it"
+            self.result.warnings.append(Problem(path, text))
+
+    def _variables(
+        self, definition: Definition, ref: ObjectRef, path: str, comparison: Comparison
+    ) -> tuple[tuple[str, str], ...] | None:
+        """The variables to record for an object. None if they are unknown, or if it has no field for one."""
+        resolved = self._request.variables
+        if resolved is UNSET or not self._has_notes:
+            return None
+        fields = [field for field, _ in secret_capable_fields(definition)]
+        if not fields and ref not in self._ownership.origins:
+            return None
+        variables = {field: resolved[f"{path}.{field}"] for field in fields if f"{path}.{field}" in resolved}
+        return tuple(sorted({**variables, **unset_variables(definition), **comparison.credentials}.items()))
+
+    def _holders(self, ref: ObjectRef) -> _Holders:
+        return self._ownership.owners.get(ref), self._ownership.sharers.get(ref)
 
     def _conditions(self, ref: ObjectRef) -> list[Precondition]:
         conditions: list[Precondition] = [ObjectIs(ref, version_of(ref, self._registry))]
@@ -181,7 +269,9 @@ class _Plan:
         request, result = self._request, self.result
         owned = dict(self._ownership.sets.get(request.set, {}))
         # An object that one team has added to the set of another would make that team's next --prune fail.
-        is_extended = any(each.owns and each.ref not in owned for each in self.operations)
+        is_extended = any(each.role in ("own", "adopt") and each.ref not in owned for each in self.operations)
+        # So would a shared object, once the set inherits it.
+        new_shares = [each for each in self.operations if each.role == "share"]
         removed = []
         for ref, recorded in owned.items():
             await self._slicer.spend()
@@ -190,18 +280,28 @@ class _Plan:
             version, label = version_of(ref, self._registry), label_of(ref)
             stays = version != ABSENT and not request.prune
             try:
-                if is_extended or not stays:
+                if is_extended or new_shares or not stays:
                     self._planner.authorize(ref)
             except PermissionDenied as exc:
                 if version == ABSENT:
                     continue
-                result.problems.append(self._foreign_object(ref, exc))
-                return
+                if is_extended or not stays:
+                    result.problems.append(self._foreign_object(ref, exc))
+                    return
+                for each in new_shares:
+                    each.role = None
+                new_shares = []
+                self.operations = [each for each in self.operations if not each.is_empty()]
+                text = f"{self._foreign_object(ref, exc).message}; until then, other sets can prune what it defines"
+                result.warnings.append(Problem("", text))
             if stays:
                 result.unpruned += [label] if self._planner.is_visible(ref) else []
                 continue
-            operation = _Operation(ref, [ObjectIs(ref, version)], owns=False)
-            if version == recorded:
+            operation = _Operation(ref, [ObjectIs(ref, version)], role="leave", holders=self._holders(ref))
+            if version == recorded and (sharers := self._ownership.sharers.get(ref)):
+                text = f"{label} is not pruned, because the set {shown(min(sharers))} defines it too, and takes it over"
+                result.warnings.append(Problem("", text))
+            elif version == recorded:
                 operation.step, operation.change = self._planner.removal(ref), Change("delete", label)
                 removed.append(ref)
             elif version != ABSENT:
@@ -215,6 +315,26 @@ class _Plan:
                 f"{label_of(removed[0])}, and the files define nothing related; if that is intended, use --prune-all"
             )
             result.problems.append(Problem("", text))
+
+    async def _end_undefined_shares(self) -> None:
+        """Stop sharing what the files no longer define. Without ``prune``, they may be only a part of the set."""
+        for ref in list(self._ownership.shares.get(self._request.set, ())):
+            await self._slicer.spend()
+            if ref not in self._defined:
+                with contextlib.suppress(PermissionDenied):  # another team uses the same name for its set
+                    self._planner.authorize(ref)
+                    self.operations.append(_Operation(ref, [], role="leave", holders=self._holders(ref)))
+
+    async def _remove_obsolete_origins(self) -> None:
+        """Let an apply that writes anyway remove the origins of objects that were deleted after they left their set."""
+        ownership = self._ownership
+        if not self.operations:
+            return
+        obsolete: list[ObjectRef] = []
+        async for chunk in slices(list(ownership.origins), MEDIUM_BATCH_SIZE):
+            unowned = [ref for ref in chunk if ref not in ownership.owners and ref not in self._defined]
+            obsolete += [ref for ref in unowned if ownership.has_obsolete_origin(ref, version_of(ref, self._registry))]
+        self.operations += [_Operation(ref, [], holders=self._holders(ref)) for ref in obsolete[:_OBSOLETE_ORIGINS_MAX]]
 
     def _foreign_object(self, ref: ObjectRef, denial: PermissionDenied) -> Problem:
         """The problem that the set owns an object which the caller may not change."""
@@ -247,19 +367,26 @@ class _Plan:
         work, size, written = 2, _OVERHEAD_BYTES, 0
         for count, each in enumerate(self.operations):
             work += len(each.conditions) + 1 + (0 if each.step is None else each.step.work())
-            size += len(msgspec.msgpack.encode((each.ref, each.conditions, each.step)))
+            size += len(msgspec.msgpack.encode((each.entry(), each.conditions, each.step)))
             if isinstance(each.step, Manage):
                 written += written_bytes(each.step, self._registry.management)
             if count and (work > WORK_MAX or size > TRANSACTION_BYTES_MAX or written > WRITTEN_BYTES_MAX):
                 return self.operations[:count]
         return self.operations
 
+    def is_outdated(self, operations: Sequence[_Operation] = ()) -> bool:
+        """Whether another apply has changed this set, or the sets that hold the objects of these operations."""
+        if self._ownership.may_have_changed(self._request.set, self._generation):
+            return True
+        return any(each.holders != self._holders(each.ref) for each in operations)
+
     def transaction(self, operations: Sequence[_Operation]) -> Transaction:
-        conditions = [GenerationIs(self.generation), *(one for each in operations for one in each.conditions)]
-        owned = tuple(each.ref for each in operations if each.owns)
-        released = tuple(each.ref for each in operations if each.owns is False)
+        """The transaction for these operations. It fails if any set changes after this call."""
+        generation = GenerationIs(self._ownership.generation)
+        conditions = [generation, *(one for each in operations for one in each.conditions)]
         steps = [*_merged([each.step for each in operations if each.step is not None])]
-        return Transaction(tuple(conditions), (*steps, SetOwner(self._request.set, owned, released)))
+        update = UpdateSet(self._request.set, tuple(each.entry() for each in operations))
+        return Transaction(tuple(conditions), (*steps, update if self._has_notes else update.as_set_owner()))
 
 
 class ApplyService:
@@ -289,8 +416,9 @@ class ApplyService:
         is_replay = earlier_result(self._node, key) is not None
         plan = _Plan(self._services, registry, call, request, by)
         await plan.compute()
-        if self._node.registry is not registry or registry.part(Ownership).generation != plan.generation:
-            raise Outdated  # another apply came in between, and the plan may have seen half of it
+        # The plan may have seen half of another apply of this set. For a dry run, each object's own state suffices.
+        if self._node.registry is not registry or (plan.is_outdated() and not request.dry_run):
+            raise Outdated
         result = plan.result
         if is_replay:
             if not result.succeeded:
@@ -303,12 +431,26 @@ class ApplyService:
         changes = [each.change for each in batch if each.change is not None]
         described = {**call.describe(), "changes": [f"{each.action} {each.object}" for each in changes]}
         call.describe = lambda: described
-        transaction = plan.transaction(batch)
-        await commit_if(self._node, call, transaction.conditions, transaction.steps, key)
+        await self._commit(call, registry, plan, batch, key)
         for change in changes:
             change.applied = True
         result.more = len(batch) < len(plan.operations)
         return result
+
+    async def _commit(
+        self, call: CallContext, registry: Registry, plan: _Plan, batch: Sequence[_Operation], key: RequestId | None
+    ) -> None:
+        """Commit a batch, or raise ``Outdated``. An apply of another set costs a new proposal, but no new plan."""
+        for _ in range(ATTEMPTS_MAX):
+            if self._node.registry is not registry or plan.is_outdated(batch):
+                break
+            transaction = plan.transaction(batch)
+            if registry.failed_condition(transaction) is not None:
+                break
+            with contextlib.suppress(Outdated):
+                await commit_if(self._node, call, transaction.conditions, transaction.steps, key)
+                return
+        raise Outdated
 
 
 def _merged(steps: Sequence[Command]) -> Iterator[Command]:

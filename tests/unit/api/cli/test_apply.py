@@ -580,6 +580,9 @@ def test_an_export_matches_its_cluster_and_reproduces_it(new_site, monkeypatch, 
     site, empty = new_site(), new_site()
     fill(site)
     assert "wrote 12 objects" in site.run(f"export out --format {format_name}")
+    revision = site.revision
+    assert "no changes" in site.run("apply -f out")  # it only records that the set defines these objects
+    assert site.revision == revision
     site.assert_matches("-f out")
     assert "already has definitions" in site.run("export out", code=2)
 
@@ -606,7 +609,7 @@ def test_the_secrets_of_checks_never_leave_the_cluster(new_site, monkeypatch):
     assert "s3cret" not in site.run("apply -f team") + site.run("export --json")
     exported = json.loads(site.stdout)
     write(Path("out"), **exported)
-    site.assert_matches("-f out")
+    assert "no changes" in site.run("apply -f out")
     assert "instances[0].checks[0].url: the variable CHECK_DB_DB_1_1_URL_" in empty.refused("apply -f out")
 
     (references,) = exported["instances"][0]["checks"]
