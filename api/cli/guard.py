@@ -14,7 +14,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Self
 
@@ -97,6 +97,11 @@ class GuardedProgram:
         """Whether the program runs and may go on."""
         return self.exit_code is None and not self._is_done and self.lost_reason is None
 
+    @property
+    def ending_signal(self) -> int | None:
+        """A signal in ``received`` that asks the command to end, or None."""
+        return next((number for number in ENDING if number in self.received), None)
+
     def poll(self) -> None:
         """Pass the deadline to the watchdog, wait briefly for a signal to forward, and read the watchdog's reports."""
         if self._update_deadline():
@@ -127,52 +132,63 @@ class GuardedProgram:
         if self.received.get(self.exit_code - 128) is False:
             return  # a signal has ended the program alone, typically a shell whose worker knows nothing of it yet
         has_failed = self.exit_code != 0
-        if signal.SIGTERM in self.received or (has_failed and (is_primary or self.received)):
+        is_ending = signal.SIGTERM in self.received or (has_failed and (is_primary or self.ending_signal is not None))
+        if is_ending:
             give_up_at = clock.now() + SETTLE_S
             while self._may_wait and clock.now() < give_up_at:
                 self.poll()
+        else:
+            self.received.clear()
+            self._wait_while_active()
+        if not self._may_wait:
             return
-        self.received.clear()
-        left = self._wait_while_active(lambda: self._may_wait and self.received.keys().isdisjoint(ENDING))
-        stopped = left if is_primary else [each for each in left if not _is_daemon(each)]
-        if stopped:
-            warn(f"stopping what the program has left behind: {_names(stopped)}")
-        if len(stopped) < len(left):
-            if self._is_marker_open():
-                warn(f"daemons go on without the lock: {_names([each for each in left if _is_daemon(each)])}")
+
+        if not is_ending and self.ending_signal is not None:
+            is_ending = True
+            self.exit_code = 128 + self.ending_signal  # the work is incomplete, whatever the program has reported
+        left = self._leftovers()
+        spares_daemons = not (is_primary or is_ending)
+        if spares_daemons:
             self._channel.send("spare-daemons")
+        spared = [each for each in left if spares_daemons and _is_daemon(each)]
+        if spared:
+            warn(f"daemons go on without the lock: {_names(spared)}")
+        if stopped := [each for each in left if each not in spared]:
+            warn(f"stopping what the program has left behind: {_names(stopped)}")
+
+    def _leftovers(self) -> list[Process]:
+        return [each for each in self._tree.scan() if not each.is_zombie]
 
     @property
     def _may_wait(self) -> bool:
         return not self._is_done and self.lost_reason is None
 
-    def _wait_while_active(self, may_wait: Callable[[], bool]) -> list[Process]:
-        """Wait while ``may_wait()`` holds. Stop early at processes that will not finish, and return those."""
+    def _wait_while_active(self) -> None:
+        """Wait for the remaining processes, until they look as if they will not finish, or a signal ends the wait."""
         began = clock.now()
         active_at = began
         scan_at = began + POLL_S  # usually nothing is left, and the watchdog is about to say so
         warn_at = began + SETTLE_S
         last_jobs: list[Process] = []
-        while may_wait():
+        while self._may_wait and self.ending_signal is None:
             now = clock.now()
             if now < scan_at:
                 self.poll()
                 continue
             scan_at = now + SCAN_S
-            left = [each for each in self._tree.scan() if not each.is_zombie]
+            left = self._leftovers()
             jobs = [each for each in left if not _is_daemon(each)]
             if jobs != last_jobs:  # one has started, ended or used the CPU
                 last_jobs = jobs
                 active_at = now
             if left and now >= active_at + LEFTOVER_S:
-                return left
+                return
             # As with flock, a daemon holds the lock only if it keeps the descriptor that it has inherited.
             if left and not jobs and not self._is_marker_open():
-                return left
+                return
             if now >= warn_at:
                 warn_at = now + LEFTOVER_S
                 warn(f"the program has exited, but the lock {self._lock.name!r} is held for {_names(left)}")
-        return []
 
     def _is_marker_open(self) -> bool:
         """Whether a process still has the descriptor that the program has inherited for this purpose."""
@@ -237,7 +253,7 @@ class GuardedProgram:
         for kind, *values in self._channel.receive(timeout_s):
             if kind == "started":
                 self._pid = values[0]
-                self._signals.replace_witness()
+                self._signals.ensure_witness()
                 if self._suspend_handler != signal.SIG_IGN:
                     self._signals.handle(signal.SIGTSTP)
                 with suppress(OSError):
@@ -272,11 +288,13 @@ class GuardedProgram:
         # What the watchdog has not ended is now ours.
         unrelated = {*self._unrelated, self._signals.witness_pid or 0}
         orphans = ProcessTree(os.getpid(), is_subreaper=True, unrelated=unrelated) if self._is_subreaper else self._tree
-        survivors = orphans.kill()
-        for zombie in orphans.scan():
-            with suppress(ChildProcessError):
-                os.waitpid(zombie.pid, os.WNOHANG)
-        if survivors:
+        give_up_at = clock.now() + watchdog.KILL_S_MAX
+        # A zombie counts until it is collected, because it may have started a process that the scan has missed.
+        while (survivors := orphans.send(signal.SIGKILL)) and clock.now() < give_up_at:
+            for zombie in [each for each in survivors if each.is_zombie]:
+                with suppress(ChildProcessError):
+                    os.waitpid(zombie.pid, os.WNOHANG)
+        if survivors := [each for each in survivors if not each.is_zombie]:
             message = f"cannot stop {_names(survivors)}, probably of another user; the lock no longer covers that work"
             raise CommandError(message, EXIT_LOCK_LOST, "lock-lost")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+import signal
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
@@ -59,9 +60,11 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, li
 
     with SignalRelay() as signals:
         exit_on_sigterm()  # so that a waiter leaves the queue
+        if signal.SIGHUP not in signals.ignored:
+            signal.signal(signal.SIGHUP, signal.getsignal(signal.SIGTERM))
         with connect() as client, ExitStack() as stack:
             programs.show_client_log()
-            signals.replace_witness()  # for Ctrl-C during the wait
+            signals.ensure_witness()  # for Ctrl-C during the wait
             held = _wait_for_lock(client, stack, name, round(ttl * 1000), wait, limit)
             signals.start()
             with GuardedProgram(command, held, ttl, signals) as program:

@@ -31,7 +31,7 @@ def start(command: Sequence[str], signals: SignalRelay) -> subprocess.Popen[byte
         child = execute(command, ignore_signals)
     except OSError as exc:
         raise start_error(command, exc.errno or errno.EINVAL) from exc
-    signals.replace_witness()
+    signals.ensure_witness()
     return child
 
 

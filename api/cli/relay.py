@@ -8,8 +8,10 @@ an idle *witness* process waits in the group: if the signal has ended it too, it
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import subprocess
+import sys
 import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
@@ -54,7 +56,7 @@ class SignalRelay:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is KeyboardInterrupt:
             self.finish(EXIT_INTERRUPTED)
-        self._stop_witness()
+        self._replace_witness(None)
 
     @property
     def witness_pid(self) -> int | None:
@@ -64,8 +66,7 @@ class SignalRelay:
         """Queue signals from now on. SIGCHLD only wakes up ``receive``."""
         for number in (*FORWARDED, signal.SIGCHLD):
             self.handle(number)
-        if self._witness is None:
-            self.replace_witness()
+        self._replace_witness(_start_witness())  # an earlier one has inherited the ignored signals
 
     def handle(self, number: int) -> None:
         """Queue this signal too."""
@@ -85,49 +86,64 @@ class SignalRelay:
         is_for_group = False
         if number in FORWARDED:
             time.sleep(MERGE_S)
-            is_for_group = self.replace_witness() == number
+            is_for_group = self._replace_witness(_start_witness()) == number
         self._queued.discard(number)
-        return None if number == signal.SIGCHLD else Received(number, is_for_group)
+        # An ignored signal is still forwarded if it was meant for us, because the program may have its own handler.
+        if number == signal.SIGCHLD or (is_for_group and number in self.ignored):
+            return None
+        return Received(number, is_for_group)
 
     def finish(self, exit_code: int) -> int:
         """Return ``exit_code``. If that stands for Ctrl-C, die from SIGINT instead, which stops a shell's loop too."""
-        self._stop_witness()
+        self._replace_witness(None)
         if exit_code == EXIT_INTERRUPTED and self._was_interrupted:
             stderr.drain()
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             signal.raise_signal(signal.SIGINT)
         return exit_code
 
-    def replace_witness(self) -> int | None:
-        """Return the signal that has ended the witness, if any, and start a new one.
+    def ensure_witness(self) -> None:
+        """Start a witness unless one is running.
 
-        Call this after starting a program, which has not received the signals that came before.
+        Call this after starting a program too. It may have missed the signals before, so those are then forwarded.
         """
-        number = self._stop_witness()
-        # If Ctrl-Z stopped the child before its ``exec``, we would wait for it here, and never stop ourselves.
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU))
-        with suppress(OSError):  # without a witness, every signal is forwarded
-            self._witness = subprocess.Popen(
-                ["/bin/sh", "-c", "ulimit -c 0; exec cat"],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                env={"PATH": os.defpath},
-            )
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-        return number
+        if self._witness is None or self._witness.poll() is not None:
+            self._replace_witness(_start_witness())
 
-    def _stop_witness(self) -> int | None:
+    def _replace_witness(self, successor: subprocess.Popen[bytes] | None) -> int | None:
+        """End the witness, and return the signal that had ended it already, if any."""
         witness = self._witness
+        self._witness = successor
         if witness is None:
             return None
-        self._witness = None
         witness.send_signal(signal.SIGCONT)
         try:
             witness.communicate(timeout=WITNESS_EXIT_S)
         except subprocess.TimeoutExpired:
-            witness.kill()  # a fatal signal that came earlier still decides the exit status
+            witness.kill()
             witness.wait()
-        if witness.returncode == -signal.SIGINT:
+        if witness.returncode == -signal.SIGINT and signal.SIGINT not in self.ignored:
             self._was_interrupted = True
         return -witness.returncode if witness.returncode < 0 else None
+
+
+def _start_witness() -> subprocess.Popen[bytes] | None:
+    """Start a process that waits for the end of its input. None if that fails: every signal is then forwarded."""
+    # If Ctrl-Z stopped the child before its ``exec``, we would wait for it here, and never stop ourselves.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU))
+    try:
+        witness = subprocess.Popen(
+            ["cat"],
+            env={"PATH": os.defpath},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+    except OSError:
+        return None
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+    if sys.platform == "linux":
+        with suppress(OSError):
+            resource.prlimit(witness.pid, resource.RLIMIT_CORE, (0, 0))  # SIGQUIT must not leave a core file
+    return witness

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 """Interval between attempts to connect to the program's port."""
+STANDBY_S = 1.0
+"""How long a deposed primary delays its successor to register as ``starting`` first."""
 
 
 @click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
@@ -208,11 +210,11 @@ class _Candidate:
             hint(f"artemis: no longer the primary, because {reason}; stopping the program")
             if signal.SIGTERM not in program.received:
                 program.received.clear()  # the program has survived them
-        for number in ENDING:
-            if number in program.received:
-                return 128 + number
+        if program.ending_signal is not None:
+            return 128 + program.ending_signal
         lock.release()  # the watchdog may have ended the term, and not the cluster
-        self._register("starting")
+        # If this change arrived during the next term, it would end that term.
+        self._register("starting").wait(STANDBY_S)
         return None
 
     def _register(self, status: str | None) -> Registration:

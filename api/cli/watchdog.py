@@ -59,6 +59,7 @@ class ProcessTree:
         self._is_subreaper = is_subreaper
         self._unrelated = unrelated
         self._known = set[int]()
+        self._outside = set[tuple[int, int]]()
         self.group: int | None = None
         """A process group whose members belong to the tree, even as orphans."""
         self.session: int | None = None
@@ -66,36 +67,46 @@ class ProcessTree:
 
     def scan(self) -> list[Process]:
         """Return the processes, each parent before its children."""
-        processes = {each.pid: each for each in _list_processes() if each.pid not in self._unrelated}
+        entries = _proc_entries()
+        # A process outside the tree can never enter it. Skipping those makes later scans fast enough to catch a
+        # process that lives for a millisecond.
+        self._outside &= entries
+        listed = _read_proc(entries - self._outside) if entries else _list_with_ps()
+        processes = {each.pid: each for each in listed if each.pid not in self._unrelated}
+        if not processes and self.group is not None and _group_exists(self.group):
+            return [Process(-self.group, 0, self.group, "a process group", "", is_zombie=False)]  # as ``kill`` names it
+
         children: dict[int, list[int]] = {}
         for each in processes.values():
             children.setdefault(each.parent, []).append(each.pid)
         # Without a subreaper, an orphan is recognized only by its group, or because the last scan has seen it.
         orphans = [each.pid for each in processes.values() if each.pid in self._known or each.group == self.group]
-        queue = children.pop(self._root, []) + orphans
-        for pid in queue:
-            queue += children.pop(pid, [])
-        if not self._is_subreaper:
-            self._known = set(queue)
-        found = [processes[pid] for pid in dict.fromkeys(queue)]
+        inside = _take_descendants(children.pop(self._root, []) + orphans, children)
+        if self._is_subreaper:
+            # Not all others: one whose parent has exited during the scan may be ours.
+            outside = set(_take_descendants([0, *(pid for pid, _ in self._outside)], children))
+            self._outside = {entry for entry in entries if entry[0] in outside}
+        else:
+            self._known = set(inside)
+        found = [processes[pid] for pid in dict.fromkeys(inside)]
         return [each for each in found if self.session is None or not each.has_left(self.session)]
 
     def send(self, *numbers: int) -> list[Process]:
-        """Send signals to all processes, and return those that had not exited."""
+        """Send signals to all processes, and return them. One that is being started or orphaned may be missed."""
         found = self.scan()
         # Parents first, so that a script does not start its next command. Zombies too: one may still have threads.
         for process in found:
             for number in numbers:
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(process.pid, number)
-        return [process for process in found if not process.is_zombie]
+        return found
 
-    def kill(self) -> list[Process]:
-        """Kill all processes, including those that are started meanwhile. Return the survivors."""
-        give_up_at = time.monotonic() + KILL_S_MAX
-        while (living := self.send(signal.SIGKILL)) and time.monotonic() < give_up_at:
-            time.sleep(0.001)
-        return living
+
+def _take_descendants(pids: list[int], children: dict[int, list[int]]) -> list[int]:
+    """Return ``pids`` followed by their descendants, and remove those from ``children``."""
+    for pid in pids:
+        pids += children.pop(pid, [])
+    return pids
 
 
 def _has_proc() -> bool:
@@ -105,27 +116,42 @@ def _has_proc() -> bool:
     return False
 
 
-def _list_processes() -> Iterator[Process]:
+def _proc_entries() -> set[tuple[int, int]]:
+    """The pid of each process, with an inode that differs if the pid is reused. Empty if there is no ``/proc``."""
     if not _has_proc():
-        yield from _list_with_ps()
-        return
-    for entry in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError, IndexError), open(f"/proc/{entry}/stat", "rb", buffering=0) as file:
-            head, _, tail = os.fsdecode(file.read()).rpartition(")")  # the name may contain any character
+        return set()
+    with os.scandir("/proc") as entries:
+        return {(int(entry.name), entry.inode()) for entry in entries if entry.name.isdigit()}
+
+
+def _read_proc(entries: Collection[tuple[int, int]]) -> Iterator[Process]:
+    for pid, _ in sorted(entries):
+        with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            head, _separator, tail = os.fsdecode(file.read()).rpartition(")")  # the name may contain any character
             fields = tail.split()
             cpu_time = " ".join(fields[11:15])
-            name = head.partition("(")[2]
-            yield Process(int(entry), int(fields[1]), int(fields[2]), name, cpu_time, fields[0] == "Z")
+            yield Process(pid, int(fields[1]), int(fields[2]), head.partition("(")[2], cpu_time, fields[0] == "Z")
 
 
 def _list_with_ps() -> Iterator[Process]:
-    columns = [f"-o{name}=" for name in ("pid", "ppid", "pgid", "stat", "time", "comm")]
-    with suppress(OSError), subprocess.Popen(["/bin/ps", "-A", *columns], stdout=subprocess.PIPE) as ps:
-        for line in os.fsdecode(ps.communicate()[0]).splitlines():
+    command = ["/bin/ps", "-A", *(f"-o{name}=" for name in ("pid", "ppid", "pgid", "stat", "time", "comm"))]
+    with suppress(OSError), subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as ps:
+        rows = [line.split(None, 5) for line in os.fsdecode(ps.communicate()[0]).splitlines()]
+        if [str(ps.pid), str(os.getpid())] not in [row[:2] for row in rows]:
+            return  # it has failed, or shows another PID namespace
+        for row in rows:
             with suppress(ValueError):
-                pid, parent, group, state, cpu_time, name = line.split(None, 5)
+                pid, parent, group, state, cpu_time, name = row
                 if int(pid) != ps.pid:
                     yield Process(int(pid), int(parent), int(group), name, cpu_time, state.startswith("Z"))
+
+
+def _group_exists(group: int) -> bool:
+    with suppress(ProcessLookupError):
+        with suppress(PermissionError):
+            os.killpg(group, 0)
+        return True
+    return False
 
 
 def _prctl(option: int, value: int) -> bool:
@@ -175,10 +201,12 @@ class Channel:
 
     def receive(self, timeout_s: float, wakeup: int | None = None) -> list[list[Any]]:
         """Return the messages that have arrived. Wait for them until the timeout, or until ``wakeup`` is readable."""
-        descriptors = [] if self.is_closed else [self.descriptor]
+        poller = select.poll()
+        if not self.is_closed:
+            poller.register(self.descriptor, select.POLLIN)
         if wakeup is not None:
-            descriptors.append(wakeup)
-        if self.descriptor in select.select(descriptors, [], [], max(0.0, timeout_s))[0]:
+            poller.register(wakeup, select.POLLIN)
+        if self.descriptor in dict(poller.poll(max(0.0, timeout_s) * 1000)):
             data = b""
             with suppress(ConnectionError):
                 data = os.read(self.descriptor, 1 << 16)
@@ -215,6 +243,7 @@ class Watchdog:
             self._channel.send("terminating")
             began = self._now()
             if began < self._kill_at:
+                self._tree.scan()  # the next scan is faster, and so misses less
                 self._tree.send(signal.SIGTERM, signal.SIGCONT)  # a stopped process would not handle it
             # Finding the processes takes a while on a large machine, and has to be finished by the deadline.
             lead_s = 2 * (self._now() - began)
@@ -222,7 +251,7 @@ class Watchdog:
         # Only ``waitpid`` is certain: a scan can miss a process that is started meanwhile.
         give_up_at = self._now() + KILL_S_MAX
         while not is_empty and self._now() < give_up_at:
-            self._tree.kill()
+            self._tree.send(signal.SIGKILL)
             is_empty = self._is_empty()
         if is_empty:
             self._channel.send("empty")
@@ -247,8 +276,9 @@ class Watchdog:
             self._channel.send("terminating")
             return
         # The program shares the process group of ``artemis``, so that the shell's job control covers both. Without a
-        # subreaper and a terminal, a group of its own is the better way to find its orphans.
-        group = None if self._is_subreaper or _has_terminal() else 0
+        # subreaper, a group of its own is the better way to find its orphans, but it would lose the terminal.
+        shares_group = self._is_subreaper or (_has_terminal() and any(_list_with_ps()))
+        group = None if shares_group else 0
         try:
             self._program = execute(
                 self._launch["command"], self._prepare, env=self._launch["environment"], process_group=group

@@ -6,7 +6,7 @@ import logging
 import math
 import sys
 from collections.abc import Mapping
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from artemis.client.connection.factory import checked_ttl
 from artemis.client.coordination import calls
@@ -49,11 +49,11 @@ class Contender:
         self._is_acquired = False
         """Whether ``acquire`` has begun and ``release`` has not followed."""
         self._is_abandoned = False
-        self._acquisitions = 0
         self._open_blocks = 0
-        self._empty_handed = WeakKeyDictionary[object, int]()
-        """Threads or tasks that do not hold the lock but may still call ``release``, typically in a ``finally`` clause
-        after a failed ``acquire``. The value is the number of acquisitions that had begun by then."""
+        self._callers = WeakSet[object]()
+        """The threads or tasks that have called ``acquire``."""
+        self._refused = WeakSet[object]()
+        """Those that were refused during the current acquisition, and may call ``release`` in a ``finally`` clause."""
         self._refusals = WeakSet[BaseException]()
         """The errors of refused acquisitions. They identify such a ``finally`` clause if another task was refused on
         its behalf, as with ``asyncio.wait_for``."""
@@ -67,14 +67,14 @@ class Contender:
         runtime = self._client.runtime
         caller = runtime.current_task()
         with runtime.lock:
-            if not is_in_block:  # a ``with`` statement that fails does not release
-                self._empty_handed[caller] = self._acquisitions
+            self._callers.add(caller)
             if self._is_acquired:
+                self._refused.add(caller)
                 refusal = InvalidInput("lock", f"{self.name!r} is already acquired; release it first")
                 self._refusals.add(refusal)
                 raise refusal
             self._is_acquired = True
-            self._acquisitions += 1
+            self._refused.clear()
         give_up_at = runtime.clock() + self.timeout_s
         try:
             # A waiter whose session ends, for example because its process was paused, joins the queue again.
@@ -87,7 +87,6 @@ class Contender:
                     if keeper.token is not None and keeper.is_alive:
                         keeper.holder = caller
                         keeper.is_in_block = is_in_block
-                        self._empty_handed.pop(caller, None)
                         if is_in_block:
                             self._open_blocks += 1
                         self.tenure = keeper
@@ -133,19 +132,17 @@ class Contender:
         runtime = self._client.runtime
         caller = runtime.current_task()
         with runtime.lock:
-            failed_at = self._empty_handed.pop(caller, None)
+            was_refused = caller in self._refused
+            self._refused.discard(caller)
             if tenure is None or tenure is not self._keeper:
                 return
             if self.is_campaign:
                 tenure.end(RELEASED)
                 return
-            if caller is not tenure.holder and (failed_at is not None or sys.exception() in self._refusals):
-                if tenure.is_in_block or failed_at in (None, self._acquisitions):
-                    logger.warning("the lock %r was not released: the caller had failed to acquire it", self.name)
-                else:
-                    # The failure is older than this tenure, so the lock may have been handed over since. Freeing it
-                    # could be too early, and renewing it could be for ever.
-                    tenure.end("a thread or task that had failed to acquire it tried to release it")
+            # A ``with`` statement releases its lock anyway, so then no other contender needs to be trusted.
+            is_rival = was_refused or (tenure.is_in_block and caller in self._callers)
+            if caller is not tenure.holder and (is_rival or sys.exception() in self._refusals):
+                logger.warning("the lock %r was not released: another thread or task holds it", self.name)
                 return
             self._keeper = None
             self._is_acquired = False
@@ -160,8 +157,11 @@ class Contender:
             self._open_blocks -= 1
             # ``ExitStack`` can end a block in another thread or task than the one that began it.
             is_own = tenure.holder is runtime.current_task() or (tenure.is_in_block and not self._open_blocks)
-        if is_own:
-            await self.release(tenure)
+            if not is_own or tenure is not self._keeper:
+                return
+            self._keeper = None
+            self._is_acquired = False
+        await tenure.close()
 
     async def free(self, budget_s: float = math.inf) -> None:
         """Close the session of the caller's own acquisition, which frees the lock or leaves its queue."""

@@ -43,6 +43,7 @@ RETRY_S = 0.1
 RELEASED = "it was released"
 _NOT_RENEWED = "no renewal was acknowledged in time"
 _EXPIRED = "its session has expired"
+_FORCED = "it was taken away by force"
 _TOKEN_REFUSED = ("http-401", "http-403")
 _REVOCATIONS = {
     "operator": "an operator revoked it",
@@ -238,6 +239,24 @@ class SessionKeeper:
                     await runtime.wait(self.ended, self._retry_s(error, is_renewal=is_due))
         if self.end_reason in (_NOT_RENEWED, _EXPIRED):
             self._log_loss(f"{self.end_reason} ({error})" if error else self.end_reason)
+        await self._watch_while_stopping()
+
+    async def _watch_while_stopping(self) -> None:
+        """A holder that has lost its lock may stop until the deadline. Shorten that if the cluster ends the tenure."""
+        client = self._client
+        runtime = client.runtime
+        while self.holder is not None and self.deadline > runtime.clock() + STOP_S_MAX:
+            if self.was_released or self._is_closing or runtime.is_closed:
+                return
+            call = calls.session_poll(client.factory, self.id, self._revision, wait_s=STOP_S_MAX, slack_s=STOP_S_MAX)
+            outcome = await runtime.attempt(client.connection.call(call))
+            if isinstance(outcome, BaseException):
+                self._end_if_refused(outcome, is_renewal=False)
+            elif outcome.session.claims:
+                self._revision = max(self._revision, outcome.session.revision)
+            else:
+                self._end_within(MARGIN * self._ttl_s, _FORCED)
+            await runtime.wait(self._closed, RETRY_S)
 
     def _log_loss(self, reason: object) -> None:
         if not self._is_waiting:  # a waiter joins the queue again, or raises the error of that
@@ -303,7 +322,7 @@ class SessionKeeper:
             self._revision = max(self._revision, session.revision)
             claim = session.claims[0] if session.claims else None
             if self._has_claim and claim is None:
-                self._end_within(MARGIN * self._ttl_s, "it was taken away by force")
+                self._end_within(MARGIN * self._ttl_s, _FORCED)
                 return
             if renewed_at is not None and (claim is None or claim.state != "revoked"):
                 self._renewed_at = max(self._renewed_at, renewed_at)

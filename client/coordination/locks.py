@@ -49,7 +49,8 @@ class AsyncSession(SessionHandle):
 class LockHandle:
     """One contender for a lock. It is not reentrant, and threads or tasks each need their own.
 
-    The handle that a ``with`` statement yields belongs to that tenure. It stays lost if the lock is acquired again.
+    The handle that a ``with`` statement yields belongs to that tenure. It stays lost if the lock is acquired again,
+    unless that is done through this very handle.
     """
 
     def __init__(
@@ -147,7 +148,7 @@ class AsyncLock(LockHandle):
     async def release(self) -> None:
         """Hand the lock to the next waiter. If no node responds, that happens after the TTL. Safe to repeat.
 
-        Any thread or task may release the lock, except one whose own ``acquire`` has just failed.
+        Any thread or task may release the lock, except one whose own ``acquire`` was refused because of this tenure.
         """
         await self._contender.release(self._tenure)
 

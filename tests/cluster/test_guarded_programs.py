@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -169,6 +169,36 @@ def test_without_a_subreaper_the_group_and_the_visible_tree_are_ended(start, cli
     assert not any(map(is_running, workers))
 
 
+@slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_without_a_list_of_processes_the_group_is_ended(start, client, service, tmp_path):
+    # ``/proc`` stays that of the outer namespace. Its first process has to outlive the command, or all would be killed.
+    namespace = "unshare", "--pid", "--fork", "--kill-child", "sh", "-c", '"$@"; echo $? > code; sleep 300', "sh"
+    worker = "trap '' TERM; exec flock alive sh -c 'echo 0 > started; sleep 300'"
+    start("lock", service, "--ttl", "6s", "--", "sh", "-c", 'sh -c "$0"; true', worker, prefix=namespace)
+    pid_in(tmp_path / "started")
+    revoke(client, service)
+    assert pid_in(tmp_path / "code") == 75
+    assert subprocess.run(["flock", "--nonblock", tmp_path / "alive", "true"]).returncode == 0
+
+
+@slow
+def test_a_chain_of_short_lived_processes_is_ended_on_a_machine_with_many_processes(start, client, service, tmp_path):
+    (tmp_path / "chain").write_text("trap '' TERM; echo $1 >> log; [ $1 = 0 ] || sh chain $(($1 - 1)) &")
+    with ExitStack() as stack:
+        for _ in range(400):
+            bystander = stack.enter_context(subprocess.Popen(["sleep", "300"]))
+            stack.callback(bystander.kill)
+        wrapper = start("lock", service, "--ttl", "1m", "--", "sh", "-c", "sh chain 50000; sleep 300")
+        until((tmp_path / "log").exists)
+        revoke(client, service, force=True)
+        assert wrapper.wait(60) == 75
+    log = (tmp_path / "log").read_text()
+    with client.lock(service):  # meanwhile, a living chain would write
+        pass
+    assert ((tmp_path / "log").read_text() == log, log.endswith("\n0\n")) == (True, False)
+
+
 # Processes that the program leaves behind
 
 
@@ -189,7 +219,7 @@ def test_output_through_a_process_substitution_is_whole_before_the_lock_is_free(
 
 
 @slow
-@pytest.mark.parametrize(("event", "exit_code"), [("idle", 3), ("terminate", 3), ("revoke", 75)])
+@pytest.mark.parametrize(("event", "exit_code"), [("idle", 3), ("terminate", 143), ("revoke", 75)])
 def test_a_child_that_stays_is_stopped(start, client, service, tmp_path, event, exit_code):
     setup = SHORT_LEFTOVER_TIME if event == "idle" else None
     wrapper = start("lock", service, "--", "sh", "-c", "sleep 300 & echo $! > pid; exit 3", setup=setup)
@@ -200,7 +230,7 @@ def test_a_child_that_stays_is_stopped(start, client, service, tmp_path, event, 
     elif event == "revoke":
         revoke(client, service)
     assert (wrapper.wait(60), is_running(child), is_taken(client, service)) == (exit_code, False, False)
-    assert ("stopping what the program has left behind" in errors(tmp_path)) == (event == "idle")
+    assert ("stopping what the program has left behind" in errors(tmp_path)) == (event != "revoke")
 
 
 @slow
@@ -220,7 +250,8 @@ def test_a_daemon_outlives_a_program_that_ends_by_itself(start, client, service,
     )
     assert start("lock", service, "--", sys.executable, "-c", launcher, setup=SHORT_LEFTOVER_TIME).wait(60) == 0
     assert (is_running(pid_in(tmp_path / "pid")), is_taken(client, service)) == (True, False)
-    assert ("daemons go on without the lock" in errors(tmp_path)) != closes_descriptors
+    assert "daemons go on without the lock" in errors(tmp_path)
+    assert ("is held for sleep" in errors(tmp_path)) != closes_descriptors
 
 
 @slow
@@ -265,13 +296,16 @@ def test_lock_and_run_wait_at_a_full_session_quota(start, tmp_path):
 
 
 @slow
-def test_a_holder_that_reaches_a_restored_cluster_stops_before_its_successor_starts(start, tmp_path):
+@pytest.mark.parametrize("is_revoked", [False, True], ids=["held", "revoked"])
+def test_a_holder_that_reaches_a_restored_cluster_stops_before_its_successor_starts(start, tmp_path, is_revoked):
     with checked(Cluster(tmp_path / "cluster", size=1)) as cluster:
         url = cluster.addresses["n1"].url
         token = "--token-file", cluster.data_dir("n1") / "admin-token"
         assert start("snapshot", "save", "backup", "--server", url, *token).wait(60) == 0, errors(tmp_path)
         wrapper = start("lock", "job", "--server", url, "--ttl", "5m", "--", "sh", "-c", STUBBORN)
         worker = pid_in(tmp_path / "pid")
+        if is_revoked:
+            assert start("locks", "job", "--revoke", "--server", url).wait(60) == 0, errors(tmp_path)
         cluster.kill("n1")
         flags = cluster.command_of("n1")[len(node_command()) :]
         assert start("snapshot", "restore", "backup", "--replace", *flags).wait(60) == 0, errors(tmp_path)

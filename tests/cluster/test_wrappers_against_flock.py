@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -81,6 +82,11 @@ def bash(script):
         pytest.param(
             "umask 027; ulimit -n 200; nice -n 19 W sh -c 'umask; ulimit -n; nice'", "0027\n200\n19\n", id="attributes"
         ),
+        pytest.param(
+            'ulimit -n 2000; for n in $(seq 3 1100); do eval "exec $n>&1"; done; W tee /dev/fd/1100 <<< x',
+            "x\nx\n",
+            id="many descriptors",
+        ),
         pytest.param("W sh -c 'kill -KILL $$'; echo $?", "137\n", id="death by a signal"),
         pytest.param("W yes | head -1; echo ${PIPESTATUS[0]}", "y\n141\n", id="broken pipe"),
         pytest.param(
@@ -130,12 +136,13 @@ def test_a_signal_for_the_process_group_arrives_once(wrapper, kind, tmp_path):
 
 
 def test_ctrl_c_ends_a_loop_of_the_shell(wrapper, tmp_path):
-    (tmp_path / "loop").write_text(f'for n in 1 2; do {wrapper} sh -c "echo round $n; exec sleep 300"; done')
+    # Not ``sh -c``, which loses a SIGINT that arrives just before its ``exec``.
+    (tmp_path / "loop").write_text(f"for n in 1 2; do {wrapper} cat - /dev/tty <<< round-$n; done")
     with Terminal(tmp_path) as terminal:
         terminal.type("bash loop\n")
-        terminal.expect("round 1")
+        terminal.expect("round-1")
         terminal.type("\x03")
-        assert "round 2" not in terminal.expect("prompt>")
+        assert "round-2" not in terminal.expect("prompt>")
         terminal.type("echo status $?\n")
         terminal.expect("status 130")
 
@@ -176,7 +183,11 @@ def test_ctrl_c_ends_a_loop_that_waits_for_the_lock(wrapper, kind, tmp_path, art
         with Terminal(tmp_path) as terminal:
             terminal.type("bash loop\n")
             terminal.expect("round 1")
-            until(lambda: kind == "flock" or "waiting" in artemis(f"locks {service}").out)
+            if kind == "flock":
+                inode = f":{(tmp_path / 'lock-file').stat().st_ino} "
+                until(lambda: Path("/proc/locks").read_text().count(inode) == 2)
+            else:
+                until(lambda: "waiting" in artemis(f"locks {service}").out)
             terminal.type("\x03")
             assert "round 2" not in terminal.expect("prompt>")
             assert "waiting" not in artemis(f"locks {service}").out

@@ -182,15 +182,31 @@ def test_a_refused_thread_does_not_release_the_lock(client, other_thread, is_err
     assert not is_taken(client)
 
 
-def test_a_thread_that_timed_out_does_not_free_a_later_tenure(client, other_thread):
+def test_a_thread_that_timed_out_may_be_handed_a_later_tenure(client, other_thread):
     lock = client.lock("job", timeout_s=0)
     with client.lock("job"):
         assert not other_thread(lock.acquire)
     assert lock.acquire()
     other_thread(lock.release)
-    assert (lock.held, is_taken(client)) == (False, True)
-    lock.release()
     assert not is_taken(client)
+
+
+def test_a_thread_whose_with_statement_was_refused_does_not_release_the_lock(client, other_thread):
+    lock = client.lock("job")
+    assert lock.acquire()
+    with pytest.raises(InvalidInput):
+        other_thread(lock.__enter__)
+    other_thread(lock.release)
+    assert (lock.held, is_taken(client)) == (True, True)
+
+
+def test_a_former_holder_that_repeats_its_release_does_not_free_a_with_statement(client, other_thread):
+    lock = client.lock("job")
+    other_thread(lock.acquire)
+    other_thread(lock.release)
+    with lock:
+        other_thread(lock.release)
+        assert (lock.held, is_taken(client)) == (True, True)
 
 
 def test_a_refused_thread_does_not_disturb_one_that_waits(client):
@@ -240,7 +256,17 @@ def test_with_asyncio_a_refused_task_does_not_release_the_lock(running):
     asyncio.run(main())
 
 
-# Suspend
+# Deadlines
+
+
+def test_force_after_a_revocation_shortens_the_deadline(running, client):
+    with client.lock("job", ttl_ms=LONG_MS) as lock:
+        client.request("/api/locks/revoke", body={"name": "job"})
+        assert lock.wait_lost(60)
+        assert lock.deadline > time.monotonic() + 300
+        running.lose_lock("job")
+        until(lambda: lock.deadline <= time.monotonic() + 2)
+        assert lock.lost_reason == "an operator revoked it"
 
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="simulates the clocks of Linux")
