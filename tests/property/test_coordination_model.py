@@ -138,7 +138,7 @@ class Run:
         saved = b"".join(backup.encode(backup.Label("lab", "n1", "", 0), self.registry.freeze()))
         initial = b"".join(snapshot.encode(backup.initial_state(backup.decode(saved)).state))
         self.registry, self.peer = snapshot.decode(initial), snapshot.decode(initial)
-        self.quiet_until = self.clock_ms + max([0, *(ttl_ms for _, ttl_ms in self.sessions.values())])
+        self.quiet_until = self.clock_ms + max([10_000, *(ttl_ms for _, ttl_ms in self.sessions.values())])
         self.renewed_ms = dict.fromkeys(self.renewed_ms, self.clock_ms)
         before, self.ends_by_ms = self.claims(), {}
         self.apply([])
