@@ -45,6 +45,7 @@ LOG_FORMAT = 8
   Overloaded members hold leases and TTL checks. A session ends when its TTL check expires, even if that is held.
   A held primary gives way to a living instance. After a restore, locks are blocked even if the backup has no session.
   ``UpdateSet``: the objects that sets of ``artemis apply`` share, and the fields that came from variables.
+  Consul's verbs write a copy of the bridge even if that does not change its value (``keys.model.RECEIPTS``).
 
 A leader uses a format only when all members read it. The first entry in a new format changes the rules on every node at
 the same index (``State.log_format``), so members of different versions can run side by side.

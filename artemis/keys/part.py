@@ -14,6 +14,8 @@ from artemis.coordination.locks import Locks
 from artemis.coordination.sessions import Sessions
 from artemis.keys.delays import LockDelays
 from artemis.keys.model import (
+    COPIES_FORMAT,
+    RECEIPTS,
     SESSION_KEYS_MAX,
     ApplyVerbs,
     DeleteKey,
@@ -54,6 +56,8 @@ class Keys(Part):
         self.by_name: dict[str, KeyEntry] = {}
         self.names = SortedNames()
         self.of_session: dict[str, set[str]] = {}
+        self._receipts: dict[int, set[str]] = {}
+        """The keys below ``RECEIPTS`` by their revision. Derived, so it is in neither snapshots nor digests."""
         self.size_bytes = 0
         self.changes: Ring[KeysChanged] = state.new_ring(0)
         self.write_count = 0
@@ -82,7 +86,12 @@ class Keys(Part):
             self.by_name,
             has_session=lambda session_id: self._sessions.find(session_id) is not None,
             is_delayed=lambda key: is_blocked or self.delays.is_delayed(key, state.clock_ms),
+            is_copy=lambda entry: state.log_format >= COPIES_FORMAT and self.is_copy(entry),
         )
+
+    def is_copy(self, entry: KeyEntry) -> bool:
+        """Whether the bridge has copied a key from Consul, and nobody has written it since."""
+        return entry.revision in self._receipts
 
     # Applying the log
 
@@ -205,6 +214,8 @@ class Keys(Part):
         self.by_name[entry.key] = entry
         self.size_bytes += entry.size
         self.checksum += entry.checksum
+        if entry.key.startswith(RECEIPTS):
+            self._receipts.setdefault(entry.revision, set()).add(entry.key)
         if entry.session_id is not None:
             self.of_session.setdefault(entry.session_id, set()).add(entry.key)
 
@@ -221,6 +232,11 @@ class Keys(Part):
             self.of_session[session_id].remove(entry.key)
             if not self.of_session[session_id]:
                 del self.of_session[session_id]
+        for entry in entries if self._receipts else ():
+            if entry.key.startswith(RECEIPTS):
+                self._receipts[entry.revision].remove(entry.key)
+                if not self._receipts[entry.revision]:
+                    del self._receipts[entry.revision]
 
     def _publish(self, writes: list[KeyEntry | str], state: State) -> None:
         if writes:

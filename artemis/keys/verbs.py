@@ -28,11 +28,16 @@ class Evaluation:
     """The effect of verbs on a store, which it does not change."""
 
     def __init__(
-        self, stored: Mapping[str, KeyEntry], has_session: Callable[[str], bool], is_delayed: Callable[[str], bool]
+        self,
+        stored: Mapping[str, KeyEntry],
+        has_session: Callable[[str], bool],
+        is_delayed: Callable[[str], bool],
+        is_copy: Callable[[KeyEntry], bool],
     ) -> None:
         self._stored = stored
         self._has_session = has_session
         self._is_delayed = is_delayed
+        self._is_copy = is_copy
         self._written: dict[str, KeyEntry | None] = {}
         self._deleted_prefixes: tuple[str, ...] = ()
         self.operations: list[KeyOperation] = []
@@ -109,8 +114,10 @@ class Evaluation:
         self, verb: KeyVerb, former: KeyEntry | None, holder: str | None, lock_index: int, *, locked: bool
     ) -> None:
         wanted = verb.flags, holder, lock_index, locked, verb.value
-        if former and wanted == (former.flags, former.session_id, former.lock_index, former.locked, former.value):
-            return  # the key keeps its revision, and no watcher wakes
+        # An unchanged key keeps its revision, and no watcher wakes. But a copy needs a new one to become the writer's.
+        is_same = former and wanted == (former.flags, former.session_id, former.lock_index, former.locked, former.value)
+        if former and is_same and not self._is_copy(former):
+            return
         put = StoreKey(verb.key, verb.value, verb.flags, holder, lock_index, locked)
         created = PENDING if former is None else former.create_revision
         self._written[verb.key] = KeyEntry(
