@@ -36,6 +36,7 @@ def endpoint_of(instance: Instance) -> tuple[str, bool, int, Scheme] | None:
     url = _URL.fullmatch(instance.url or "")
     scheme, bracketed, named, url_port = url.groups() if url else (None, None, None, None)
     host = parse_host(instance.ip) or parse_host(bracketed or named)
+    host = host or _without_root(instance.ip) or _without_root(named)
     if host is None:
         return None
     port = instance.port
@@ -43,6 +44,11 @@ def endpoint_of(instance: Instance) -> tuple[str, bool, int, Scheme] | None:
         port = int(url_port) if url_port else DEFAULT_PORTS.get(canonical(scheme), 0)
     spoken = _SCHEMES.get(canonical(scheme)) or _SCHEMES.get(canonical(instance.protocol), "http")
     return *host, port if port <= PORT_MAX else 0, spoken
+
+
+def _without_root(name: str | None) -> tuple[str, bool] | None:
+    """Parse a fully qualified name such as ``db.example.``, which ends with the dot of the root zone."""
+    return parse_host(name[:-1]) if name and name.endswith(".") else None
 
 
 def parse_host(text: str | None) -> tuple[str, bool] | None:

@@ -57,7 +57,8 @@ def url_host_of(address: str) -> str | None:
     """An address as the host of a URL. None if it is neither a name nor an IP address."""
     host = parse_host(address)
     if host is None:
-        return None
+        name = parse_host(address.removesuffix("."))
+        return f"{name[0]}." if name is not None and name[1] else None  # a fully qualified name keeps its dot
     return f"[{host[0]}]" if ":" in host[0] else host[0]
 
 
