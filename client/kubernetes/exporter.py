@@ -123,6 +123,7 @@ class Exporter:
         """Make one pass, if both sides are known. Return False if Artemis failed."""
         if self.services.is_forbidden or self.slices.is_forbidden:  # no pass will come
             self._status.starting -= {"export"}
+        self._report_hidden()
         if not self._is_current:
             return True
         try:
@@ -134,6 +135,15 @@ class Exporter:
         self._start_attempts(tasks)
         self._report_attempts()
         return True
+
+    def _report_hidden(self) -> None:
+        # A deleted namespace is forbidden too, but its slices have gone with it.
+        problems = []
+        if (self.services.is_forbidden or self.slices.is_forbidden) and self.slices.objects:
+            namespace = self._settings.export_namespace
+            message = f"namespace {namespace}: the sync may no longer read it, so its endpoints are not kept current"
+            problems.append(Problem("hidden", message))
+        self._status.report("export", "permissions", problems)
 
     def _start_attempts(self, tasks: asyncio.TaskGroup) -> None:
         settings, exported = self._settings, self._catalog.exported

@@ -76,6 +76,8 @@ class Importer:
         }
         self._active: frozenset[str] = frozenset()
         """The namespaces whose leases are renewed: all but those whose outage has lasted too long."""
+        self._hidden: set[str] = set()
+        """The namespaces that had instances when they became forbidden, and still are."""
         self.reconciler = Reconciler(registry, status, "import", settings.ttl_s)
         self._cache: dict[ServiceRef, _CacheEntry] = {}
         self._reload_at = float("-inf")
@@ -107,6 +109,7 @@ class Importer:
     async def reconcile(self) -> bool:
         """Make one pass. Return False if Artemis failed."""
         try:
+            self._report_hidden()
             self._update_active()
             with self._distrusting_copies_after_a_loss():
                 if self.reconciler.is_outdated or time.monotonic() >= self._reload_at:
@@ -125,6 +128,7 @@ class Importer:
                 if await self.reconciler.write(self._desired(current), keep=is_unknown) or self.reconciler.is_outdated:
                     self._wakeup.set()
                 self._report_rejected()
+                self._report_hidden()  # again, for the instances that this pass has adopted
                 self._status.starting -= {"import"}
         except ArtemisError as exc:
             self._status.report("import", "Artemis", [Problem("registry", f"cannot sync with Artemis: {exc}")])
@@ -205,6 +209,16 @@ class Importer:
         if entry is not None and (entry.spec, entry.slices) == (spec, slices):
             return _CacheEntry(spec, slices, entry.imported)  # the new objects, which compare by identity next time
         return _CacheEntry(spec, slices, instances_of(spec, slices, self._settings))
+
+    def _report_hidden(self) -> None:
+        # A deleted namespace is forbidden too, but its instances have gone with its Services.
+        forbidden = {name for name, each in self.namespaces.items() if each.is_forbidden}
+        self._hidden &= forbidden
+        if forbidden:
+            owned = self.reconciler.owned.values()
+            self._hidden |= forbidden & {entry_of(each.instance, NAMESPACE_KEY) for each in owned}
+        message = "namespace {}: the sync may no longer read it, so its instances are not kept current"
+        self._status.report("import", "permissions", [Problem("hidden", message.format(name)) for name in self._hidden])
 
     def _report_rejected(self) -> None:
         by_ref: dict[ServiceRef, dict[str, str]] = {}

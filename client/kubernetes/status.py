@@ -14,6 +14,7 @@ Reason = Literal[
     "api-server",
     "registry",
     "forbidden",
+    "hidden",
     "annotation",
     "name-conflict",
     "taken-over",
@@ -24,7 +25,7 @@ Reason = Literal[
     "unusable-address",
     "no-port",
 ]
-_OUTAGES: tuple[Reason, ...] = ("api-server", "registry")
+_OUTAGES: tuple[Reason, ...] = ("api-server", "registry", "hidden")
 
 
 class Status(BaseStatus):
@@ -36,7 +37,7 @@ class Status(BaseStatus):
             "api_outage_seconds", "Time since listing or watching began to fail; 0 while it works.", "namespace"
         )
         self.has_listed: Callable[[], bool] = lambda: True
-        """Whether this process has ever been able to read from Kubernetes."""
+        """Whether this process has read anything from Kubernetes that it is still allowed to read."""
 
     @property
     def is_ready(self) -> bool:

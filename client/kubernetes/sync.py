@@ -76,7 +76,7 @@ class Sync:
             exporter = Exporter(settings, server, writer, registry, status)
             self._directions.append(exporter)
             self._informers += (exporter.services, exporter.slices)
-        status.has_listed = lambda: any(each.is_listed for each in self._informers)
+        status.has_listed = lambda: any(each.is_listed and not each.is_forbidden for each in self._informers)
 
     async def run_until_signal(self) -> None:
         """Sync until SIGTERM or SIGINT."""

@@ -253,6 +253,33 @@ async def test_a_deleted_namespace_does_not_make_the_sync_unready(monkeypatch):
         assert not useless.status.is_ready
 
 
+@pytest.mark.parametrize("direction", ["import", "export"])
+async def test_a_sync_that_loses_a_role_is_unready_until_it_has_it_again(direction, monkeypatch):
+    monkeypatch.setattr(informer, "WATCH_LIMIT_S", 0.05)  # an open watch outlives its Role
+
+    async def without_role(request):
+        return failure(403) if "/shop/" in request.url.path else None
+
+    async with new_world() as world:
+        world.create_service("web")
+        world.put_slice("web-a", {A: True})
+        await world.register("billing", B)
+        if direction == "import":
+            replica = await world.start_ready(imports=("shop", "lab"))
+        else:
+            replica = await world.start_ready("billing", imports=("lab",))
+
+        async def synced():
+            return len(await world.instances("web")) + len(world.endpoints("billing"))
+
+        await until(synced, 1)
+        replica.connection.intercept = without_role
+        await until(lambda: replica.reports(f"[-]{direction}: namespace shop: the sync may no longer"), timeout_s=20)
+        assert (await synced(), replica.status.is_ready) == (1, False)
+        replica.connection.intercept = None
+        await until(lambda: replica.status.is_ready)
+
+
 async def test_unicode_line_breaks_do_not_break_a_watch(caplog):
     async with new_world() as world:
         replica = await world.start_ready(imports=SHOP)
