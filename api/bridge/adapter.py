@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import NamedTuple
@@ -92,6 +92,10 @@ class Listing:
     """False if instances may be missing, as after a restart. The registry is then settling for ``settle_s``."""
     is_authoritative: bool = False
     """Whatever is missing has left, even if that is everything. The bridge then does not wait for ``settle_s``."""
+    hidden: list[str] = field(default_factory=list)
+    """Why the registry does not show everything. The bridge is then unready, and ``--check`` fails."""
+    absent: set[Key] | None = None
+    """If the registry can hide instances: the missing originals that it would have listed. Only their copies can go."""
 
 
 class Adapter(ABC):
@@ -99,6 +103,8 @@ class Adapter(ABC):
 
     cache_s: float = 0.0
     """How long ``fetch`` may miss a write. 0 if it shows every write that completed before the call."""
+    refresh_s: float = 0.0
+    """How long ``fetch`` usually misses a write. A command that ends waits this long before it says "nothing left"."""
     settle_s: float = 60.0
     """How long applications need to register again after the registry has lost its data."""
     renew_s: float | None = None
@@ -112,6 +118,8 @@ class Adapter(ABC):
 
     find_in_artemis: Callable[[Key], Instance | None] = staticmethod(lambda _: None)
     """Looks up an original or a copy in Artemis. The bridge sets it, and reads Artemis before the first ``fetch``."""
+    copies_in_artemis: Callable[[], Iterable[tuple[Key, Instance]]] = staticmethod(lambda: ())
+    """Lists the copies that this bridge has in Artemis. The bridge sets it too."""
 
     @abstractmethod
     async def fetch(self) -> Listing:
@@ -120,6 +128,9 @@ class Adapter(ABC):
     async def probe(self) -> None:
         """Verify that the old registry can be read. A standby calls it, before it has read Artemis."""
         await self.fetch()
+
+    async def watch(self) -> None:  # noqa: B027
+        """Observe what polls would miss, until cancelled. The leader runs it."""
 
     async def read(self, keys: Sequence[Key]) -> Listing:
         """List these keys, bypassing caches. Only called if ``cache_s`` is not 0."""

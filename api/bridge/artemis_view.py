@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from base64 import b64decode
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 from artemis.api.bridge.adapter import DIGEST, MARKER, Entry, Key
 from artemis.api.bridge.settings import Settings, Status
@@ -82,6 +82,11 @@ class ArtemisView:
         """The original with this key, or else the copy in the default region."""
         found = self.originals.get(key) or self.reconciler.owned.get(identity(self.region_id, *key))
         return None if found is None else found.instance
+
+    def copies(self) -> Iterator[tuple[Key, Instance]]:
+        """The copies of this bridge."""
+        for key, owned in self.reconciler.owned.items():
+            yield Key(key.service_id, key.instance_id), owned.instance
 
     async def watch(self) -> None:
         """Collect changes until cancelled. Call ``refresh`` once before."""

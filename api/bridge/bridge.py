@@ -9,14 +9,14 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
-from artemis.api.bridge.adapter import Adapter, Key, SourceError
+from artemis.api.bridge.adapter import Adapter, Key, Listing, SourceError
 from artemis.api.bridge.artemis_view import ArtemisView
 from artemis.api.bridge.inbound import Inbound
 from artemis.api.bridge.old_view import OldView
 from artemis.api.bridge.outbound import Outbound, renew_copies
 from artemis.api.bridge.settings import Settings, Status
 from artemis.api.mirror.backoff import Backoff
-from artemis.api.mirror.leadership import TTL_S_MAX, Leadership
+from artemis.api.mirror.leadership import TTL_S_MAX, Leadership, is_lock_unsupported
 from artemis.api.mirror.registry import DryRunRegistry, Registry
 from artemis.api.mirror.status import Problem
 from artemis.api.mirror.wakeup import Wakeup
@@ -28,6 +28,7 @@ CLEAN_WAIT_S = TTL_S_MAX + 2
 """The lock of a replica that was killed needs its TTL to expire."""
 STEP_DOWN_S = 15.0
 """A leader that cannot read the old registry for this long gives the lock to a standby, if there is one."""
+INCOMPLETE = "not all nodes of the old registry responded, or it has just started"
 PROBE_S = 3.0
 """How long a standby waits for Artemis before it assumes that no replica can be working."""
 
@@ -98,6 +99,7 @@ class _Tenure:
     ) -> None:
         self._settings = settings
         self._status = status
+        self._adapter = adapter
         self._wakeup = Wakeup()
         self.has_listing = False
         self.artemis = ArtemisView(settings, registry, status, self._wakeup.set)
@@ -105,11 +107,13 @@ class _Tenure:
         self.inbound = Inbound(settings, self.artemis, self.old, status)
         self.outbound = Outbound(settings, self.artemis, self.old, adapter, status, may_write)
         adapter.find_in_artemis = self.artemis.find
+        adapter.copies_in_artemis = self.artemis.copies
 
     async def read(self) -> None:
         """Read both sides once. Raises ``ArtemisError`` or ``SourceError``."""
         await self.artemis.refresh()
         await self.old.poll()
+        self._report_hidden()
 
     async def run(self) -> None:
         backoff = Backoff(max_s=2.0)
@@ -117,6 +121,7 @@ class _Tenure:
             await backoff.sleep()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.artemis.watch())
+            tasks.create_task(self._adapter.watch())
             tasks.create_task(self._poll())
             if "out" in self._settings.directions:
                 tasks.create_task(self.outbound.run())
@@ -161,11 +166,15 @@ class _Tenure:
                 continue
             backoff.reset()
             self.has_listing = True
-            self._status.report(direction, "the old registry")
+            self._report_hidden()
             self._status.originals.labels("old").set(len(self.old.state.originals))
             await self.old.read_doubtful()
             # A slow registry still gets a pause between the polls.
             await asyncio.sleep(max(interval_s / 2, started + interval_s - time.monotonic()))
+
+    def _report_hidden(self) -> None:
+        problems = [Problem("hidden", each) for each in self.old.state.hidden]
+        self._status.report(self._settings.directions[0], "the old registry", problems)
 
     def _wake(self) -> None:
         self._wakeup.set()
@@ -183,6 +192,8 @@ class Bridge:
         self.leadership = Leadership(client, lock_name(settings), status, settings.ttl_s)
         self.registry = Registry(client, self.leadership)
         self.jobs: list[Job] = []
+        self.on_wait: Callable[[float], None] = lambda _: None
+        """Is told for how many seconds a command is about to wait for the cache of the old registry."""
         self.tenure: _Tenure | None = None
         self._has_worked = self._has_read = False
 
@@ -301,11 +312,27 @@ class Bridge:
                 else:
                     show(f"out: register {name} {entry.instance.url} {entry.instance.status}")
         self._status.starting = frozenset()
+        if not tenure.old.state.is_complete:
+            self._status.report(self._settings.directions[0], "the nodes", [Problem("source", INCOMPLETE)])
         for job in self.jobs:
             await job.run_once(show)
 
     async def check(self) -> Report:
         """Compare both sides, and find what still depends on the old registry."""
+        report = await self._compare()
+        if report.has_moved and await self.wait_for_cache():
+            return await self._compare()
+        return report
+
+    async def wait_for_cache(self) -> bool:
+        """Wait until the old registry lists what was written before now. Return False if it has no cache."""
+        if not self._adapter.refresh_s:
+            return False
+        self.on_wait(self._adapter.refresh_s)
+        await asyncio.sleep(self._adapter.refresh_s)
+        return True
+
+    async def _compare(self) -> Report:
         tenure = await self._read_once(Registry(self._client))
         state, differences = tenure.old.state, dict[Key, str]()
         if "in" in self._settings.directions:
@@ -317,10 +344,9 @@ class Bridge:
         originals = dict.fromkeys(state.skipped, "")
         for key, (instance, _) in state.originals.items():
             originals[key] = address_of(instance.ip, instance.port) if instance.ip else instance.url or ""
-        blockers = [] if state.is_complete else ["not all nodes of the old registry responded, or it has just started"]
-        blockers += await self._adapter.blockers()
+        blockers = _blind_spots(state) + await self._adapter.blockers()
         # An old registry that has just restarted looks like one that every application has left.
-        copies = {Key(key.service_id, key.instance_id) for key in tenure.artemis.reconciler.owned}
+        copies = {key for key, _ in tenure.artemis.copies()}
         if orphans := copies - originals.keys() - tenure.artemis.originals.keys():
             blockers.append(f"the old registry may have lost data: {len(orphans)} copies in Artemis have no original")
         for job in self.jobs:
@@ -332,18 +358,31 @@ class Bridge:
         """Remove the copies of this bridge. Return their numbers in Artemis and at the old registry."""
         await self._require_stopped()
         tenure = await self._read_once(Registry(self._client))
-        reconciler, old = tenure.artemis.reconciler, tenure.old
         count_in = count_out = 0
         if "in" in self._settings.directions:
-            count_in = len(reconciler.owned)
-            await reconciler.write({})
+            count_in = len(tenure.artemis.reconciler.owned)
+            await tenure.artemis.reconciler.write({})
         if "out" in self._settings.directions:
-            for batch in _batches(list(old.state.copies), self._adapter.batch_size):
-                await old.read(batch)
-                if copies := {key: old.state.copies[key] for key in batch if key in old.state.copies}:
-                    await self._adapter.remove(copies)
-                    count_out += len(copies)
+            blind_spots = _blind_spots(tenure.old.state)
+            count_out = await self._remove_listed_copies(tenure.old)
+            if await self.wait_for_cache():  # it may have lacked the latest copies
+                await tenure.old.poll()
+                blind_spots += _blind_spots(tenure.old.state)
+                count_out += await self._remove_listed_copies(tenure.old)
+            if blind_spots:
+                raise SourceError(f"{count_out} copies were removed there, but more may be left: {blind_spots[0]}")
         return count_in, count_out
+
+    async def _remove_listed_copies(self, old: OldView) -> int:
+        count = 0
+        for batch in _batches(list(old.state.copies), self._adapter.batch_size):
+            await old.read(batch)
+            if copies := {key: old.state.copies[key] for key in batch if key in old.state.copies}:
+                await self._adapter.remove(copies)
+                for key in copies:
+                    old.note_write(key, None)
+                count += len(copies)
+        return count
 
     async def _require_stopped(self) -> None:
         """Raise ``LockTimeout`` if a replica is working, because it would write the copies again."""
@@ -355,7 +394,9 @@ class Bridge:
             lock = self._client.lock(name, timeout_s=CLEAN_WAIT_S)
             try:
                 is_free = await lock.acquire()
-            except ArtemisError:
+            except ArtemisError as exc:
+                if not is_lock_unsupported(exc):
+                    raise
                 continue  # such a bridge works without the lock too
             await lock.release()
             if not is_free:
@@ -365,6 +406,11 @@ class Bridge:
         tenure = self._new_tenure(registry)
         await tenure.read()
         return tenure
+
+
+def _blind_spots(listing: Listing) -> list[str]:
+    """The reasons why the old registry may have more than it has listed."""
+    return list(listing.hidden) if listing.is_complete else [INCOMPLETE, *listing.hidden]
 
 
 def _batches(keys: Sequence[Key], size: int) -> list[Sequence[Key]]:

@@ -90,7 +90,7 @@ def adapter_for(kind: str, http: Http, settings: Settings) -> Adapter:
     if kind == "eureka":
         return EurekaAdapter(http, settings.name, settings.ttl_s)
     if kind == "consul":
-        return ConsulAdapter(http, settings.name)
+        return ConsulAdapter(http, settings)
     return JavaAdapter(http, settings.name)
 
 

@@ -3,6 +3,9 @@
 Eureka has no conditional writes, but it keeps the registration with the later ``lastDirtyTimestamp``. Copies are dated
 in 1970, on both sides. So a copy never replaces an application's registration, that always replaces the copy, and a
 client whose heartbeat reaches a copy is told to register. The date also identifies a copy that has lost its metadata.
+
+Peers reconcile by the same date, so each version of a copy is one second later than the one before. The milliseconds
+name the bridge.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, NamedTuple
@@ -36,7 +40,10 @@ from artemis.model import Record, canonical
 RENEW_S = 30
 """Eureka's self-preservation expects two renewals per minute from each instance."""
 REMEMBERED_IDS_MAX = 10_000
+VERSION_MS = 1_000
+COPY_DATES_END_MS = 365 * 86_400_000
 
+_DO_NOT_REPLICATE = {"x-netflix-discovery-replication": "true"}
 _VOLATILE = re.compile(rb'"(?:lastRenewal|registration|serviceUp|lastUpdated)Timestamp": ?"?\d+"?')
 _XML_NAME = re.compile(r"[^\W\d][\w.-]*")
 _decoder = msgspec.json.Decoder(dict[str, Any], float_hook=str.encode)
@@ -64,6 +71,12 @@ class _Handle(NamedTuple):
 
     app: str
     instance_id: str
+    dirty_ms: int = 0
+    """The date of a copy."""
+
+    @property
+    def key(self) -> Key:
+        return Key.of(self.app, self.instance_id)
 
     @property
     def path(self) -> str:
@@ -97,15 +110,20 @@ class _Node:
 
 
 class EurekaAdapter(Adapter):
-    """Lists the union of all nodes, because each may lack instances. Writes to one, which replicates them."""
+    """Lists the union of all nodes, because each may lack instances.
+
+    Registrations and removals go to all nodes, because replication may be cut, and is not repeated. Renewals go to one.
+    """
 
     cache_s = 90.0
+    refresh_s = 35.0
+    """The default of ``eureka.server.response-cache-update-interval-ms``, and time to compute the response."""
     settle_s = 120.0
 
     def __init__(self, http: Http, name: str, ttl_s: int) -> None:
         self._http = http
         self._name = name
-        self._dirty_ms = 2 + crc32(name.encode()) % 997
+        self._first_date_ms = 2 + crc32(name.encode()) % 997
         self._ttl_s = ttl_s
         self.renew_s = min(RENEW_S, ttl_s / 3)
         self._nodes = {url: _Node() for url in http.urls}
@@ -119,17 +137,14 @@ class EurekaAdapter(Adapter):
 
     async def fetch(self) -> Listing:
         responding = await self._fetch_nodes()
-        listed: dict[Key, _Parsed] = {}
         duplicates: dict[Key, str] = {}
         for url in responding:
             seen: set[Key] = set()
             for parsed in self._nodes[url].instances.values():
-                key = parsed.key
-                if key not in listed or parsed.rank > listed[key].rank:
-                    listed[key] = parsed
-                if key in seen and isinstance(parsed.value, Entry):
-                    duplicates[key] = "another instance has this id in another case, and only one is copied"
-                seen.add(key)
+                if parsed.key in seen and isinstance(parsed.value, Entry):
+                    duplicates[parsed.key] = "another instance has this id in another case, and only one is copied"
+                seen.add(parsed.key)
+        listed = _merge(parsed for url in responding for parsed in self._nodes[url].instances.values())
         listing = _listing_of(listed.values())
         listing.skipped |= duplicates
         listing.departed = await self._find_departed(listed, responding)
@@ -222,10 +237,11 @@ class EurekaAdapter(Adapter):
         except (HTTPException, msgspec.DecodeError, RecursionError, ValueError) as exc:
             name = sent.get("instanceId") or sent.get("hostName")
             handle = _Handle(app[:200], name[:200] if isinstance(name, str) else f"#{crc32(text):08x}")
-            return _Parsed(Key.of(*handle), handle, exc.detail if isinstance(exc, HTTPException) else str(exc)[:200])
+            return _Parsed(handle.key, handle, exc.detail if isinstance(exc, HTTPException) else str(exc)[:200])
         handle, metadata = _Handle(app, instance.instance_id), instance.metadata or {}
         value: Entry | Copy | None
-        if metadata.get(MARKER) == self._name or fields.last_dirty_timestamp == self._dirty_ms:
+        if metadata.get(MARKER) == self._name or self._is_date_of_copy(fields.last_dirty_timestamp):
+            handle = handle._replace(dirty_ms=fields.last_dirty_timestamp)
             value = Copy(valid_digest(metadata.get(DIGEST)), handle)
         elif MARKER in metadata:
             value = None
@@ -238,16 +254,35 @@ class EurekaAdapter(Adapter):
             is_drained = fields.reported_status == "OUT_OF_SERVICE"
             instance = with_common_fields(instance.replace(status=canonical(status)), stored)
             value = Entry(instance, replace(stored.to_native(), drained=is_drained))
-        return _Parsed(Key.of(*handle), handle, value, fields.last_dirty_timestamp, sent.get("actionType") == "DELETED")
+        return _Parsed(handle.key, handle, value, fields.last_dirty_timestamp, sent.get("actionType") == "DELETED")
+
+    def _is_date_of_copy(self, dirty_ms: int) -> bool:
+        return dirty_ms < COPY_DATES_END_MS and dirty_ms % VERSION_MS == self._first_date_ms
 
     async def read(self, keys: Sequence[Key]) -> Listing:
         found = []
         for key in keys:
             handle = self._handle_of(key)
-            response = await self._http.request("GET", handle.path, accept=(404,), bytes_max=INSTANCE_BYTES_MAX)
-            if response.status != 404:
-                found.append(self._parse(bytes(response.decode(_One).instance), handle.app)._replace(key=key))
-        return _listing_of(found)
+            for url in self._responding:
+                response = await self._http.request(
+                    "GET", handle.path, node=url, accept=(404,), bytes_max=INSTANCE_BYTES_MAX
+                )
+                if response.status != 404:
+                    found.append(self._parse(bytes(response.decode(_One).instance), handle.app)._replace(key=key))
+        merged = _merge(found)
+        for key, parsed in merged.items():
+            if isinstance(parsed.value, Copy) and self._is_date_of_copy(parsed.dirty_ms):
+                self._remember(key, parsed.handle._replace(dirty_ms=max(parsed.dirty_ms, self._last_date_ms(key))))
+        return _listing_of(merged.values())
+
+    def _last_date_ms(self, key: Key) -> int:
+        """The latest date of a copy that was listed, read or written. 0 if there is none."""
+        dates = [0]
+        if key in self._listed:
+            dates.append(self._listed[key].dirty_ms)
+        if key in self._written:
+            dates.append(self._written[key].dirty_ms)
+        return max(each for each in dates if not each or self._is_date_of_copy(each))
 
     def _handle_of(self, key: Key) -> _Handle:
         if key in self._listed:
@@ -269,20 +304,40 @@ class EurekaAdapter(Adapter):
         described = _describe_copy(entry)
         if isinstance(described, str):
             return described
-        listed = self._listed.get(key)
-        # An edit of the copy at Eureka may have moved its date, and an earlier one would then be ignored.
-        is_edited = listed is not None and isinstance(listed.value, Copy) and listed.dirty_ms > self._dirty_ms
-        if listed is not None and is_edited and key in (await self.read([key])).copies:
-            await self._http.request("DELETE", listed.handle.path, accept=(404,))
+        # The listing may lack the last version, which a predecessor wrote a moment ago.
+        with suppress(SourceError):  # one failing node must not keep the change from the others
+            stored = (await self.read([key])).copies.get(key)
+            # An edit of the copy at Eureka may have moved its date, and an earlier one would then be ignored.
+            if stored is not None and _handle(stored).dirty_ms >= COPY_DATES_END_MS:
+                await self.remove({key: stored})
+        last_ms = self._last_date_ms(key)
+        handle = handle._replace(dirty_ms=last_ms + VERSION_MS if last_ms else self._first_date_ms)
         described["metadata"] |= {MARKER: self._name, DIGEST: digest}
         described["leaseInfo"] = {"renewalIntervalInSecs": RENEW_S, "durationInSecs": self._ttl_s}
-        described["lastDirtyTimestamp"] = str(self._dirty_ms)
+        described["lastDirtyTimestamp"] = str(handle.dirty_ms)
+        self._remember(key, handle)  # first, because a request that fails may have been applied
         path = handle.path.rpartition("/")[0]
-        response = await self._http.request("POST", path, json={"instance": described}, accept=(400, 413, 415))
-        if response.status >= 400:
-            return f"Eureka rejects it: {response.summary}"
-        self._remember(key, handle)
-        return Copy(digest, handle)
+        responses, errors = await self._send_to_all("POST", path, {"instance": described}, accept=(400, 413, 415))
+        if not responses:
+            raise errors[0]
+        # If a node has missed the write, the next listings show that the nodes disagree.
+        return Copy(digest, handle) if responses[0].status < 400 else f"Eureka rejects it: {responses[0].summary}"
+
+    async def _send_to_all(
+        self, method: str, path: str, body: object, accept: Collection[int]
+    ) -> tuple[list[Response], list[SourceError]]:
+        """Send a write to each responding node. Only the first that takes it replicates it."""
+        responses: list[Response] = []
+        errors: list[SourceError] = []
+        for url in self._responding:
+            headers = _DO_NOT_REPLICATE if responses else None
+            try:
+                response = await self._http.request(method, path, node=url, json=body, headers=headers, accept=accept)
+            except SourceError as exc:
+                errors.append(exc)
+            else:
+                responses.append(response)
+        return responses, errors
 
     def _remember(self, key: Key, handle: _Handle) -> None:
         self._written.pop(key, None)
@@ -294,24 +349,41 @@ class EurekaAdapter(Adapter):
         lost = []
         for key, copy in copies.items():
             # As clients do. Eureka replies 404 if its own version is older.
-            params = {"lastDirtyTimestamp": str(self._dirty_ms)}
-            if (await self._http.request("PUT", _path(copy), params=params, accept=(404,))).status == 404:
+            handle = _handle(copy)
+            params = {"lastDirtyTimestamp": str(handle.dirty_ms)}
+            if (await self._http.request("PUT", handle.path, params=params, accept=(404,))).status == 404:
                 lost.append(key)
         return lost
 
     async def remove(self, copies: Mapping[Key, Copy]) -> None:
         for key, copy in copies.items():
-            assert isinstance(copy.handle, _Handle)
-            self._remember(key, copy.handle)
-            await self._http.request("DELETE", _path(copy), accept=(404,))
+            handle = _handle(copy)
+            self._remember(key, handle._replace(dirty_ms=self._last_date_ms(key)))
+            _, errors = await self._send_to_all("DELETE", handle.path, None, accept=(404,))
+            if errors:
+                raise errors[0]
 
     async def close(self) -> None:
         await self._http.close()
 
 
-def _path(copy: Copy) -> str:
+def _handle(copy: Copy) -> _Handle:
     assert isinstance(copy.handle, _Handle)
-    return copy.handle.path
+    return copy.handle
+
+
+def _merge(versions: Iterable[_Parsed]) -> dict[Key, _Parsed]:
+    """Choose one version of each instance. A copy on which the nodes disagree counts as outdated."""
+    merged: dict[Key, _Parsed] = {}
+    for parsed in versions:
+        other = merged.setdefault(parsed.key, parsed)
+        if other is parsed:
+            continue
+        best = parsed if parsed.rank > other.rank else other
+        if isinstance(parsed.value, Copy) and isinstance(other.value, Copy) and parsed.value != other.value:
+            best = best._replace(value=Copy("disputed", best.handle))
+        merged[parsed.key] = best
+    return merged
 
 
 def _listing_of(instances: Collection[_Parsed]) -> Listing:

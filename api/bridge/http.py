@@ -85,6 +85,7 @@ class Http:
         node: str | None = None,
         params: Mapping[str, str] | None = None,
         json: object = None,
+        headers: Mapping[str, str] | None = None,
         accept: Collection[int] = (),
         bytes_max: int = SMALL_BYTES_MAX,
         timeout_s: float = TIMEOUT_S,
@@ -94,7 +95,9 @@ class Http:
         Raises ``SourceError`` unless the status is 2xx or in ``accept``. ``timeout_s`` applies to each node.
         """
         content = None if json is None else msgspec.json.encode(json)
-        headers = _HEADERS if json is None else {**_HEADERS, "content-type": "application/json"}
+        headers = {**_HEADERS, **(headers or {})}
+        if json is not None:
+            headers["content-type"] = "application/json"
         query = f"?{urlencode(params)}" if params else ""
         errors: list[SourceError] = []
         for url in [node] if node else sorted(self.urls, key=lambda url: url != self._preferred):

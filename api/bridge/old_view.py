@@ -73,9 +73,12 @@ class OldView:
 
     def has_left(self, key: Key) -> bool:
         """Whether an original that is not in ``state`` is known to be gone."""
-        return (
-            self.is_current and key not in self.state.skipped and (not self.is_settling or key in self.state.departed)
-        )
+        state = self.state
+        if not self.is_current or key in state.skipped:
+            return False
+        if state.absent is not None and key not in state.absent:
+            return False
+        return not self.is_settling or key in state.departed
 
     def is_taken(self, key: Key) -> bool:
         """Whether the key belongs to an application or to another bridge."""
@@ -201,6 +204,8 @@ class OldView:
             skipped={key: why for key, why in listing.skipped.items() if key.service_id in selected},
             departed=set(listing.departed),
             is_complete=listing.is_complete,
+            hidden=listing.hidden,
+            absent=listing.absent,
         )
 
 

@@ -11,7 +11,7 @@ from artemis.api.bridge.adapter import Key
 from artemis.api.mirror.status import BaseStatus, Problem
 
 Direction = Literal["in", "out"]
-Reason = Literal["source", "registry", "keys", "settling", "skipped", "rejected", "pulled-out"]
+Reason = Literal["source", "registry", "hidden", "keys", "settling", "skipped", "rejected", "pulled-out"]
 NAMED_MAX = 20
 """How many instances of one kind of problem are named one by one."""
 
@@ -46,7 +46,7 @@ class Status(BaseStatus):
     """The status of ``artemis bridge``."""
 
     def __init__(self, settings: Settings) -> None:
-        super().__init__("bridge", settings.directions, get_args(Reason), ("source", "registry"))
+        super().__init__("bridge", settings.directions, get_args(Reason), ("source", "registry", "hidden"))
         self.originals = self.gauge("originals", "Instances that register by themselves, on each side.", "side")
 
     def report_instances(self, direction: Direction, source: str, reason: Reason, why: Mapping[Key, str]) -> None:

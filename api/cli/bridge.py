@@ -10,7 +10,7 @@ import click
 
 from artemis.api.cli.api_client import servers
 from artemis.api.cli.options import FILE, CliCommand, not_blank, options, seconds, seconds_or_zero
-from artemis.api.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, printable, show
+from artemis.api.cli.output import EXIT_NO, EXIT_UNAVAILABLE, CommandError, hint, printable, show
 from artemis.model import canonical
 
 if TYPE_CHECKING:
@@ -125,6 +125,7 @@ async def _run(given: dict[str, Any]) -> int:
     )
     status = Status(settings)
     async with open_bridge(given["kind"], settings, client, http, status) as opened:
+        opened.on_wait = lambda wait_s: hint(f"Waiting {wait_s:g} s, until the old registry has refreshed its cache.")
         if given["check"]:
             return _show_report(await opened.check())
         if given["dry_run"]:
@@ -142,9 +143,11 @@ async def _run(given: dict[str, Any]) -> int:
 async def _dry_run(opened: Bridge, status: Status) -> int:
     writes: list[str] = []
     await opened.dry_run(writes.append)
+    if not writes and not status.describe() and await opened.wait_for_cache():
+        await opened.dry_run(writes.append)
     problems = status.describe()
     show({"writes": writes, "problems": problems}, map(printable, [*writes, *problems] or ["Both sides agree."]))
-    return 0
+    return 0 if status.is_ready else EXIT_NO
 
 
 def _show_report(report: Report) -> int:

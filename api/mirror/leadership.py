@@ -22,6 +22,7 @@ RELEASE_S = 2.0
 """How long a stopping process tries to hand over its lock, which otherwise expires."""
 _TOO_OLD = ("require version 0.4.0", "runs an older version")
 """Parts of the errors from a cluster that has no locks yet. Like an outage, that is reported as ``Unavailable``."""
+_NO_LOCKS = ("http-401", "http-403", "http-404", "no-permission")
 
 Work = Callable[[], Coroutine[Any, Any, object]]
 
@@ -31,6 +32,13 @@ class Fence(NamedTuple):
 
     lock: str
     token: int
+
+
+def is_lock_unsupported(error: ArtemisError) -> bool:
+    """Whether the token or the cluster's version allows no lock. A full quota or an outage only delays one."""
+    if isinstance(error, Refused):
+        return error.code in _NO_LOCKS
+    return isinstance(error, InvalidInput) or any(text in str(error) for text in _TOO_OLD)
 
 
 class Leadership:
@@ -64,19 +72,31 @@ class Leadership:
                 try:
                     lock = await self._acquire()
                 except ArtemisError as exc:
-                    if isinstance(exc, Refused | InvalidInput) or any(text in str(exc) for text in _TOO_OLD):
+                    if is_lock_unsupported(exc) and not await self._has_invalid_token(exc):
                         if self._status.role != "alone":
                             self._set_role("alone", f"works without the lock {self._name!r}; run one replica: {exc}")
                             self._working = tasks.create_task(work())
                         await asyncio.sleep(ALONE_RETRY_S)
                     else:
-                        if self._status.role != "alone":  # otherwise the work reports the outage
+                        # A replica that works alone continues through an outage, which its work reports.
+                        if self._status.role != "alone" or isinstance(exc, Refused):
+                            await self._stop_work()
                             self._set_role("starting")
                             self._report(Problem("registry", f"cannot take the lock {self._name!r}: {exc}"))
                         await backoff.sleep()
                     continue
                 backoff.reset()
                 await self._lead(lock, work, tasks)
+
+    async def _has_invalid_token(self, error: ArtemisError) -> bool:
+        """Whether a 401 was for a wrong token, which may be corrected at any moment, and not for anonymous access."""
+        if not isinstance(error, Refused) or error.code != "http-401":
+            return False
+        try:
+            await self._client.request("/api/services", {"limit": 1})
+        except ArtemisError:
+            return True
+        return False
 
     async def _acquire(self) -> AsyncLock:
         # Try without waiting first, because a replica that works alone must stop before it waits for another.

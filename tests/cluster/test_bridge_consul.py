@@ -1,4 +1,4 @@
-"""``artemis bridge consul`` between the real Consul and a node. Most tests share one bridge."""
+"""``artemis bridge consul`` between the real Consul, with default deny, and a node. Most tests share one bridge."""
 
 import base64
 import contextlib
@@ -35,14 +35,17 @@ class Sides:
 
 
 @contextlib.contextmanager
-def both_sides(directory, admin_token=None):
+def both_sides(directory, rules=old_servers.BRIDGE_RULES):
     with (
-        old_servers.consul(directory, persistent=False, admin_token=admin_token).running() as consul,
+        old_servers.consul(directory, persistent=False, admin_token=old_servers.ADMIN_TOKEN).running() as consul,
         Cluster(directory / "artemis", size=1, arguments=("--consul", "--no-rate-limiting")) as cluster,
         httpx.Client(base_url=(url := cluster.addresses["n1"].url), timeout=60, trust_env=False) as new,
         ArtemisClient([url], default_ttl_ms=600_000, policy=RetryPolicy(budget_s=60, read_timeout_s=30)) as client,
     ):
-        yield Sides(consul, new, client, Procedure("consul", consul.port, url, directory))
+        sides = Sides(consul, new, client, Procedure("consul", consul.port, url, directory))
+        token_flag, sides.policy = old_servers.create_bridge_token(consul, directory, rules)
+        sides.procedure.credentials = [token_flag]
+        yield sides
 
 
 @pytest.fixture(scope="module")
@@ -284,6 +287,7 @@ def test_restarts_change_nothing_a_consul_without_its_data_removes_nothing_and_c
             until(lambda: not bridge.is_ready(), "the bridge reports the outage")
             sides.consul.start()
             sides.consul.wait_until_serving()
+            old_servers.create_bridge_token(sides.consul, tmp_path)
             until_equal(lambda: len(health(sides.old, "moved")), 1)
             until(lambda: "seems to have lost" in bridge.get("/readyz").text, "the bridge reports the lost key")
             sides.pass_through()
@@ -297,20 +301,8 @@ def test_restarts_change_nothing_a_consul_without_its_data_removes_nothing_and_c
         assert (len(health(sides.old, "own")), list(keys_of(sides, "config/"))) == (1, ["config/a"])
 
 
-RULES = """
-service_prefix "" { policy = "write" }
-node_prefix "" { policy = "read" }
-node_prefix "artemis-" { policy = "write" }
-key_prefix "config/" { policy = "read" }
-service "forbidden" { policy = "read" }
-"""
-
-
 def test_the_permissions_of_the_manual_suffice_and_losing_them_removes_nothing(tmp_path):
-    with both_sides(tmp_path, admin_token="admin-of-this-test") as sides:
-        until(lambda: sides.old.get("/v1/acl/policies").is_success, "Consul serves ACLs")
-        policy = put(sides.old, "acl/policy", Name="bridge", Rules=RULES).json()["ID"]
-        (tmp_path / "token").write_text(put(sides.old, "acl/token", Policies=[{"ID": policy}]).json()["SecretID"])
+    with both_sides(tmp_path, old_servers.BRIDGE_RULES + 'service "forbidden" { policy = "read" }') as sides:
         put(sides.old, "agent/service/register", Name="kept", Port=80)
         put_key(sides, "config/a", b"1")
         for name in ("allowed", "forbidden"):
@@ -319,11 +311,15 @@ def test_the_permissions_of_the_manual_suffice_and_losing_them_removes_nothing(t
         def copies():
             return len(health(sides.new, "kept")), len(keys_of(sides, "config/a")), len(health(sides.old, "allowed"))
 
-        with sides.procedure.bridge(KEYS, *QUICK, f"--old-token-file={tmp_path / 'token'}") as bridge:
+        with sides.procedure.bridge(KEYS, *QUICK) as bridge:
             until_equal(copies, (1, 1, 1))
             until(lambda: "forbidden" in bridge.get("/readyz").text, "the refused instance is named")
             sides.pass_through()
-            put(sides.old, f"acl/policy/{policy}", Name="bridge", Rules='operator = "read"')
+            put(sides.old, f"acl/policy/{sides.policy}", Name="bridge", Rules='operator = "read"')
             put_key(sides, "config/b", b"ends the blocking query")
-            until(lambda: all(text in bridge.get("/readyz").text for text in ("stay for now", "the keys")), "reports")
-            assert copies() == (1, 1, 1)
+            until(lambda: all(text in bridge.get("/readyz").text for text in ("all services", "the keys")), "reports")
+            check = sides.procedure.run("5. Check")
+            assert (check.returncode, "may not read all services" in check.stdout) == (1, True)
+            assert (copies(), bridge.get("/readyz").status_code) == ((1, 1, 1), 503)
+            put(sides.old, f"acl/policy/{sides.policy}", Name="bridge", Rules=old_servers.BRIDGE_RULES)
+            until(lambda: bridge.is_ready() and "config/b" in keys_of(sides, "config/"), "it recovers")

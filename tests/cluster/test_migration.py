@@ -40,6 +40,7 @@ def spring_properties(kind, name, registry_port):
     return common | {
         "spring.cloud.consul.host": HOST,
         "spring.cloud.consul.port": registry_port,
+        "spring.cloud.consul.discovery.acl-token": old_servers.ADMIN_TOKEN,
         "spring.cloud.consul.discovery.hostname": HOST,
         "spring.cloud.consul.discovery.query-passing": "true",
         "spring.cloud.consul.discovery.catalog-services-watch.enabled": "false",
@@ -158,11 +159,14 @@ def kill_and_restart(bridge, procedure, traffic):
 @pytest.mark.parametrize("kind", ["eureka", "consul"])
 def test_spring_applications_move_one_by_one_and_back_without_a_failed_call(kind, tmp_path):
     with contextlib.ExitStack() as stack:
-        old = stack.enter_context(getattr(old_servers, kind)(tmp_path).running())
+        options = {"admin_token": old_servers.ADMIN_TOKEN} if kind == "consul" else {}
+        old = stack.enter_context(getattr(old_servers, kind)(tmp_path, **options).running())
         flags = ("--consul", "--check-networks", HOST)
         cluster = stack.enter_context(Cluster(tmp_path / "artemis", size=1, arguments=flags))
         new = cluster.addresses["n1"]
         procedure, traffic = Procedure(kind, old.port, new.url, tmp_path), Traffic()
+        if kind == "consul":
+            procedure.credentials = [old_servers.create_bridge_token(old, tmp_path)[0]]
         applications = Applications(kind, tmp_path, stack, traffic)
         for port in (*applications.shops, applications.front):
             applications.start(port, old.port)

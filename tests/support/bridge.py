@@ -3,19 +3,26 @@
 import asyncio
 import functools
 import inspect
+import os
 import time
 
+import httpx
 import pytest
 
+from artemis.api.app import create_app
 from artemis.api.bridge.bridge import Bridge
 from artemis.api.bridge.connections import adapter_for
+from artemis.api.bridge.consul.keys import KeyCopier
 from artemis.api.bridge.http import Http
 from artemis.api.bridge.settings import Settings, Status
+from artemis.api.config.settings import HttpSettings
 from artemis.api.mirror import leadership, wakeup
 from artemis.api.mirror.registry import Registry, Write
-from artemis.client import Instance
+from artemis.client import Instance, testing
 from artemis.client.coordination import contender
 from artemis.client.testing import registry
+from artemis.coordination.commands import SetCoordinationQuota
+from artemis.coordination.model import CoordinationQuota
 
 TIMEOUT_S = 60
 
@@ -51,6 +58,11 @@ async def eventually(condition, timeout_s=TIMEOUT_S):
         await asyncio.sleep(0.005)
 
 
+def set_session_quota(memory, count):
+    command = SetCoordinationQuota(CoordinationQuota(sessions=count))
+    asyncio.run_coroutine_threadsafe(memory._node.propose(command, timeout_ms=60_000), memory._loop).result()
+
+
 class World:
     """Artemis in memory, a mock of an old registry, and the bridges between them."""
 
@@ -59,12 +71,17 @@ class World:
         self.registry = Registry(client)
         self.running = []
 
-    def bridge(self, transport=None, urls=("http://old",), client=None, **settings):
+    def bridge(self, transport=None, urls=("http://old",), client=None, has_real_cache=False, **settings):
         settings = Settings(**{"name": "test", "interval_s": 0.01, "settle_s": 0, **settings})
         http = Http([url + self.old.path for url in urls], transport=transport or self.old, verify=False)
         status = Status(settings)
         bridge = Bridge(settings, client or self.client, adapter_for(self.old.kind, http, settings), status)
         bridge.status = status
+        if prefixes := settings.key_prefixes:
+            bridge.jobs.append(KeyCopier(http, bridge.registry, status, settings.name, prefixes, settings.interval_s))
+        if self.old.kind == "eureka" and not has_real_cache:  # that of the mock is refreshed by a call, not by time
+            bridge._adapter.refresh_s = 0.001
+            bridge.on_wait = lambda _: self.old.refresh()
         return bridge
 
     def run(self, renew_s=None, **options):
@@ -107,6 +124,30 @@ class World:
         """The port of each instance that gets traffic from the callers of Artemis."""
         return {name: row["port"] for name, row in (await self.rows()).items() if row["gets_traffic"]}
 
+    async def keys(self):
+        return {each.key: each.value for each in await self.client.keys.list("config/")}
+
+    async def key_passes(self):
+        """Wait until a bridge has completed a pass over the keys below ``config/``."""
+        marker = "config/~marker"
+
+        async def has_marker(value):
+            return (await self.keys()).get(marker) == value
+
+        for _ in range(2):
+            value = os.urandom(8).hex().encode()
+            self.old.put_key(marker, value)
+            await eventually(lambda: has_marker(value))  # noqa: B023
+        self.old.delete_key(marker)
+        self.old.put_key("other/marker", value)  # or the deletion of the last key might look like a restore
+        await eventually(lambda: has_marker(None))
+
+    def consul_api(self):
+        """A transport to the Consul API of Artemis."""
+        app = create_app(self.memory._node, HttpSettings(consul=True), now_ms=lambda: int(time.time() * 1000))
+        self.memory._app = httpx.ASGITransport(app)
+        return testing._Transport(self.memory)
+
     async def revision(self):
         """Of the instances. That of the cluster also counts locks."""
         return {name: row["lease_epoch"] for name, row in (await self.rows()).items()}
@@ -125,7 +166,10 @@ class World:
         """Wait until a bridge has had several chances to do something wrong."""
 
         def listings():
-            return sum(path.endswith(("/apps", "services.json", "node.json")) for _, path in self.old.requests)
+            return sum(
+                path.endswith(("/apps", "services.json", "node.json", "catalog/services"))
+                for _, path in self.old.requests
+            )
 
         for _ in range(count):
             await eventually(lambda before=listings(): listings() > before)  # noqa: B008
@@ -143,7 +187,10 @@ def bridged(*kinds):
             try:
                 await test(world, **fixtures)
             finally:
-                await world.stop()
+                try:
+                    await world.stop()
+                finally:
+                    await world.old.aclose()
 
         own = [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in ("kind", "monkeypatch")]
         run.__signature__ = inspect.Signature([*list(inspect.signature(test).parameters.values())[1:], *own])

@@ -33,6 +33,8 @@ class Procedure:
         local = re.sub(r"old[-\d]*:\d+", f"127.0.0.1:{old_port}", assignments)
         self._variables = dict(word.split("=", 1) for word in shlex.split(local)) | {"NEW": server}
         self._directory = directory
+        self.credentials: list[str] = []
+        """Flags for the old registry, which are added to every command."""
         self.reaper: Reaper | None = None
         """While a bridge runs: what a restart of its process needs."""
 
@@ -41,7 +43,7 @@ class Procedure:
         (command,) = blocks(heading)
         words = shlex.split(Template(command).substitute(self._variables))
         assert words[:2] == ["artemis", "bridge"]
-        return words[2:]
+        return words[2:] + self.credentials
 
     def run(self, heading: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Run a command that ends by itself."""

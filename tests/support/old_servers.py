@@ -15,9 +15,21 @@ from jepsen_lite.process import NodeProcess
 from jepsen_lite.reaper import Reaper
 from tests.differential.consul import servers
 from tests.support import spring
+from tests.support.waiting import until
 from tools.local_cluster import HOST, free_ports
 
 START_S = 300.0
+ADMIN_TOKEN = "admin-of-this-test"
+BRIDGE_TOKEN = "00000070-0000-0000-0000-000000000000"
+BRIDGE_RULES = """
+service_prefix "" { policy = "write" }
+node_prefix "" { policy = "read" }
+node_prefix "artemis-" { policy = "write" }
+key_prefix "config/" { policy = "read" }
+session_prefix "" { policy = "read" }
+acl = "read"
+"""
+"""The permissions that ``docs/reference/bridge.md`` names."""
 
 
 class OldRegistry:
@@ -70,6 +82,16 @@ def eureka(directory: Path, properties: Mapping[str, object] = {}, heap_mb: int 
     program = spring.Program("eureka-server", port, directory, {**spring.EUREKA_SERVER, **own_url, **properties})
     program.command = tuple(f"-Xmx{heap_mb}m" if word.startswith("-Xmx") else word for word in program.command)
     return OldRegistry("eureka", program, port, "/eureka", "/apps")
+
+
+def create_bridge_token(server: OldRegistry, directory: Path, rules: str = BRIDGE_RULES) -> tuple[str, str]:
+    """Return the flag that gives a bridge the token, and the id of its policy. The secret is the same on each call."""
+    http = server.http
+    until(lambda: http.get("/v1/acl/policies").is_success, "Consul serves ACLs")
+    policy = http.put("/v1/acl/policy", json={"Name": "bridge", "Rules": rules}).raise_for_status().json()["ID"]
+    http.put("/v1/acl/token", json={"SecretID": BRIDGE_TOKEN, "Policies": [{"ID": policy}]}).raise_for_status()
+    (directory / "consul-token").write_text(BRIDGE_TOKEN)
+    return f"--old-token-file={directory / 'consul-token'}", policy
 
 
 def consul(directory: Path, *, persistent: bool = True, admin_token: str | None = None) -> OldRegistry:

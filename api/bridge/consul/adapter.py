@@ -12,7 +12,12 @@ from artemis.api.bridge.adapter import Adapter, Copy, Entry, Key, Listing, Sourc
 from artemis.api.bridge.consul.catalog import Catalog
 from artemis.api.bridge.consul.copies import CatalogWrite, Copies, Json, Unsupported
 from artemis.api.bridge.consul.originals import identify
+from artemis.api.bridge.consul.permissions import Permissions
+from artemis.api.bridge.consul.restores import RestoreWatch
+from artemis.api.bridge.consul.visibility import Visibility
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
+from artemis.api.bridge.settings import Settings
+from artemis.model import Instance
 
 OPERATIONS_MAX = 64
 """Consul's limit for a transaction. A copy takes three operations."""
@@ -29,23 +34,79 @@ class ConsulAdapter(Adapter):
     batch_size = OPERATIONS_MAX // 3
     concurrency = 4
 
-    def __init__(self, http: Http, name: str) -> None:
+    def __init__(self, http: Http, settings: Settings) -> None:
         self._http = http
-        self._copies = Copies(name)
+        self._copies = Copies(settings.name)
         self._catalog = Catalog(http, self._copies)
+        self._permissions = Permissions(http)
+        self._visibility = Visibility(self._permissions, self._catalog, settings)
+        self._restores = RestoreWatch(http)
         self._fetching = asyncio.Lock()
         self._reset_count = 0
+        self._restore_count = 0
+        self._missing_permissions: list[str] = []
         self._listed: set[Key] = set()
         """The originals of the last listing."""
+        self._period: object | None = None
+        """That of the ``RestoreWatch`` when the last fetch began."""
         self._departed: dict[Key, float] = {}
         """When each original was seen to leave."""
 
     async def probe(self) -> None:
         await self._http.request("GET", "/v1/catalog/services", bytes_max=BODY_BYTES_MAX)
+        if missing := await self._visibility.missing_permissions():
+            raise SourceError(missing[0])
+
+    async def watch(self) -> None:
+        await self._restores.run()
 
     async def fetch(self) -> Listing:
         async with self._fetching:
-            await self._catalog.refresh()
+            former_period = self._period
+            self._period = self._restores.period
+            if self._restore_count != self._restores.count:
+                self._restore_count = self._restores.count
+                self._catalog.note_reset()
+            listing = await self._list()
+            missing_permissions = await self._visibility.missing_permissions()
+            if missing_permissions != self._missing_permissions:  # no index shows what that has hidden or revealed
+                self._catalog.invalidate_all()
+                listing = await self._list()
+                self._missing_permissions = missing_permissions
+            listing = await self._verify_absences(listing)
+        listing.hidden = missing_permissions + self._visibility.hidden_results()
+        is_restored = self._restore_count != self._restores.count
+        listing.is_complete = self._reset_count == self._catalog.reset_count and not is_restored
+        self._reset_count = self._catalog.reset_count
+        if former_period is None or former_period is not self._restores.period:
+            # Anything may have happened since the last listing, as during an outage or while another replica led.
+            if self._listed - listing.originals.keys():
+                listing.is_complete = False
+            self._departed = {}
+        self._note_departures(listing)
+        return listing
+
+    async def _verify_absences(self, listing: Listing) -> Listing:
+        """Return the listing, or a newer one, in which ``absent`` has only originals that the token could have seen."""
+        missing: dict[Key, Instance] = {}
+        for key, copy in self.copies_in_artemis():
+            if key not in listing.originals and key not in listing.skipped:
+                missing[key] = copy
+        if not await self._permissions.has_acls(cached=not missing):
+            self._visibility.next_to_probe({})
+            return listing
+        # Permissions may change at any moment, and the catalog is a cache. So the read has a probe on each side.
+        keys = await self._visibility.readable(self._visibility.next_to_probe(missing))
+        if keys:
+            for key in keys:
+                self._catalog.invalidate(key.service_id)
+            listing = await self._list()
+            keys = await self._visibility.readable(keys)
+        listing.absent = set() if self._visibility.has_lost_servers else set(keys)
+        return listing
+
+    async def _list(self) -> Listing:
+        await self._catalog.refresh()
         listing = Listing()
         for name, service in self._catalog.services.items():
             listing.copies |= service.copies
@@ -57,9 +118,6 @@ class ConsulAdapter(Adapter):
                     listing.originals[key] = original.entry
                 else:
                     listing.skipped[key] = original.skip_reason
-        listing.is_complete = self._reset_count == self._catalog.reset_count
-        self._reset_count = self._catalog.reset_count
-        self._note_departures(listing)
         return listing
 
     def _note_departures(self, listing: Listing) -> None:
@@ -70,9 +128,10 @@ class ConsulAdapter(Adapter):
         """
         now = time.monotonic()
         recent = {key: at for key, at in self._departed.items() if now - at < self.settle_s}
-        if listing.is_complete and self._catalog.servers:
+        if listing.is_complete and self._catalog.servers and not self._missing_permissions:
             recent |= dict.fromkeys(self._listed - listing.originals.keys(), now)
-        self._departed = {key: at for key, at in recent.items() if key not in listing.originals}
+        hidden = self._visibility.denied
+        self._departed = {key: at for key, at in recent.items() if key not in listing.originals and key not in hidden}
         self._listed = set(listing.originals)
         listing.departed = set(self._departed)
 
@@ -132,10 +191,8 @@ class ConsulAdapter(Adapter):
         return f"Consul responded with {response.summary}"
 
     async def blockers(self) -> list[str]:
-        found = []
-        if not self._catalog.servers:  # Consul hides what a token may not read, without an error
-            found.append("Consul hides its own servers, so it may hide other services too; check --old-token-file")
         response = await self._http.request("GET", "/v1/session/list", accept=(403,), bytes_max=BODY_BYTES_MAX)
+        found = await self._visibility.doubts(response)
         if response.status != 403 and (sessions := response.decode(list[Raw])):
             found.append(f"programs may hold locks in Consul; /v1/session/list has {len(sessions)} sessions")
         return found

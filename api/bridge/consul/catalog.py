@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import TypeVar
 from urllib.parse import quote
 
 from msgspec import Raw
@@ -35,11 +36,21 @@ CONCURRENT_READS = 3
 PROBES_PER_REFRESH = 100
 """How many services one refresh asks for their index."""
 SWEEP_INTERVAL_S = 300.0
-"""How often all services are probed without a cause. A removed check that was passing has no other sign."""
+"""How often all services are read without a cause. A change of ACLs, or a removed passing check, has no other sign."""
 
-_ONLY_THE_INDEX = {"node-meta": "artemis-bridge-matches:nothing"}
+ONLY_THE_INDEX = {"node-meta": "artemis-bridge-matches:nothing"}
 _NOT_A_SERVICE_PATH = (301, 307, 308, 400, 404)
 """Consul registers names such as ``a//b``, for which it has no URL."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    node_id: str
+    joined_index: int
+    """Consul 1.7 also changes it when it loads a snapshot, as it may at any start."""
+    version: str = field(compare=False)
 
 
 @dataclass(slots=True)
@@ -51,6 +62,8 @@ class CachedService:
     foreign: set[Key] = field(default_factory=set)
     problem: str | None = None
     """Why its instances cannot be read."""
+    is_filtered: bool = False
+    """Whether Consul says that it has hidden instances."""
 
     @property
     def instance_count(self) -> int:
@@ -65,6 +78,17 @@ def index_of(response: Response) -> int:
     return int(text)
 
 
+def is_filtered(response: Response) -> bool:
+    """Whether Consul says that it has omitted what the token may not read. See ``permissions`` for when it does not."""
+    return "true" in response.headers.get_list("x-consul-results-filtered-by-acls")
+
+
+async def read_servers(http: Http) -> set[Server]:
+    """The servers of the cluster. Empty if the token may not read them."""
+    rows = (await http.request("GET", f"/v1/health/service/{SERVERS}")).decode(list[HealthJson])
+    return {Server(row.node.id, row.service.create_index, (row.service.meta or {}).get("version", "")) for row in rows}
+
+
 class Catalog:
     """Not for concurrent use, except ``invalidate``."""
 
@@ -73,8 +97,12 @@ class Catalog:
         self._copies = copies
         self.services: dict[str, CachedService] = {}
         """By canonical name."""
-        self.servers: set[tuple[str, int]] = set()
-        """The node id of each server, and the index at which it joined. Empty if the token may not read them."""
+        self.servers: set[Server] = set()
+        """The last result of ``read_servers``."""
+        self.known_servers: set[Server] = set()
+        """The servers when the token last could read them."""
+        self.is_filtered = False
+        """Whether Consul says that it has hidden services."""
         self.reset_count = 0
         """How often Consul has lost its data, or was restored from a snapshot."""
         self._names: dict[str, str] = {}
@@ -90,12 +118,22 @@ class Catalog:
         """Have the next refresh read a service."""
         self._to_read.add(service_id)
 
+    def invalidate_all(self) -> None:
+        """Have the next refresh read every service."""
+        self._to_read.update(self._names)
+
+    def note_reset(self) -> None:
+        """Record that Consul may have lost data."""
+        self.reset_count += 1
+        self.invalidate_all()
+        self._indexes = (0, 0)
+
     async def refresh(self) -> None:
         """Raises ``SourceError``. The next call then continues with the services that are left."""
         await self._find_changes()
         probed = list(islice(self._to_probe, PROBES_PER_REFRESH))
-        await _for_each(probed, self._probe)
-        await _for_each(list(self._to_read), self._read)
+        await for_each(probed, self._probe)
+        await for_each(list(self._to_read), self._read)
 
     async def _find_changes(self) -> None:
         # A consistent read, because a leader that has just started serves others before it has applied its log.
@@ -103,23 +141,31 @@ class Catalog:
         names = listed.decode(dict[str, Raw])
         if len(names) > SERVICES_MAX:
             raise SourceError(f"{listed.url}: the catalog has more than {SERVICES_MAX} services")
-        indexes = index_of(listed), index_of(await self._get("/v1/catalog/nodes", _ONLY_THE_INDEX))
-        rows = (await self._get(f"/v1/health/service/{SERVERS}")).decode(list[HealthJson])
-        former_servers, self.servers = self.servers, {(row.node.id, row.service.create_index) for row in rows}
+        indexes = index_of(listed), index_of(await self._get("/v1/catalog/nodes", ONLY_THE_INDEX))
+        had_servers = bool(self.servers)
+        self.servers = await read_servers(self._http)
+        self.is_filtered = is_filtered(listed)
         self._set_names(names)
         # A new cluster may already have passed the index of the former one, but it has none of its servers.
-        if indexes[0] < self._indexes[0] or (former_servers and former_servers.isdisjoint(self.servers)):
-            self.reset_count += 1
-            self._to_read.update(self._names)
-            self._indexes = (0, 0)
+        has_other_servers = bool(self.known_servers) and self.known_servers.isdisjoint(self.servers)
+        if indexes[0] < self._indexes[0] or (has_other_servers and (had_servers or self.servers)):
+            self.note_reset()
+        self.known_servers = self.servers or self.known_servers
         await self._find_changes_of_health()
-        if indexes != self._indexes or time.monotonic() - self._swept_at > SWEEP_INTERVAL_S:
+        is_sweep_due = time.monotonic() - self._swept_at > SWEEP_INTERVAL_S
+        if is_sweep_due:
+            self._swept_at = time.monotonic()
+        for name, cached in self.services.items():
+            if is_sweep_due or cached.is_filtered:
+                cached.index = 0  # so its probe, which is paced, has it read
+                self._to_probe[name] = None
+        if indexes != self._indexes:
             if len(self._names) > PROBES_PER_REFRESH:
                 await self._find_changes_of_checks()
             # Services that have only copies come last. One that waits keeps its place, so none starves.
             known = sorted(self.services, key=lambda name: not self.services[name].originals)
             self._to_probe.update(dict.fromkeys(known))
-            self._indexes, self._swept_at = indexes, time.monotonic()
+            self._indexes = indexes
 
     def _set_names(self, names: Mapping[str, object]) -> None:
         self._names = {canonical(name): name for name in names}
@@ -153,7 +199,7 @@ class Catalog:
     async def _probe(self, name: str) -> None:
         cached = self.services.get(name)
         if cached is not None and cached.problem is None and name not in self._to_read:
-            response = await self._get(self._path_of(name), _ONLY_THE_INDEX)
+            response = await self._get(self._path_of(name), ONLY_THE_INDEX)
             if index_of(response) != cached.index:
                 self._to_read.add(name)
         del self._to_probe[name]
@@ -181,7 +227,7 @@ class Catalog:
             if name in self.services and self.services[name].problem is None:  # so the name is not the cause
                 raise SourceError(f"{response.url}: {response.summary}")
             return CachedService(problem=f"Consul does not list a service with this name: HTTP {response.status}")
-        service = CachedService(index_of(response), len(response.body))
+        service = CachedService(index_of(response), len(response.body), is_filtered=is_filtered(response))
         for row in response.decode(list[HealthJson]):
             if canonical(row.service.service) != name:
                 continue
@@ -217,7 +263,7 @@ def escape_path(text: str) -> str:
     return quote(text, safe="/").replace(".", "%2E")
 
 
-async def _for_each(names: Iterable[str], work: Callable[[str], Awaitable[None]]) -> None:
+async def for_each(names: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
     """Work on a few names at a time, until all are done or one fails."""
     pending = iter(names)
 

@@ -3,6 +3,9 @@
 A copy has the value and flags of its original, so it has no room for a marker. Instead, each transaction also writes a
 *receipt*, a key below ``RECEIPTS``. All writes of a transaction share one revision, so a key is a copy exactly as long
 as a receipt has its revision. A key that an application has written has none, and is never replaced or deleted.
+
+The copies of keys that Consul has lost are named in a key beside their receipt. A later deletion of another key could
+otherwise be taken for theirs.
 """
 
 from __future__ import annotations
@@ -19,14 +22,17 @@ import msgspec
 from msgspec import Struct
 
 from artemis.api.bridge.adapter import SourceError
-from artemis.api.bridge.consul.catalog import LIST_TIMEOUT_S, escape_path, index_of
+from artemis.api.bridge.consul.catalog import LIST_TIMEOUT_S, escape_path, index_of, is_filtered, read_servers
+from artemis.api.bridge.consul.deletions import Deletions, KeyListing, Origin
+from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
 from artemis.api.mirror.backoff import Backoff
 from artemis.api.mirror.registry import Registry
 from artemis.api.mirror.status import BaseStatus, Problem
 from artemis.client import ArtemisError, InvalidInput, LockLost, Refused
+from artemis.keys.model import RECEIPTS
 
-RECEIPTS = "_bridge/"
+LOST_SUFFIX = ".lost"
 DIRECTION = "in"
 WAIT_S = 10
 """Duration of a blocking query. A change of a copy in Artemis is noticed when one ends."""
@@ -36,8 +42,10 @@ BATCH_BYTES = 512 * 1024
 
 _WHY = {
     "held": "a session holds it in Consul",
-    "conflict": "it was written in Artemis and differs; delete it there to have it copied again",
-    "lost": "Consul seems to have lost its original, so it is kept",
+    "conflict": "it was written in Artemis and differs; delete it on the side that is outdated",
+    "hidden": "the token may not read it in Consul, so its copy is kept",
+    "lost": "Consul seems to have lost its original, so it is kept; write it on either side, or delete it in Artemis",
+    "undecided": "Consul seems to have lost or deleted its original; the next write of any key there tells which",
 }
 
 
@@ -46,6 +54,7 @@ class _ConsulKey(Struct, rename="pascal", gc=False):
     value: bytes | None = None
     flags: int = 0
     session: str | None = None
+    modify_index: int = 0
 
 
 class _Receipt(Struct):
@@ -53,6 +62,20 @@ class _Receipt(Struct):
 
     prefix: str
     consul_index: int
+    servers: frozenset[str] = frozenset()
+    """The node ids of the servers, which identify the cluster. Version 0.4.0 did not write them."""
+
+
+class _Receipts(NamedTuple):
+    """What is stored below ``RECEIPTS`` for one bridge."""
+
+    by_revision: dict[int, tuple[str, _Receipt]]
+    """Each receipt with its key."""
+    lost: dict[str, set[str]]
+    """By the key of a receipt, those of its copies whose originals are lost."""
+
+    def is_lost(self, key: str, revision: int) -> bool:
+        return key in self.lost.get(self.by_revision[revision][0], ())
 
 
 class _Change(NamedTuple):
@@ -82,13 +105,23 @@ class _Plan:
 
     prefix: str
     consul_index: int
+    servers: frozenset[str]
+    is_blind: bool
+    """Whether the token may not read some keys below the prefix."""
     changes: list[_Change] = field(default_factory=list)
     unused_receipts: list[str] = field(default_factory=list)
+    lost: dict[str, set[str]] = field(default_factory=dict)
+    """The entries of ``_Receipts.lost`` that have to be written."""
     left_out: dict[str, list[str]] = field(default_factory=dict)
     """Keys by the reason why they are not current."""
 
     def leave_out(self, key: str, why: str) -> None:
         self.left_out.setdefault(why, []).append(key)
+
+    def blind_spots(self) -> list[str]:
+        if not self.is_blind:
+            return []
+        return [f"Consul hides some or all of the keys {self.prefix!r}; the token needs key_prefix to read them"]
 
 
 class KeyCopier:
@@ -105,30 +138,38 @@ class KeyCopier:
         # Consul's keys never begin with a slash. A prefix that another one covers would be copied twice.
         given = {prefix.lstrip("/") for prefix in prefixes}
         self._prefixes = sorted(each for each in given if not each.startswith(tuple(given - {each})))
+        self._restores = RestoreWatch(http)
+        self._deletions = {prefix: Deletions(http, prefix, self._restores) for prefix in self._prefixes}
 
     async def run(self) -> None:
         """Keep the prefixes current until cancelled."""
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._restores.run())
             for prefix in self._prefixes:
                 tasks.create_task(self._follow(prefix))
 
     async def run_once(self, show: Callable[[str], None]) -> None:
         """Describe the writes that are due."""
         for prefix in self._prefixes:
-            for change in (await self._plan(prefix)).changes:
+            plan = await self._plan(prefix)
+            self._report(plan)
+            for change in plan.changes:
                 show(f"{change.verb} the key {change.key!r}")
 
     async def differences(self) -> list[str]:
-        """What keeps Consul in use: keys whose copies are not current, and locks."""
+        """What keeps Consul in use: keys that differ or cannot be compared, and locks."""
         lines = []
         for prefix in self._prefixes:
             plan = await self._plan(prefix)
+            lines += plan.blind_spots()
             lines += [f"key {change.key!r}: Artemis has yet to {change.verb} it" for change in plan.changes]
-            lines += [f"key {key!r}: {_WHY['held']}" for key in plan.left_out.get(_WHY["held"], ())]
+            lines += [f"key {key!r}: {why}" for why, keys in plan.left_out.items() for key in keys]
         return lines
 
     async def _follow(self, prefix: str) -> None:
-        backoff, source, index = Backoff(), f"the keys {prefix!r}", 0
+        backoff = Backoff()
+        source = _source_of(prefix)
+        index = 0
         while True:
             try:
                 plan = await self._plan(prefix, index)
@@ -139,61 +180,91 @@ class KeyCopier:
                 index = 0
                 await backoff.sleep(wait_s)
                 continue
-            problems = [
-                Problem("keys", f"{source}: {len(keys)} not current, such as {min(keys)[:200]!r}: {why}", len(keys))
-                for why, keys in plan.left_out.items()
-            ]
-            self._status.report(DIRECTION, source, problems)
+            self._report(plan)
             index = plan.consul_index if is_done else 0
             backoff.reset()
             await asyncio.sleep(self._interval_s)
 
+    def _report(self, plan: _Plan) -> None:
+        source = _source_of(plan.prefix)
+        problems = [Problem("hidden", each) for each in plan.blind_spots()]
+        for why, keys in plan.left_out.items():
+            message = f"{source}: {len(keys)} not current, such as {min(keys)[:200]!r}: {why}"
+            problems.append(Problem("keys", message, len(keys)))
+        self._status.report(DIRECTION, source, problems)
+
     async def _plan(self, prefix: str, index: int = 0) -> _Plan:
         """Compare both sides. With an ``index``, first wait a while for Consul to pass it."""
-        consul_index, originals = await self._read_consul(prefix, index)
-        plan, keys = _Plan(prefix, consul_index), self._registry.client.keys
+        listing, originals, is_partial = await self._read_consul(prefix, index)
+        is_blind = is_partial or not await self._deletions[prefix].may_read_prefix()
+        plan = _Plan(prefix, listing.consul_index, listing.servers, is_blind)
         # Receipts first: a write whose response was lost may apply in between, and its receipt must not seem unused.
-        receipts: dict[int, tuple[str, _Receipt]] = {}
-        for entry in await keys.list(self._receipts):
-            with suppress(msgspec.DecodeError, ValueError):  # somebody else has written there
-                receipts[entry.revision] = entry.key, msgspec.json.decode(entry.value, type=_Receipt)
-        stored = {entry.key: entry for entry in await keys.list(prefix) if not entry.key.startswith(RECEIPTS)}
+        receipts = await self._read_receipts()
+        entries = await self._registry.client.keys.list(prefix)
+        stored = {entry.key: entry for entry in entries if not entry.key.startswith(RECEIPTS)}
+        copies = {key: entry.revision for key, entry in stored.items() if entry.revision in receipts.by_revision}
 
         for key, original in originals.items():
             found = stored.get(key)
-            is_copy = found is not None and found.revision in receipts
             if original.session:
                 plan.leave_out(key, _WHY["held"])
-                if found is not None and is_copy:  # it would show the lock as free
-                    plan.changes.append(_Change(key, found.revision, None))
+                if key in copies:  # it would show the lock as free
+                    plan.changes.append(_Change(key, copies[key], None))
             elif found is None:
                 plan.changes.append(_Change(key, 0, original))
             elif (found.value, found.flags) != (original.value or b"", original.flags):
-                if is_copy:
+                if key in copies:
                     plan.changes.append(_Change(key, found.revision, original))
                 else:
                     plan.leave_out(key, _WHY["conflict"])
+            elif key in copies and receipts.is_lost(key, found.revision):  # it is back, and needs a new receipt
+                plan.changes.append(_Change(key, found.revision, original))
 
-        last_write: int | None = None
-        for key, found in stored.items():
-            if key in originals or found.revision not in receipts:
-                continue
-            # A deletion is a write after the copy was made. A Consul that has lost its data has an earlier index.
-            copied_at = receipts[found.revision][1].consul_index
-            if last_write is None or last_write > copied_at:
-                last_write = await self._last_write_if_absent(key)
-            if last_write is not None and last_write > copied_at:
-                plan.changes.append(_Change(key, found.revision, None))
-            elif last_write is not None:
-                plan.leave_out(key, _WHY["lost"])
+        missing = {key: revision for key, revision in copies.items() if key not in originals}
+        await self._plan_missing(plan, listing, missing, receipts)
 
-        in_use = {entry.revision for entry in stored.values()}
-        for revision, (key, receipt) in receipts.items():
+        in_use = set(copies.values())
+        for revision, (key, receipt) in receipts.by_revision.items():
             if revision not in in_use and receipt.prefix.startswith(prefix):
-                plan.unused_receipts.append(key)
+                plan.unused_receipts += [key, key + LOST_SUFFIX]
         return plan
 
-    async def _read_consul(self, prefix: str, index: int) -> tuple[int, dict[str, _ConsulKey]]:
+    async def _plan_missing(
+        self, plan: _Plan, listing: KeyListing, revisions: Mapping[str, int], receipts: _Receipts
+    ) -> None:
+        """Decide on the copies whose originals are not listed."""
+        origins: dict[str, Origin] = {}
+        for key, revision in revisions.items():
+            if receipts.is_lost(key, revision):
+                plan.leave_out(key, _WHY["lost"])
+            else:
+                receipt = receipts.by_revision[revision][1]
+                origins[key] = Origin(receipt.consul_index, receipt.servers)
+        for key, verdict in (await self._deletions[plan.prefix].judge(listing, origins)).items():
+            if verdict == "deleted":
+                plan.changes.append(_Change(key, revisions[key], None))
+                continue
+            plan.leave_out(key, _WHY[verdict])
+            if verdict == "hidden":
+                plan.is_blind = True
+            elif verdict == "lost":
+                receipt_key = receipts.by_revision[revisions[key]][0]
+                plan.lost.setdefault(receipt_key, set(receipts.lost.get(receipt_key, ()))).add(key)
+
+    async def _read_receipts(self) -> _Receipts:
+        receipts = _Receipts({}, {})
+        for entry in await self._registry.client.keys.list(self._receipts):
+            with suppress(msgspec.DecodeError, ValueError):  # somebody else has written there
+                if entry.key.endswith(LOST_SUFFIX):
+                    receipts.lost[entry.key.removesuffix(LOST_SUFFIX)] = msgspec.json.decode(entry.value, type=set[str])
+                else:
+                    receipts.by_revision[entry.revision] = entry.key, msgspec.json.decode(entry.value, type=_Receipt)
+        return receipts
+
+    async def _read_consul(self, prefix: str, index: int) -> tuple[KeyListing, dict[str, _ConsulKey], bool]:
+        """Return the listing, its keys, and whether Consul says that it has hidden some."""
+        period = self._restores.period
+        restore_count = self._restores.count
         params = {"recurse": "", "consistent": "", **({"index": str(index), "wait": f"{WAIT_S}s"} if index else {})}
         response = await self._http.request(
             "GET",
@@ -205,23 +276,18 @@ class KeyCopier:
         )
         keys = [] if response.status == 404 else response.decode(list[_ConsulKey])
         wanted = {each.key: each for each in keys if each.key.startswith(prefix) and not each.key.startswith(RECEIPTS)}
-        return index_of(response), wanted
-
-    async def _last_write_if_absent(self, key: str) -> int | None:
-        """The index of Consul's last write of any key, or None if this key exists.
-
-        A listing silently omits what the token may not read. This request gets a 403 instead.
-        """
-        if "//" in key or not {".", ".."}.isdisjoint(key.split("/")):
-            key = f"{RECEIPTS}absent"  # only a transaction can write such a key, and it has no URL
-        response = await self._http.request(
-            "GET", f"/v1/kv/{escape_path(key)}", params={"consistent": ""}, accept=(404,)
-        )
-        return index_of(response) if response.status == 404 else None
+        servers = frozenset(server.node_id for server in await read_servers(self._http))
+        modify_indexes = {each.key: each.modify_index for each in keys}
+        listing = KeyListing(index_of(response), servers, modify_indexes, period, restore_count)
+        return listing, wanted, is_filtered(response)
 
     async def _apply(self, plan: _Plan) -> bool:
         """Return False if Artemis has changed since the plan was made."""
         is_done = True
+        for receipt_key, lost in plan.lost.items():
+            put = {"op": "put", "key": receipt_key + LOST_SUFFIX, "value": _base64(msgspec.json.encode(sorted(lost)))}
+            with suppress(InvalidInput, Refused):  # a full quota must not stop the deletions that make room
+                await self._transact([], [put])
         for batch in _batches(plan.changes):
             is_done &= await self._write(plan, batch)
         for first in range(0, len(plan.unused_receipts), BATCH_KEYS):
@@ -232,7 +298,7 @@ class KeyCopier:
     async def _write(self, plan: _Plan, batch: Sequence[_Change]) -> bool:
         operations = [change.operation() for change in batch]
         if batch[0].original is not None:
-            receipt = _base64(msgspec.json.encode(_Receipt(plan.prefix, plan.consul_index)))
+            receipt = _base64(msgspec.json.encode(_Receipt(plan.prefix, plan.consul_index, plan.servers)))
             operations.append({"op": "put", "key": self._receipts + uuid.uuid4().hex, "value": receipt})
         try:
             is_written = await self._transact(
@@ -259,6 +325,10 @@ class KeyCopier:
         if any(failure["index"] == len(conditions) for failure in result.get("failed") or ()):
             raise LockLost("another replica has taken over; nothing was written")
         return bool(result["succeeded"])
+
+
+def _source_of(prefix: str) -> str:
+    return f"the keys {prefix!r}"
 
 
 def _batches(changes: Sequence[_Change]) -> Iterator[Sequence[_Change]]:

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from artemis.api.bridge.adapter import MARKER, Entry, Key
 from artemis.api.service.consul.model import instance_of
-from artemis.api.service.endpoints import PORT_MAX, parse_host
+from artemis.api.service.endpoints import PORT_MAX, endpoint_of
 from artemis.model import Instance
 from artemis.nodes.registrations import Check, Node, Registration, Service
 
@@ -111,7 +111,7 @@ def original_of(row: HealthJson) -> Original:
     reason = None
     if row.service.kind not in ("", "typical"):
         reason = "is a proxy or gateway of Connect, which Artemis does not support"
-    elif parse_host(instance.ip) is None:
+    elif endpoint_of(instance) is None:
         reason = "has no address that is a host name or an IP address"
     elif not 0 <= instance.port <= PORT_MAX:
         reason = f"has a port outside 0 to {PORT_MAX}"

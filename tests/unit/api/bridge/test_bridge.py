@@ -8,8 +8,8 @@ import pytest
 
 from artemis.api.bridge import bridge as bridge_module
 from artemis.api.bridge.adapter import MARKER, Key
-from artemis.client import AsyncArtemisClient, LockTimeout, RetryPolicy, testing
-from tests.support.bridge import bridged, eventually
+from artemis.client import AsyncArtemisClient, LockTimeout, Refused, RetryPolicy, testing
+from tests.support.bridge import bridged, eventually, set_session_quota
 from tests.support.old_registries import MockEureka, MockJava, MockRust
 
 BOTH = MockEureka, MockJava
@@ -470,6 +470,15 @@ async def test_clean_finds_a_bridge_that_runs_with_other_options(world):
         for options in {"directions": ("out",)}, {"services": ("other",)}, {"name": "tes"}:
             assert await world.bridge(**options).clean() == (0, 0)
     assert await world.listed() == {"web/old": 1}
+
+
+@bridged(MockEureka)
+async def test_clean_does_not_take_a_full_quota_of_sessions_for_a_stopped_bridge(world):
+    await pair(world)
+    await asyncio.to_thread(set_session_quota, world.memory, 1)
+    async with world.memory.async_client() as other:
+        with pytest.raises(Refused, match="quota_sessions"):
+            await world.bridge(client=other).clean()
 
 
 @bridged(MockEureka)

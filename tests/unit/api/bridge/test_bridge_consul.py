@@ -11,6 +11,7 @@ from artemis.api.bridge.consul import catalog
 from artemis.api.bridge.consul.adapter import ConsulAdapter
 from artemis.api.bridge.consul.copies import Copies
 from artemis.api.bridge.http import Http
+from artemis.api.bridge.settings import Settings
 from artemis.model import Instance
 from artemis.nodes.registrations import Node, Registration, Service
 
@@ -46,7 +47,9 @@ class Consul:
         self.index, self.services, self.faults, self.requests = 10, {}, {}, []
         for name, rows in {"consul": [row("consul")], **services}.items():
             self.set(name, rows)
-        self.adapter = ConsulAdapter(Http(["http://consul"], transport=httpx.MockTransport(self.handle)), "consul")
+        http = Http(["http://consul"], transport=httpx.MockTransport(self.handle))
+        self.adapter = ConsulAdapter(http, Settings(name="consul"))
+        self.adapter._restores.period = object()  # as in a leader, which watches for restores
 
     def set(self, name, rows):
         self.index += 1
@@ -57,6 +60,8 @@ class Consul:
         self.requests.append(path)
         if path in self.faults:
             return self.faults[path]()
+        if path.startswith("acl/"):
+            return response(b"ACL support disabled", 401)
         if path.startswith("health/service/"):
             index, rows = self.services.get(path.rpartition("/")[2], (1, []))
             return response([] if "node-meta" in request.url.params else rows, index=index)

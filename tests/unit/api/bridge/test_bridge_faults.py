@@ -17,6 +17,7 @@ from artemis.api.mirror import connections as mirror_connections
 from artemis.client import AsyncArtemisClient
 from artemis.client.testing import registry
 from tests.support.bridge import bridged, eventually
+from tests.support.consuls import MockConsul
 from tests.support.old_registries import MockEureka, MockJava
 
 MEGABYTE = 1024 * 1024
@@ -132,10 +133,19 @@ def command(monkeypatch, capsys):
         return code, "".join(capsys.readouterr())
 
     run.old = MockEureka()
+    monkeypatch.setattr(eureka.EurekaAdapter, "refresh_s", 0.0, raising=False)
     with registry() as memory:
         monkeypatch.setattr(mirror_connections, "AsyncArtemisClient", lambda *_, **__: memory.async_client())
         monkeypatch.setattr(connections, "Http", lambda urls, **options: Http(urls, transport=run.old, **options))
         yield run
+
+
+def test_dry_run_fails_instead_of_agreeing_while_consul_hides_everything(command):
+    command.old = MockConsul()
+    assert command("consul", "http://old", "--dry-run") == (0, "Both sides agree.\n")
+    command.old.has_token = False
+    code, output = command("consul", "http://old", "--dry-run")
+    assert (code, "agree" in output, "may not read all services" in output) == (1, False, True)
 
 
 def test_check_says_what_still_registers_and_exits_with_0_when_nothing_does(command):

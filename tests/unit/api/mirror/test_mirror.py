@@ -15,7 +15,7 @@ from artemis.api.mirror.status import BaseStatus
 from artemis.client import AsyncArtemisClient, Instance, LockLost, RetryPolicy, testing
 from artemis.model import NativeRegistration
 from artemis.nodes.registrations import Check, Node, Registration, Service
-from tests.support.bridge import eventually, in_memory
+from tests.support.bridge import eventually, in_memory, set_session_quota
 
 
 def web(name, **fields):
@@ -204,6 +204,32 @@ async def test_an_outage_is_no_reason_to_work_alone(memory, client):
         replica = Replica(cut_off)
         await eventually(lambda: replica.status.problems("in"))
         assert (replica.is_working, replica.status.is_ready) == (False, False)
+        await replica.stop()
+
+
+@in_memory
+async def test_a_full_quota_of_sessions_is_no_reason_to_work_alone(memory, client):
+    await asyncio.to_thread(set_session_quota, memory, 1)
+    leader = Replica(client)
+    await eventually(lambda: leader.is_working)
+    async with memory.async_client() as other:
+        standby = Replica(other)
+        await eventually(lambda: standby.is_working or standby.status.problems("in"))
+        assert (standby.is_working, standby.status.is_ready) == (False, False)
+        assert "quota_sessions" in standby.status.problems("in")[0].message
+        await asyncio.to_thread(set_session_quota, memory, 10)
+        await eventually(lambda: standby.status.role == "standby" and standby.status.is_ready)
+        await standby.stop()
+    await leader.stop()
+
+
+@pytest.mark.parametrize(("path", "works"), [("/sessions/", True), ("/", False)], ids=["anonymous", "wrong token"])
+@in_memory
+async def test_anonymous_access_works_alone_and_a_wrong_token_does_not(memory, client, path, works):
+    async with Altered(memory, 401, path).client() as limited:
+        replica = Replica(limited)
+        await eventually(lambda: replica.is_working or replica.status.problems("in"))
+        assert replica.is_working is works
         await replica.stop()
 
 
