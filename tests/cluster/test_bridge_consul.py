@@ -2,6 +2,8 @@
 
 import base64
 import contextlib
+import os
+import subprocess
 
 import httpx
 import pytest
@@ -156,6 +158,23 @@ def test_an_application_that_replaces_its_copy_inherits_none_of_its_checks(sides
     sides.pass_through()
     assert passing(sides.new, "heir") == ["127.0.0.1"]
     assert len(health(sides.new, "heir")) == 1
+
+
+def test_a_service_moves_with_the_file_of_its_agent(sides, tmp_path):
+    file = tmp_path / "db.hcl"
+    file.write_text('service { name = "static" port = 5432 check { ttl = "1h" status = "passing" } }')
+
+    def run(http, verb):
+        command = ["consul", "services", verb, f"-http-addr={http.base_url}", f"-token={old_servers.ADMIN_TOKEN}", file]
+        subprocess.run(command, check=True, capture_output=True, timeout=60, env={"PATH": os.environ["PATH"]})
+
+    run(sides.old, "register")
+    until_equal(lambda: passing(sides.new, "static"), ["127.0.0.1"])
+    run(sides.new, "register")
+    run(sides.old, "deregister")
+    sides.pass_through()
+    until_equal(lambda: [row["Node"]["Node"][:8] for row in health(sides.old, "static")], ["artemis-"])
+    assert passing(sides.new, "static") == passing(sides.old, "static") == ["127.0.0.1"]
 
 
 def test_instances_of_other_protocols_arrive_and_a_bad_one_is_named(sides):

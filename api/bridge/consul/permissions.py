@@ -10,7 +10,7 @@ import re
 import time
 from typing import Literal
 
-from msgspec import Struct, field
+from msgspec import Raw, Struct, field
 
 from artemis.api.bridge.consul.catalog import escape_path
 from artemis.api.bridge.http import Http
@@ -49,6 +49,10 @@ class _Decision(Struct, rename="pascal"):
     allow: bool
 
 
+class _Transaction(Struct, rename="pascal"):
+    results: list[Raw] | None = None
+
+
 class Permissions:
     """The methods raise ``SourceError``."""
 
@@ -85,7 +89,15 @@ class Permissions:
         if response.status in (200, 404) and "x-consul-index" in response.headers:
             return True
         # Coordinates are disabled, or the name has no URL.
+        if resource == "node" and await self._is_hidden_node(name):
+            return False
         return await self.agent_allows(resource, name) is not False
+
+    async def _is_hidden_node(self, name: str) -> bool:
+        """A transaction that reads a node fails if there is none, and has no result if the token may not see it."""
+        read = [{"Node": {"Verb": "get", "Node": {"Node": name}}}]
+        response = await self._http.request("PUT", "/v1/txn", json=read, accept=(403, 409))
+        return response.status == 200 and not response.decode(_Transaction).results
 
     async def is_authenticated(self) -> bool:
         """Whether the requests carry a token, which may be the agent's default."""

@@ -247,9 +247,7 @@ async def test_without_a_token_no_command_says_that_it_is_done(world):
     assert await world.bridge().clean() == (0, 1)
 
 
-@pytest.mark.parametrize(
-    "hidden", [("service", None), ("node", None), ("service", "web"), ("node", "a")], ids=lambda each: str(each)
-)
+@pytest.mark.parametrize("hidden", [("service", None), ("node", None), ("service", "web"), ("node", "a")], ids=str)
 @bridged(*ALL_VERSIONS)
 async def test_a_bridge_that_loses_permissions_removes_nothing_and_recovers(world, hidden):
     everyone = {"web/a": 1, "db/b": 2, "db/c": 3}
@@ -282,8 +280,9 @@ async def is_listed(world, expected):
     return await world.listed() == expected
 
 
-@bridged(MockConsul)
-async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world):
+@pytest.mark.parametrize("hidden", [("service", "web"), ("node", "a")], ids=str)
+@bridged(*ONE_VERSION)
+async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world, hidden):
     async def allow_everything(request):
         return httpx.Response(200, json=[{"Allow": True}]) if request.url.path.endswith("/authorize") else None
 
@@ -291,7 +290,8 @@ async def test_the_cached_permissions_of_a_client_agent_are_no_proof(world):
     bridge = world.run()
     await world.agree({"web/a": 1})
     world.old.fault = allow_everything
-    world.old.hide(("service", "web"))
+    world.old.hide(hidden)
+    world.old.start("web", "a", 2)  # so the cached service is read again
     await eventually(lambda: not bridge.status.is_ready, timeout_s=20)
     await world.polls()
     assert await world.listed() == {"web/a": 1}
