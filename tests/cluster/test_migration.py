@@ -40,7 +40,6 @@ def spring_properties(kind, name, registry_port):
     return common | {
         "spring.cloud.consul.host": HOST,
         "spring.cloud.consul.port": registry_port,
-        "spring.cloud.consul.discovery.acl-token": old_servers.ADMIN_TOKEN,
         "spring.cloud.consul.discovery.hostname": HOST,
         "spring.cloud.consul.discovery.query-passing": "true",
         "spring.cloud.consul.discovery.catalog-services-watch.enabled": "false",
@@ -159,7 +158,8 @@ def kill_and_restart(bridge, procedure, traffic):
 @pytest.mark.parametrize("kind", ["eureka", "consul"])
 def test_spring_applications_move_one_by_one_and_back_without_a_failed_call(kind, tmp_path):
     with contextlib.ExitStack() as stack:
-        options = {"admin_token": old_servers.ADMIN_TOKEN} if kind == "consul" else {}
+        # Spring sends no token when it drains, so the applications use the agent's default. The bridge has its own.
+        options = {"admin_token": old_servers.ADMIN_TOKEN, "is_default_token": True} if kind == "consul" else {}
         old = stack.enter_context(getattr(old_servers, kind)(tmp_path, **options).running())
         flags = ("--consul", "--check-networks", HOST)
         cluster = stack.enter_context(Cluster(tmp_path / "artemis", size=1, arguments=flags))

@@ -94,7 +94,9 @@ def create_bridge_token(server: OldRegistry, directory: Path, rules: str = BRIDG
     return f"--old-token-file={directory / 'consul-token'}", policy
 
 
-def consul(directory: Path, *, persistent: bool = True, admin_token: str | None = None) -> OldRegistry:
+def consul(
+    directory: Path, *, persistent: bool = True, admin_token: str | None = None, is_default_token: bool = False
+) -> OldRegistry:
     """A single server. Unless it is ``persistent``, it is empty after a restart. A token turns ACLs on."""
     servers.require_consul()
     port, *other_ports = free_ports(3)
@@ -104,6 +106,8 @@ def consul(directory: Path, *, persistent: bool = True, admin_token: str | None 
         settings["performance"] = {"raft_multiplier": 1}
     if admin_token is not None:
         tokens = {"master": admin_token, "agent": admin_token}
+        if is_default_token:
+            tokens["default"] = admin_token
         settings |= {"primary_datacenter": "dc1", "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}}
     file = directory / f"consul-{port}.json"
     file.write_text(json.dumps(settings))
