@@ -501,7 +501,7 @@ async def test_the_rust_server_has_one_copy_although_the_zone_is_part_of_its_key
         await world.start("Web", "new", 2, zone_id=zone, metadata={"empty": None})
         expected = {"own", ("lab", zone or "default", "web", "", "new")}
         await eventually(lambda: set(world.old.instances) == expected)  # noqa: B023
-    await world.polls()
+        await world.polls()  # a copy that no listing has shown yet takes one more write to replace
     assert (await world.listed(), len(world.old.writes())) == ({"Web/old": 1, "Web/new": 2}, 3)
     await world.leave("Web", "new")
     await eventually(lambda: list(world.old.instances) == ["own"])
