@@ -15,7 +15,9 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple
 
-from artemis.api.bridge.consul.catalog import escape_path, index_of
+from msgspec import Struct
+
+from artemis.api.bridge.consul.catalog import LIST_TIMEOUT_S, escape_path, index_of
 from artemis.api.bridge.consul.permissions import UNUSED_NAME
 from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
@@ -38,6 +40,8 @@ class KeyListing(NamedTuple):
     consul_index: int
     servers: frozenset[str]
     modify_indexes: Mapping[str, int]
+    is_blind: bool
+    """Whether the token is known not to see all keys below the prefix."""
     period: object | None
     """That of the ``RestoreWatch`` when the read began, as is ``restore_count``."""
     restore_count: int
@@ -47,6 +51,11 @@ class _Sighting(NamedTuple):
     period: object | None
     restore_count: int
     servers: frozenset[str]
+
+
+class _Version(Struct, rename="pascal", gc=False):
+    key: str
+    modify_index: int = 0
 
 
 class Deletions:
@@ -67,7 +76,7 @@ class Deletions:
         return (await self._http.request("GET", path, accept=(403, 404))).status != 403
 
     async def judge(self, listing: KeyListing, missing: Mapping[str, Origin]) -> dict[str, Verdict]:
-        """Return a verdict for each missing key, except those that exist again. Call it with every listing."""
+        """Return a verdict for each missing key, unless the listing is outdated. Call it with every listing."""
         sighting = _Sighting(listing.period, listing.restore_count, listing.servers)
         self._seen = {key: each for key, each in self._seen.items() if key in missing}
         self._seen |= dict.fromkeys(listing.modify_indexes, sighting)
@@ -91,15 +100,30 @@ class Deletions:
                     verdicts[key] = "undecided"
                 else:
                     unproven[key] = origin
-        verdicts |= await self._judge_by_tombstones(listing, unproven, last_write)
+        # The write of a key that the listing lacks would look like a tombstone.
+        if listing.is_blind or "hidden" in verdicts.values():
+            verdicts |= dict.fromkeys(unproven, "hidden")
+        elif unproven and not await self._had_hidden_keys(listing):
+            verdicts |= await self._judge_by_tombstones(listing, unproven, last_write)
         self._undecided = {key: last_write for key, verdict in verdicts.items() if verdict == "undecided"}
         return verdicts
+
+    async def _had_hidden_keys(self, listing: KeyListing) -> bool:
+        """Whether the token has got to see older keys since. A blocking query has the permissions of its start."""
+        response = await self._http.request(
+            "GET",
+            f"/v1/kv/{escape_path(self._prefix)}",
+            params={"recurse": "", "consistent": ""},
+            accept=(404,),
+            bytes_max=BODY_BYTES_MAX,
+            timeout_s=LIST_TIMEOUT_S,
+        )
+        keys = [] if response.status == 404 else response.decode(list[_Version])
+        return any(each.modify_index <= listing.consul_index for each in keys if each.key not in listing.modify_indexes)
 
     async def _judge_by_tombstones(
         self, listing: KeyListing, missing: Mapping[str, Origin], last_write: int
     ) -> dict[str, Verdict]:
-        if not missing:
-            return {}
         live_keys = sorted(listing.modify_indexes)
         indexes: dict[str, int] = {}
         verdicts: dict[str, Verdict] = {}
@@ -108,8 +132,9 @@ class Deletions:
             for path in self._places_of_tombstone(key, live_keys):
                 if path not in indexes:
                     indexes[path] = await self._index_below(path)
-                is_write = any(listing.modify_indexes[each] == indexes[path] for each in _below(path, live_keys))
-                if origin.consul_index < indexes[path] < last_write and not is_write:
+                index = indexes[path]
+                is_write = any(listing.modify_indexes[each] == index for each in _below(path, live_keys))
+                if origin.consul_index < index <= listing.consul_index and index < last_write and not is_write:
                     verdicts[key] = "deleted"
                     break
             else:

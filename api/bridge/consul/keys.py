@@ -43,7 +43,7 @@ BATCH_BYTES = 512 * 1024
 _WHY = {
     "held": "a session holds it in Consul",
     "conflict": "it was written in Artemis and differs; delete it on the side that is outdated",
-    "hidden": "the token may not read it in Consul, so its copy is kept",
+    "hidden": "its copy is kept while Consul hides keys from the token",
     "lost": "Consul seems to have lost its original, so it is kept; write it on either side, or delete it in Artemis",
     "undecided": "Consul seems to have lost or deleted its original; the next write of any key there tells which",
 }
@@ -195,9 +195,8 @@ class KeyCopier:
 
     async def _plan(self, prefix: str, index: int = 0) -> _Plan:
         """Compare both sides. With an ``index``, first wait a while for Consul to pass it."""
-        listing, originals, is_partial = await self._read_consul(prefix, index)
-        is_blind = is_partial or not await self._deletions[prefix].may_read_prefix()
-        plan = _Plan(prefix, listing.consul_index, listing.servers, is_blind)
+        listing, originals = await self._read_consul(prefix, index)
+        plan = _Plan(prefix, listing.consul_index, listing.servers, listing.is_blind)
         # Receipts first: a write whose response was lost may apply in between, and its receipt must not seem unused.
         receipts = await self._read_receipts()
         entries = await self._registry.client.keys.list(prefix)
@@ -261,8 +260,7 @@ class KeyCopier:
                     receipts.by_revision[entry.revision] = entry.key, msgspec.json.decode(entry.value, type=_Receipt)
         return receipts
 
-    async def _read_consul(self, prefix: str, index: int) -> tuple[KeyListing, dict[str, _ConsulKey], bool]:
-        """Return the listing, its keys, and whether Consul says that it has hidden some."""
+    async def _read_consul(self, prefix: str, index: int) -> tuple[KeyListing, dict[str, _ConsulKey]]:
         period = self._restores.period
         restore_count = self._restores.count
         params = {"recurse": "", "consistent": "", **({"index": str(index), "wait": f"{WAIT_S}s"} if index else {})}
@@ -278,8 +276,8 @@ class KeyCopier:
         wanted = {each.key: each for each in keys if each.key.startswith(prefix) and not each.key.startswith(RECEIPTS)}
         servers = frozenset(server.node_id for server in await read_servers(self._http))
         modify_indexes = {each.key: each.modify_index for each in keys}
-        listing = KeyListing(index_of(response), servers, modify_indexes, period, restore_count)
-        return listing, wanted, is_filtered(response)
+        is_blind = is_filtered(response) or not await self._deletions[prefix].may_read_prefix()
+        return KeyListing(index_of(response), servers, modify_indexes, is_blind, period, restore_count), wanted
 
     async def _apply(self, plan: _Plan) -> bool:
         """Return False if Artemis has changed since the plan was made."""

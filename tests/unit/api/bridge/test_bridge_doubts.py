@@ -313,6 +313,26 @@ async def test_hidden_keys_stay_and_the_others_follow(world):
     await eventually(lambda: bridge.status.is_ready)
 
 
+@bridged(*ONE_VERSION)
+async def test_the_write_of_a_hidden_key_is_not_taken_for_a_deletion(world):
+    async def restore_permissions_after_the_listing(request):
+        if request.url.path == "/v1/health/service/consul" and ("GET", "/v1/kv/config/") in world.old.requests:
+            world.old.hide()
+
+    empty = world.old.snapshot()
+    await copied_keys(world, "dir/lost")
+    await world.stop()
+    world.old.restore(empty)
+    world.old.put_key("config/dir/new", b"1")
+    write_unrelated_keys(world)
+    world.old.hide(("key", None))
+    world.old.requests.clear()
+    world.old.fault = restore_permissions_after_the_listing
+    writes = []
+    await world.bridge(**KEYS).dry_run(writes.append)
+    assert writes == []
+
+
 @bridged(MockConsul)
 async def test_a_standby_without_permissions_is_not_ready(world):
     world.old.hide(("service", None))
