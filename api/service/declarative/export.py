@@ -22,6 +22,7 @@ from artemis.api.service.declarative.variables import secret_capable_fields, sto
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 from artemis.api.service.slicing import HEAVY_BATCH_SIZE, INSTANCE_BYTES, Slicer, slices
 from artemis.api.service.traffic.rules import WEIGHTED
+from artemis.keys.model import RECEIPTS
 from artemis.management.model import RouteRule
 from artemis.management.routes import is_active
 from artemis.management.routing import Routing
@@ -31,9 +32,7 @@ from artemis.registry import Registry
 
 PAGE_ROWS_MAX = 1_000
 PAGE_BYTES_MAX = 1024 * 1024
-BRIDGE_RECEIPTS = "_bridge/"
-"""Prefix of the keys by which ``artemis bridge`` recognizes its copies. Writing one again would invalidate it."""
-_RECEIPTS_SKIPPED = f"the bridge's receipts below {BRIDGE_RECEIPTS}"
+_RECEIPTS_SKIPPED = f"the bridge's receipts below {RECEIPTS}"
 
 Row = tuple[ObjectRef, Definition | str]
 """An object with its definition, or with the reason why it can have none."""
@@ -74,7 +73,7 @@ class DefinitionReads:
             rows = self._of_services(registry, kind, canonical(prefix), self._authorizer.scope_of(principal), after)
         try:
             async for ref, found in rows:
-                if kind == "key" and ref.name.startswith(BRIDGE_RECEIPTS):
+                if kind == "key" and ref.name.startswith(RECEIPTS):
                     if _RECEIPTS_SKIPPED not in page.skipped:
                         page.skipped.append(_RECEIPTS_SKIPPED)
                 elif isinstance(found, str):

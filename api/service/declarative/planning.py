@@ -281,11 +281,15 @@ class ObjectPlanner:
                 raise missing_secret("value", definition.value)
             value = entry.value
             warnings.append(kept_secret(definition.value))
-        if entry is not None and (entry.value, entry.flags) == (value, definition.flags):
+        # A copy of the bridge is written even with the same value, or it would be deleted with its original in Consul.
+        is_own = entry is not None and not self._registry.keys.is_copy(entry)
+        if entry is not None and is_own and (entry.value, entry.flags) == (value, definition.flags):
             return Comparison(warnings=warnings)
         old = None if entry is None else describe_entry(entry)
         new = describe_key(definition.key, value, definition.flags)
         fields = difference(old, new, stored_secrets(ref, self._registry).covers)
+        if entry is not None and not is_own:
+            warnings.append("it is a copy that the bridge has made; from now on it no longer follows Consul")
         return Comparison(WriteKeys((PutKey(definition.key, value, definition.flags),)), fields, warnings)
 
 

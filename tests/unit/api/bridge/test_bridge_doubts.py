@@ -187,6 +187,19 @@ async def test_a_copy_that_was_written_with_its_own_value_survives_the_tidying_o
     assert await has_keys_now(world, "native", "set", "cas", "txn")
 
 
+@pytest.mark.parametrize("adopt", [False, True])
+@bridged(MockConsul)
+async def test_a_copy_that_was_applied_survives_the_tidying_of_consul(world, adopt):
+    await copied_keys(world, "applied", "untouched")
+    objects = {"keys": [{"key": "config/applied", "value": "1"}]}
+    body = {"set": "team", "by": "ann", "adopt": adopt, "objects": objects}
+    for changes in 1, 0:
+        assert len((await world.client.request("/api/apply", body=body)).content["result"]["changes"]) == changes
+    world.old.delete_key("config/", recurse=True)
+    await world.key_passes()
+    assert await has_keys_now(world, "applied")
+
+
 @bridged(MockConsul)
 async def test_check_lists_a_key_that_differs(world):
     await copied_keys(world, "a", "b")
