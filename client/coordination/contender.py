@@ -6,13 +6,14 @@ import logging
 import math
 import sys
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, suppress
 from weakref import WeakSet
 
 from artemis.client.connection.factory import checked_ttl
 from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import CANCEL_S, RELEASED, SessionKeeper, process_name
-from artemis.client.errors import Refused
+from artemis.client.errors import ClientClosed, Refused
 from artemis.errors import InvalidInput
 
 logger = logging.getLogger("artemis.client")
@@ -62,11 +63,17 @@ class Contender:
     def name(self) -> str:
         return str(self._fields["name"])
 
+    def _state_lock(self) -> AbstractContextManager[object]:
+        """Return the runtime's lock. A forked child needs a new one, since a thread of its parent may hold the old."""
+        with suppress(ClientClosed):  # a child may still leave a ``with`` statement
+            self._client.runtime.check_context()
+        return self._client.runtime.lock
+
     async def acquire(self, *, is_in_block: bool = False) -> bool:
         """Wait for the lock. Return False after the timeout, or after ``abandon``."""
         runtime = self._client.runtime
         caller = runtime.current_task()
-        with runtime.lock:
+        with self._state_lock():
             self._callers.add(caller)
             if self._is_acquired:
                 self._refused.add(caller)
@@ -131,7 +138,7 @@ class Contender:
         """Release ``tenure`` for the calling thread or task, which may have been handed the lock by another."""
         runtime = self._client.runtime
         caller = runtime.current_task()
-        with runtime.lock:
+        with self._state_lock():
             was_refused = caller in self._refused
             self._refused.discard(caller)
             if tenure is None or tenure is not self._keeper:
@@ -151,7 +158,7 @@ class Contender:
     async def leave_block(self) -> None:
         """End a ``with`` statement. If its body has released the lock, another thread or task may hold it by now."""
         runtime = self._client.runtime
-        with runtime.lock:
+        with self._state_lock():
             tenure = self.tenure
             assert tenure is not None
             self._open_blocks -= 1

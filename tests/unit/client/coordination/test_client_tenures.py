@@ -1,6 +1,7 @@
 """A lock excludes the application's work: handles of past tenures, other threads, closing, and suspend."""
 
 import asyncio
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ import pytest
 
 from artemis.client import Instance, InvalidInput, LockLost
 from artemis.client.testing import registry
+from tests.support.forks import holds_in_child
 from tests.support.waiting import until
 
 LONG_MS = 600_000
@@ -238,6 +240,25 @@ def test_a_with_statement_may_end_in_another_thread(client, other_thread):
     stack.enter_context(client.lock("job"))
     other_thread(stack.close)
     assert not is_taken(client)
+
+
+def test_a_forked_child_leaves_a_with_statement_while_a_thread_of_its_parent_is_busy(client, other_thread):
+    busy = client._parts.runtime.lock
+
+    def leaves():
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(10)
+        lock.release()
+        lock.__exit__()
+        return not lock.held
+
+    with client.lock("job") as lock:
+        other_thread(busy.acquire)
+        try:
+            assert holds_in_child(leaves)
+        finally:
+            other_thread(busy.release)
+        assert is_taken(client)
 
 
 def test_with_asyncio_a_refused_task_does_not_release_the_lock(running):
