@@ -156,6 +156,8 @@ class MockConsul(MockRegistry):
         """The indexes of the data go back, and that of the next write does not."""
         self._state = copy.deepcopy(snapshot)
         self._index = max(self._index, snapshot.catalog_index, snapshot.key_index) + 1
+        if not self.reports_filtering:  # Consul 1.7 gives the services of a snapshot the index of its last entry
+            self._state.nodes["server"]["Service"]["CreateIndex"] = self._index
 
     def hide(self, *hidden):
         self._hidden = set(hidden)
@@ -232,7 +234,8 @@ class MockConsul(MockRegistry):
         return response
 
     def handle(self, request, body):
-        api, _, rest = unquote(request.url.raw_path.decode().partition("?")[0]).removeprefix("/v1/").partition("/")
+        path = unquote(request.url.raw_path.decode().partition("?")[0], errors="surrogateescape")
+        api, _, rest = path.removeprefix("/v1/").partition("/")
         if api == "kv":
             return self._read_keys(rest, request.url.params)
         if api == "txn":
@@ -288,9 +291,10 @@ class MockConsul(MockRegistry):
             if not self._may_read("key", prefix):
                 return httpx.Response(403, text="Permission denied")
             return self._respond([], state.key_index, 200 if prefix in state.keys else 404)
-        found = {key: each for key, each in state.keys.items() if key.startswith(prefix)}
+        start = prefix.encode(errors="surrogateescape")  # a prefix may end within a character
+        found = {key: each for key, each in state.keys.items() if key.encode().startswith(start)}
         indexes = [index for _, index in found.values()]
-        indexes += [index for key, index in state.tombstones.items() if key.startswith(prefix)]
+        indexes += [index for key, index in state.tombstones.items() if key.encode().startswith(start)]
         rows = [
             {"Key": key, "Value": base64.b64encode(value).decode(), "ModifyIndex": index}
             for key, (value, index) in found.items()

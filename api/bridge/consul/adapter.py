@@ -36,6 +36,7 @@ class ConsulAdapter(Adapter):
 
     def __init__(self, http: Http, settings: Settings) -> None:
         self._http = http
+        self._key_prefixes = tuple(prefix.lstrip("/") for prefix in settings.key_prefixes)
         self._copies = Copies(settings.name)
         self._catalog = Catalog(http, self._copies)
         self._permissions = Permissions(http)
@@ -202,10 +203,12 @@ class ConsulAdapter(Adapter):
         response = await self._http.request(
             "GET", "/v1/kv/", params=params, accept=(403, 404), bytes_max=BODY_BYTES_MAX
         )
-        if response.status != 200 or not (keys := response.decode(list[str])):
+        listed = response.decode(list[str]) if response.status == 200 else []
+        keys = [key for key in listed if not key.startswith(self._key_prefixes)]
+        if not keys:
             return []
         named = ", ".join(repr(key[:100]) for key in keys[:NAMED_KEYS_MAX]) + (", …" if keys[NAMED_KEYS_MAX:] else "")
-        return [f"Consul has keys, and only those that --keys selects are compared: {named}"]
+        return [f"Consul has keys that --keys does not select, or only in part: {named}"]
 
     async def close(self) -> None:
         await self._http.close()

@@ -6,6 +6,7 @@ hidden. Two things prove a deletion:
 - The bridge has listed the key, and has watched the same Consul without a gap since.
 - Consul has a tombstone, which it keeps for about 15 minutes. Tombstones show only in the index of a listing, which is
   the highest of the keys and tombstones below its prefix. Without either, it is that of the last write of any key.
+  A tombstone is at a path exactly if no longer prefix shows its index.
 """
 
 from __future__ import annotations
@@ -22,6 +23,13 @@ from artemis.api.bridge.consul.permissions import UNUSED_NAME
 from artemis.api.bridge.consul.restores import RestoreWatch
 from artemis.api.bridge.http import BODY_BYTES_MAX, Http
 
+EXACT_KEYS_MAX = 20
+"""How many keys of one listing have their tombstones located exactly, which takes about 300 requests each. If more have
+one below their own name, that is no coincidence. Directories have no such limit, because each stands for many keys."""
+_FIRST_BYTES = [f"%{byte:02X}" for byte in (*range(0x20, 0x7F), *range(0xC2, 0xF5)) if byte not in b"./"]
+_CONTINUATIONS = [*_FIRST_BYTES, *(f".{each}" for each in _FIRST_BYTES)]
+"""How a key in UTF-8 can go on after a prefix, as a part of a URL. A segment that is only a dot has no URL."""
+
 Verdict = Literal["deleted", "hidden", "lost", "undecided"]
 """``undecided``: the last write of Consul may have been its deletion. The next write of any key will tell."""
 
@@ -31,7 +39,7 @@ class Origin(NamedTuple):
 
     consul_index: int
     servers: frozenset[str]
-    """Their node ids. Empty if they are unknown."""
+    """Each as ``NODE_ID@INDEX``, with the index at which it joined. Empty if they are unknown."""
 
 
 class KeyListing(NamedTuple):
@@ -94,7 +102,7 @@ class Deletions:
                 is_watched = listing.period is not None and listing.period is self._restores.period
                 if is_watched and self._seen.get(key) == sighting:
                     verdicts[key] = "deleted"
-                elif origin.servers and listing.servers and origin.servers.isdisjoint(listing.servers):
+                elif _differ(_node_ids(origin.servers), _node_ids(listing.servers)):
                     verdicts[key] = "lost"  # the indexes of another cluster mean nothing
                 elif self._undecided.get(key) == last_write:
                     verdicts[key] = "undecided"
@@ -128,13 +136,23 @@ class Deletions:
         indexes: dict[str, int] = {}
         verdicts: dict[str, Verdict] = {}
         candidates: list[str] = []
+        is_exact: dict[str, bool] = {}
+        missing_keys = sorted(missing)
         for key, origin in missing.items():
             for path in self._places_of_tombstone(key, live_keys):
                 if path not in indexes:
                     indexes[path] = await self._index_below(path)
                 index = indexes[path]
                 is_write = any(listing.modify_indexes[each] == index for each in _below(path, live_keys))
-                if origin.consul_index < index <= listing.consul_index and index < last_write and not is_write:
+                if not origin.consul_index < index <= listing.consul_index or index >= last_write or is_write:
+                    continue
+                # The tombstone may be that of another key below the path, such as a lock.
+                if path not in is_exact:
+                    # That of ``a10`` hides that of ``a1``, so if both are missing, it counts for both.
+                    has_missing_below = any(each != key for each in _below(key, missing_keys))
+                    is_trusted = path == key and (has_missing_below or len(is_exact) >= EXACT_KEYS_MAX)
+                    is_exact[path] = is_trusted or not await self._is_further_down(path, index)
+                if is_exact[path]:
                     verdicts[key] = "deleted"
                     break
             else:
@@ -145,7 +163,10 @@ class Deletions:
         # A tombstone of the last write has the same index as none at all. Only the prefix as a whole can show it.
         if not candidates or listing.consul_index < last_write or last_write in listing.modify_indexes.values():
             return verdicts
-        is_proven = bool(live_keys) and self._is_one_deletion(candidates, live_keys)
+        # It may belong to any key, so it counts only without a sign of a restore, which could have lost these.
+        has_other_servers = any(_differ(missing[key].servers, listing.servers) for key in candidates)
+        may_be_lost = has_other_servers or any(map(self._was_restored, candidates))
+        is_proven = bool(live_keys) and not may_be_lost and _is_one_deletion(candidates, live_keys)
         for key in candidates:
             verdicts[key] = "deleted" if is_proven else "undecided"
         return verdicts
@@ -162,21 +183,38 @@ class Deletions:
             if directory != self._prefix:
                 yield directory.removesuffix("/")
 
-    def _is_one_deletion(self, keys: list[str], live_keys: list[str]) -> bool:
-        """Whether one request can have deleted these keys. The tombstone of ``a10`` also covers that of ``a1``."""
-        if all(map(max(keys).startswith, keys)):
-            return True
-        directory = _directory_of(os.path.commonprefix(keys))  # noqa: RUF071 (keys are not paths)
-        return not any(_below(directory, live_keys)) and not any(map(self._was_restored, keys))
+    async def _is_further_down(self, path: str, index: int) -> bool:
+        """Whether the tombstone with this index, which is below ``path``, belongs to a longer name."""
+        for continuation in _CONTINUATIONS if path.endswith("/") else ["/", *_CONTINUATIONS]:
+            if await self._index_below(path, continuation) == index:
+                return True
+        return False
 
     def _was_restored(self, key: str) -> bool:
         """Whether a restore was noticed since the key was listed. A deletion near it then says nothing about it."""
         return key in self._seen and self._seen[key].restore_count != self._restores.count
 
-    async def _index_below(self, prefix: str) -> int:
+    async def _index_below(self, prefix: str, escaped_suffix: str = "") -> int:
         params = {"keys": "", "separator": "/", "consistent": ""}
-        path = _path_of(prefix)
+        path = _path_of(prefix) + escaped_suffix
         return index_of(await self._http.request("GET", path, params=params, accept=(404,), bytes_max=BODY_BYTES_MAX))
+
+
+def _is_one_deletion(keys: list[str], live_keys: list[str]) -> bool:
+    """Whether one request can have deleted these keys. The tombstone of ``a10`` also covers that of ``a1``."""
+    if all(map(max(keys).startswith, keys)):
+        return True
+    directory = _directory_of(os.path.commonprefix(keys))  # noqa: RUF071 (keys are not paths)
+    return not any(_below(directory, live_keys))
+
+
+def _node_ids(servers: frozenset[str]) -> frozenset[str]:
+    return frozenset(each.partition("@")[0] for each in servers)
+
+
+def _differ(former: frozenset[str], current: frozenset[str]) -> bool:
+    """Whether two sets of servers are both known, and have none in common."""
+    return bool(former and current) and former.isdisjoint(current)
 
 
 def _below(prefix: str, sorted_keys: list[str]) -> Iterator[str]:

@@ -45,7 +45,7 @@ _WHY = {
     "conflict": "it was written in Artemis and differs; delete it on the side that is outdated",
     "hidden": "its copy is kept while Consul hides keys from the token",
     "lost": "Consul seems to have lost its original, so it is kept; write it on either side, or delete it in Artemis",
-    "undecided": "Consul seems to have lost or deleted its original; the next write of any key there tells which",
+    "undecided": "Consul seems to have lost or deleted its original; the next change of any key there tells which",
 }
 
 
@@ -63,7 +63,7 @@ class _Receipt(Struct):
     prefix: str
     consul_index: int
     servers: frozenset[str] = frozenset()
-    """The node ids of the servers, which identify the cluster. Version 0.4.0 did not write them."""
+    """Those of ``Origin``, which identify the cluster. Version 0.4.0 did not write them."""
 
 
 class _Receipts(NamedTuple):
@@ -171,6 +171,7 @@ class KeyCopier:
         source = _source_of(prefix)
         index = 0
         while True:
+            period = self._restores.period
             try:
                 plan = await self._plan(prefix, index)
                 is_done = await self._apply(plan)
@@ -181,9 +182,11 @@ class KeyCopier:
                 await backoff.sleep(wait_s)
                 continue
             self._report(plan)
-            index = plan.consul_index if is_done else 0
             backoff.reset()
             await asyncio.sleep(self._interval_s)
+            # A deletion counts as watched only after a listing in the current period, so do not wait for that one.
+            is_watched = period is not None and period is self._restores.period
+            index = plan.consul_index if is_done and is_watched else 0
 
     def _report(self, plan: _Plan) -> None:
         source = _source_of(plan.prefix)
@@ -274,7 +277,7 @@ class KeyCopier:
         )
         keys = [] if response.status == 404 else response.decode(list[_ConsulKey])
         wanted = {each.key: each for each in keys if each.key.startswith(prefix) and not each.key.startswith(RECEIPTS)}
-        servers = frozenset(server.node_id for server in await read_servers(self._http))
+        servers = frozenset(f"{each.node_id}@{each.joined_index}" for each in await read_servers(self._http))
         modify_indexes = {each.key: each.modify_index for each in keys}
         is_blind = is_filtered(response) or not await self._deletions[prefix].may_read_prefix()
         return KeyListing(index_of(response), servers, modify_indexes, is_blind, period, restore_count), wanted

@@ -216,7 +216,7 @@ class Run:
     def _without_secrets(self, change: Change) -> Change:
         """Hide what comes from a variable, and old values that the cluster cannot vouch for."""
         source = self._files.sources.get(change.path)
-        has_variables = source is not None and bool(source.variables)
+        has_variables = source is not None and any(map(may_hold_secret, source.variables))
         fields = []
         for field in change.fields:
             shown = field

@@ -109,8 +109,14 @@ class FilledChecks:
             for new, old in zip(wanted, stored, strict=False)
             for other_new, other_old in matched_secrets.items()
         )
-        if len(wanted) == len(stored) and keeps_order:
-            self._matches.update(zip(wanted, stored, strict=True))
+        if len(wanted) != len(stored) or not keeps_order:
+            return
+        # Nor does it if a check whose variables were renamed looks like the stored one at another position.
+        for new, old in zip(wanted, stored, strict=True):
+            similar = [at for at in stored if _differs_only_in_secrets(self._wanted[new], self._stored[at])]
+            if similar and old not in similar:
+                return
+        self._matches.update(zip(wanted, stored, strict=True))
 
     def _match_unique(self, is_same: Callable[[Check, _StoredCheck], bool]) -> None:
         """Match the checks that, by this criterion, fit one another and no other."""
@@ -199,12 +205,14 @@ def _has_same_name(check: Check, stored: _StoredCheck) -> bool:
 
 
 def _looks_same(check: Check, stored: _StoredCheck) -> bool:
-    """Whether all is equal but the secrets."""
+    return _differs_only_in_secrets(check, stored) and not _has_other_variables(check, stored)
+
+
+def _differs_only_in_secrets(check: Check, stored: _StoredCheck) -> bool:
     wanted = _as_stored(check)
     if isinstance(check.url, Secret) and stored.definition.url is not None:
         wanted = replace(wanted, url=stored.definition.url)
-    is_equal = replace(wanted, headers=()) == replace(stored.definition, headers=())
-    return is_equal and not _has_other_variables(check, stored)
+    return replace(wanted, headers=()) == replace(stored.definition, headers=())
 
 
 def _has_same_url(check: Check, stored: _StoredCheck) -> bool:

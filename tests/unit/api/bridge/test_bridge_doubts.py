@@ -102,10 +102,31 @@ async def test_after_a_restore_deletions_arrive_and_lost_keys_outlive_a_takeover
     assert await has_keys_now(world, "a", "a1", "a10", "b")
     await world.stop()
     world.old.delete_key("config/a10")  # its tombstone is below the prefix config/a1 too
+    world.old.put_key("other/0", b"2")
     world.run(**KEYS)
     await has_keys(world, "a", "a1", "b")
     await world.key_passes()
     assert await has_keys_now(world, "a", "a1", "b")
+
+
+@pytest.mark.parametrize("is_last_write", [False, True], ids=["then a write", "as the last write"])
+@bridged(*ONE_VERSION)
+async def test_the_deletion_of_other_keys_after_a_restore_takes_no_lost_key_with_it(world, is_last_write):
+    world.old.put_key("config/kept", b"1")
+    snapshot = world.old.snapshot()
+    lost = ["dir/a"] if is_last_write else ["a", "b", "c", "dir/a", "locks/a", "other/a"]
+    await copied_keys(world, "kept", *lost)
+    await world.stop()
+    world.old.restore(snapshot)
+    for name in "a/.lock", "b2", "cé", "dir/tmp", "locks/.lock", "other/ü":
+        world.old.put_key(f"config/{name}", b"")
+        world.old.delete_key(f"config/{name}")
+    if not is_last_write:
+        write_unrelated_keys(world)
+    bridge = world.run(**KEYS)
+    await eventually(lambda: reports(bridge, "seems to have lost"))
+    await world.key_passes()
+    assert await has_keys_now(world, "kept", *lost)
 
 
 @bridged(*ONE_VERSION)
@@ -143,7 +164,7 @@ async def test_an_emptied_prefix_looks_like_a_restore_until_the_next_write(world
     await world.stop()
     world.old.delete_key("config/a")
     bridge = world.run(**KEYS)
-    await eventually(lambda: reports(bridge, "the next write of any key"))
+    await eventually(lambda: reports(bridge, "the next change of any key"))
     assert await has_keys_now(world, "a")
     world.old.put_key("other/a", b"1")
     await has_keys(world)
@@ -210,7 +231,11 @@ async def test_check_lists_a_key_that_differs(world):
         "key 'config/a': it was written in Artemis and differs"
     ]
     world.old.delete_key("config/a")
-    assert (await world.bridge(**KEYS).check()).can_switch_off
+    report = await world.bridge(**KEYS).check()
+    assert (report.can_switch_off, report.notes) == (True, [])
+    world.old.put_key("other/a", b"1")
+    (note,) = (await world.bridge(**KEYS).check()).notes
+    assert "does not select, or only in part: 'other/" in note
 
 
 # Permissions

@@ -78,6 +78,22 @@ def test_a_new_check_does_not_get_the_url_of_a_removed_one(site, apply_with_vari
     assert "checks[1].url: the variable C is not set" in site.refused("apply -f team")
 
 
+def test_checks_that_were_swapped_and_have_other_variables_do_not_swap_their_urls(site, apply_with_variables):
+    write_checks(check("A", failures=1), check("B", failures=9))
+    apply_with_variables()
+    write_checks(check("NEW_B", failures=9), check("NEW_A", failures=1))
+    assert "the variable NEW_B is not set" in site.refused("apply -f team")
+
+
+def test_a_literal_url_is_shown_beside_a_secret_header(site, apply_with_variables):
+    write_checks({"type": "http", "url": "/old", "headers": {"X-Key": {"env": "A"}}})
+    apply_with_variables()
+    write_checks({"type": "http", "url": "/new", "headers": {"X-Key": {"env": "A"}}})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("A", URLS["A"])
+        assert "/old -> /new" in site.run("apply -f team")
+
+
 @pytest.mark.parametrize("log_format", [7, LOG_FORMAT])
 def test_a_url_that_stays_keeps_its_password(site, apply_with_variables, log_format):
     site.use_log_format(log_format)
