@@ -20,7 +20,7 @@ from artemis.client.coordination import calls
 from artemis.client.coordination.calls import Claim, SessionState
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.errors import Refused
-from artemis.client.runtime.clock import WAKE_CHECK_S
+from artemis.client.runtime.clock import WAKE_CHECK_S, to_monotonic
 from artemis.errors import ArtemisError, Unavailable
 from artemis.model import InstanceKey
 
@@ -111,6 +111,11 @@ class SessionKeeper:
     def deadline(self) -> float:
         """The time on the client's clock before which the cluster will not end the session on its own."""
         return self._renewed_at + self._ttl_s
+
+    @property
+    def monotonic_deadline(self) -> float:
+        """The deadline as a time of ``time.monotonic()``."""
+        return to_monotonic(self.deadline, self._client.runtime.clock)
 
     @property
     def remaining_s(self) -> float:

@@ -12,7 +12,6 @@ from artemis.client.coordination.contender import Contender
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.keeper import SessionKeeper
 from artemis.client.errors import LockLost, LockTimeout
-from artemis.client.runtime.clock import to_monotonic
 from artemis.errors import InvalidInput
 
 
@@ -98,7 +97,7 @@ class LockHandle:
 
         That clock stops while the machine is suspended. Read the deadline again instead of storing it, or use ``held``.
         """
-        return to_monotonic(self._granted().deadline)
+        return self._granted().monotonic_deadline
 
     @property
     def lost_reason(self) -> str | None:

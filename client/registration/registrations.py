@@ -54,7 +54,7 @@ class RegistrationView:
     def last_renewed(self) -> float:
         """Start of the last acknowledged renewal, in seconds of ``time.monotonic()``. The registry keeps the instance
         for at least one TTL from then."""
-        return to_monotonic(self._lease.last_renewed)
+        return to_monotonic(self._lease.last_renewed, self._keeper.clock)
 
     @property
     def last_error(self) -> str | None:

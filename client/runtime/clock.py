@@ -7,6 +7,7 @@ whose deadline is on that clock would look valid after the machine wakes up.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """On macOS, ``CLOCK_MONOTONIC`` counts suspend. Windows has neither, and its ``time.monotonic()`` counts it."""
@@ -25,8 +26,10 @@ def now() -> float:
     return time.monotonic() if CLOCK_ID is None else time.clock_gettime(CLOCK_ID)
 
 
-def to_monotonic(at: float) -> float:
-    """Convert a time of ``now`` to one of ``time.monotonic()``. Each suspend moves the result into the past."""
+def to_monotonic(at: float, clock: Callable[[], float]) -> float:
+    """Convert a time of ``clock`` to one of ``time.monotonic()``. Each suspend moves the result into the past."""
+    if clock is not now:  # a test has replaced it
+        return at
     return at - _suspended_so_far_s()
 
 
@@ -34,6 +37,8 @@ def _suspended_so_far_s() -> float:
     global _suspended_s  # cached, so that a conversion gives the same result each time
     monotonic = time.monotonic()  # first, so that a pause before the next line makes a deadline early and not late
     difference_s = now() - monotonic
-    if abs(difference_s - _suspended_s) > _SUSPEND_S_MIN:
+    if abs(difference_s) <= _SUSPEND_S_MIN:
+        _suspended_s = 0.0
+    elif abs(difference_s - _suspended_s) > _SUSPEND_S_MIN:
         _suspended_s = difference_s
     return _suspended_s
