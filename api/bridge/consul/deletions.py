@@ -11,7 +11,6 @@ hidden. Two things prove a deletion:
 
 from __future__ import annotations
 
-import os
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple
@@ -204,7 +203,9 @@ def _is_one_deletion(keys: list[str], live_keys: list[str]) -> bool:
     """Whether one request can have deleted these keys. The tombstone of ``a10`` also covers that of ``a1``."""
     if all(map(max(keys).startswith, keys)):
         return True
-    directory = _directory_of(os.path.commonprefix(keys))  # noqa: RUF071 (keys are not paths)
+    directory = _directory_of(keys[0])
+    while not all(key.startswith(directory) for key in keys):
+        directory = _directory_of(directory.removesuffix("/"))
     return not any(_below(directory, live_keys))
 
 
