@@ -309,7 +309,10 @@ def test_restarts_change_nothing_a_consul_without_its_data_removes_nothing_and_c
             old_servers.create_bridge_token(sides.consul, tmp_path)
             until_equal(lambda: len(health(sides.old, "moved")), 1)
             until(lambda: "seems to have lost" in bridge.get("/readyz").text, "the bridge reports the lost key")
-            sides.pass_through()
+            # Whole passes, shown by registrations alone: so soon after an outage, a removal may wait for --settle.
+            for name in "first", "second":
+                put(sides.old, "agent/service/register", Name=name, Port=1)
+                until_equal(lambda name=name: len(health(sides.new, name)), 1)
             assert (len(health(sides.new, "kept")), list(keys_of(sides, "config/"))) == (1, ["config/a"])
             assert bridge.terminate(60) == 0
 
