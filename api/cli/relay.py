@@ -26,6 +26,8 @@ ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 MERGE_S = 0.02
 """``timeout`` and systemd signal us first and the other processes a moment later. That counts as one signal."""
 WITNESS_EXIT_S = 0.5
+WAIT_S_MAX = 0.25
+"""A signal that the kernel gives to another thread does not wake the main thread, which has to run its handler."""
 
 
 class Received(NamedTuple):
@@ -78,9 +80,9 @@ class SignalRelay:
             self._queue.put(number)
 
     def receive(self, timeout_s: float) -> Received | None:
-        """Wait for a signal. Return None after the timeout, or when a child has exited."""
+        """Wait for a signal. Return None after the timeout or earlier, for example when a child has exited."""
         try:
-            number = self._queue.get(timeout=timeout_s)
+            number = self._queue.get(timeout=min(timeout_s, WAIT_S_MAX))
         except Empty:
             return None
         is_for_group = False
