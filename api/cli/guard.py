@@ -38,12 +38,12 @@ KILL_MARGIN_S_MAX = 0.5
 SCAN_S = 0.25
 """Interval at which the processes that the program has left behind are listed."""
 SETTLE_S = 2.0
-"""How long they may run before a message names them, or before SIGTERM if the command is ending."""
+"""How long leftover processes may run before a message names them, or before SIGTERM if the command is ending."""
 LEFTOVER_S = 60.0
-"""How long they may hold the lock while all but daemons are idle. Also the interval of the message."""
+"""How long leftover processes may hold the lock while all but daemons are idle. Also the interval of the warning."""
 NAMED_MAX = 5
 FIRST_DESCRIPTOR = 10
-"""Scripts use the lower ones, and 0 to 2 may be closed."""
+"""Lowest descriptor that we pass on. Scripts use the lower ones, and 0 to 2 may be closed."""
 
 
 class GuardedProgram:
@@ -66,7 +66,7 @@ class GuardedProgram:
         self._is_done = False
         """Whether no process is left that has to be stopped."""
         self.exit_code: int | None = None
-        """That of the program in the shell's convention, once it has exited."""
+        """The program's exit code in the shell's convention, or None until it has exited."""
         self.received: dict[int, bool] = {}
         """The signals so far, and whether the last of each kind was for the whole process group."""
 

@@ -54,7 +54,7 @@ class Contender:
         self._callers = WeakSet[object]()
         """The threads or tasks that have called ``acquire``."""
         self._refused = WeakSet[object]()
-        """Those that were refused during the current acquisition, and may call ``release`` in a ``finally`` clause."""
+        """Threads or tasks refused during the current acquisition. They may call ``release`` in a ``finally``."""
         self._refusals = WeakSet[BaseException]()
         """The errors of refused acquisitions. They identify such a ``finally`` clause if another task was refused on
         its behalf, as with ``asyncio.wait_for``."""

@@ -49,7 +49,7 @@ class ConsulAdapter(Adapter):
         self._listed: set[Key] = set()
         """The originals of the last listing."""
         self._period: object | None = None
-        """That of the ``RestoreWatch`` when the last fetch began."""
+        """The value of ``RestoreWatch.period`` when the last fetch began."""
         self._departed: dict[Key, float] = {}
         """When each original was seen to leave."""
 

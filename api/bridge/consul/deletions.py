@@ -38,7 +38,7 @@ class Origin(NamedTuple):
 
     consul_index: int
     servers: frozenset[str]
-    """Each as ``NODE_ID@INDEX``, with the index at which it joined. Empty if they are unknown."""
+    """Consul's servers, each as ``NODE_ID@INDEX`` with the index at which it joined. Empty if unknown."""
 
 
 class KeyListing(NamedTuple):
@@ -50,8 +50,9 @@ class KeyListing(NamedTuple):
     is_blind: bool
     """Whether the token is known not to see all keys below the prefix."""
     period: object | None
-    """That of the ``RestoreWatch`` when the read began, as is ``restore_count``."""
+    """The value of ``RestoreWatch.period`` when the read began."""
     restore_count: int
+    """The value of ``RestoreWatch.count`` when the read began."""
 
 
 class _Sighting(NamedTuple):

@@ -63,7 +63,7 @@ class _Receipt(Struct):
     prefix: str
     consul_index: int
     servers: frozenset[str] = frozenset()
-    """Those of ``Origin``, which identify the cluster. Version 0.4.0 did not write them."""
+    """Consul's servers as in ``Origin.servers``, which identify the cluster. Version 0.4.0 did not write them."""
 
 
 class _Receipts(NamedTuple):

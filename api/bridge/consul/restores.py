@@ -29,9 +29,9 @@ class RestoreWatch:
     def __init__(self, http: Http) -> None:
         self._http = http
         self.count = 0
-        """How often Consul has ended them early. A server that shuts down does that too."""
+        """How often Consul has ended a query early. A server that shuts down does that too."""
         self.period: object | None = None
-        """The same object for as long as no restore can have happened. None while no query is open."""
+        """Identifies the current span of unbroken watching, which had no restore. None while no query is open."""
 
     async def run(self) -> None:
         """Watch until cancelled."""

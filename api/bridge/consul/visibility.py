@@ -30,7 +30,7 @@ class Visibility:
         self._missing: dict[Key, Instance] = {}
         """The copies in Artemis whose originals are not listed, in the order in which they are probed."""
         self.denied: dict[Key, _Subject] = {}
-        """Those of them that the token may not read, each with the service or node that it is denied."""
+        """The missing instances that the token may not read, each with the service or node that it is denied."""
 
     @property
     def has_lost_servers(self) -> bool:
@@ -77,7 +77,7 @@ class Visibility:
         return chosen
 
     async def readable(self, keys: list[Key]) -> list[Key]:
-        """Those of the missing instances whose service and node the token may read now."""
+        """Return the missing instances whose service and node the token may read now."""
         subjects: dict[Key, list[_Subject]] = {}
         for key in keys:
             copy = self._missing[key]
