@@ -7,23 +7,29 @@ import random
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 import httpx
 
 from artemis.client.connection.certificates import Cert, Verify
 from artemis.client.connection.factory import CallFactory
+from artemis.client.connection.nodes import node_urls
 from artemis.client.connection.options import HttpOptions
 from artemis.client.connection.policy import RetryPolicy
 from artemis.client.connection.pool import HttpPool
+from artemis.client.connection.tokens import AccessToken
 from artemis.client.coordination.campaigns import CampaignHandle
 from artemis.client.coordination.keeper import DEFAULT_TTL_MS as SESSION_TTL_MS
 from artemis.client.coordination.keys import KeysHandle, Value, to_bytes
 from artemis.client.coordination.locks import LockHandle, SessionHandle
+from artemis.client.environment import client_arguments, with_variable_name
+from artemis.client.local_instances import local_instance
 from artemis.client.parts import ClientParts
 from artemis.client.registration.calls import DEFAULT_TTL_MS
 from artemis.client.registration.registrations import RegistrationView
 from artemis.client.runtime.base import Environment, Runtime
+from artemis.errors import InvalidInput
+from artemis.model import Instance
 
 TransportT = TypeVar("TransportT")
 RegistrationT = TypeVar("RegistrationT", bound=RegistrationView)
@@ -55,30 +61,35 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
         headers: Mapping[str, str] | None = None,
         auth: httpx.Auth | tuple[str, str] | None = None,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         transport: TransportT | None = None,
         cache_dir: str | os.PathLike[str] | None = None,
         runtime: Environment | None = None,
     ) -> None:
         """Create a client. It connects on first use.
 
-        - ``nodes``: URLs of some or all nodes. With fewer than three, the client discovers the others.
+        - ``nodes``: some or all nodes, each as a URL, ``HOST:PORT`` or ``HOST``. Without a scheme, a ``verify`` or
+          ``cert`` of your own implies https. With fewer than three nodes, the client discovers the others.
         - ``region_id``, ``zone_id``: sent with lookups, for registries that check them.
         - ``default_ttl_ms``: TTL of registrations that specify none, in milliseconds.
         - ``policy``: timeouts and retries of each call.
         - ``verify``, ``cert``, ``headers``, ``auth``, ``transport``: as in httpx, including ``SSL_CERT_FILE`` and
           ``SSL_CERT_DIR``. The files of ``verify`` and ``cert`` are reloaded when they change.
         - ``token``: the bearer token, for a registry that enforces permissions. White space around it is ignored.
+        - ``token_file``: a file with the token, instead of ``token``. Changes of the file apply to later calls.
         - ``cache_dir``: a directory in which followed services are cached, for processes that start during an outage.
 
         Proxy environment variables are ignored: behind a proxy, a refused connection says nothing about the node.
         Raises ``InvalidInput``.
         """
         environment = runtime or Environment()
+        self._configured_urls = node_urls(nodes, tls=verify not in (True, False, None) or bool(cert))
         factory = CallFactory(
-            nodes,
+            self._configured_urls,
             policy=policy or RetryPolicy(),
             rng=random.Random(environment.seed),
             new_request_id=lambda: uuid.uuid4().hex,
+            token_headers=AccessToken(token, token_file).headers,
         )
         options = HttpOptions(
             uses_tls=any(node.startswith("https:") for node in factory.nodes.nodes),
@@ -86,7 +97,6 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
             cert=cert,
             headers=headers,
             auth=auth,
-            token=token,
             transport=transport,
         )
         new_runtime = self._new_runtime
@@ -105,6 +115,31 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
 
         self._new_parts = new_parts
         self._open()
+
+    @classmethod
+    def from_env(cls, **arguments: Any) -> Self:
+        """Create a client from the environment variables that the ``artemis`` command reads.
+
+        They are ``ARTEMIS_SERVERS``, ``ARTEMIS_TOKEN`` or ``ARTEMIS_TOKEN_FILE``, ``ARTEMIS_CACERT``, ``ARTEMIS_CERT``
+        and ``ARTEMIS_KEY``. ``arguments`` are passed to the constructor, and take precedence.
+
+        Raises ``InvalidInput`` with the name of the variable or argument.
+        """
+        try:
+            return cls(**client_arguments(arguments))
+        except InvalidInput as exc:
+            raise with_variable_name(exc, arguments) from None
+
+    def local_instance(self, service_id: str, port: int | None = None, **fields: Any) -> Instance:
+        """Describe an instance on this machine, with the defaults of ``artemis run``. This registers nothing.
+
+        ``fields`` are those of ``Instance``. By default, ``ip`` is the address from which this machine reaches the
+        cluster, ``url`` is ``http://IP:PORT/``, and ``instance_id`` is ``HOSTNAME-PORT``. Region and zone come from
+        ``ARTEMIS_REGION`` and ``ARTEMIS_ZONE``. A process without a port or URL is called ``HOSTNAME-PID``.
+
+        Raises ``InvalidInput``.
+        """
+        return local_instance(self._configured_urls, service_id, {**fields, "port": port})
 
     @staticmethod
     @abstractmethod

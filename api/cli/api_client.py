@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,14 +14,13 @@ import click
 
 from artemis.api.cli.options import options
 from artemis.api.cli.output import EXIT_UNKNOWN, EXIT_USAGE, CommandError, duration, hint, to_command_error
-from artemis.api.config.text_files import decode_text, parse_token
-from artemis.api.service.endpoints import node_urls
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
+from artemis.text_files import parse_token
 
 if TYPE_CHECKING:  # imported lazily, to keep --help fast
     import httpx
 
-    from artemis.client import ArtemisClient, Reply
+    from artemis.client import ArtemisClient, Reply, RetryPolicy
 
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 50.0
@@ -36,7 +36,9 @@ REQUEST_ID = click.option(
 
 def servers() -> list[str]:
     """Return the URLs of ``--server``. The options for TLS imply https."""
-    urls = node_urls(options().server, tls=bool(options().cacert or options().cert))
+    from artemis.client.connection.nodes import node_urls, split_nodes
+
+    urls = node_urls(split_nodes(options().server), tls=bool(options().cacert or options().cert))
     if not urls:
         raise CommandError("--server must name a node, such as http://127.0.0.1:8080", EXIT_USAGE)
     return urls
@@ -52,25 +54,11 @@ def allow_long_requests() -> None:
     click.get_current_context().meta[_IS_LONG] = True
 
 
-def token() -> str | None:
-    """Return the token from ``--token-file`` or ``ARTEMIS_TOKEN``, if any."""
-    path = options().token_file
-    source = "ARTEMIS_TOKEN" if path is None else f"--token-file = {path}"
-    try:
-        if path is not None:
-            return parse_token(decode_text(path.read_bytes()))
-        return parse_token(text) if (text := os.environ.get("ARTEMIS_TOKEN")) else None
-    except OSError as exc:
-        raise CommandError(f"{source}: cannot be read: {exc.strerror}", EXIT_USAGE) from exc
-    except ValueError as exc:
-        raise CommandError(f"{source}: {exc}", EXIT_USAGE) from exc
-
-
 def connect(
     urls: Sequence[str] | None = None, budget_s: float | None = None, attempts: int | None = None
 ) -> ArtemisClient:
     """Return a client for ``urls`` (default: ``--server``) whose calls time out after ``budget_s`` seconds."""
-    from artemis.client import ArtemisClient, RetryPolicy
+    from artemis.client import RetryPolicy
 
     logging.getLogger("artemis.client").addHandler(logging.NullHandler())  # commands report errors themselves
     urls = urls or servers()
@@ -80,17 +68,25 @@ def connect(
     policy = replace(RetryPolicy().within(budget_s), budget_s=budget_s, attempts_max=attempts)
     if _IS_LONG in click.get_current_context().meta:
         policy = replace(policy, read_timeout_s=min(budget_s, LONG_TIMEOUT_S) / 2)
-    verify, certificate = _tls()
-    return ArtemisClient(urls, policy=policy, token=token(), verify=verify, cert=certificate)
+    return _new_client(urls, policy)
 
 
 def connect_to(url: str, wait_s: float) -> ArtemisClient:
     """Return a client that sends each request once, to this member only, and waits ``wait_s`` for its response."""
-    from artemis.client import ArtemisClient, RetryPolicy
+    from artemis.client import RetryPolicy
 
     policy = RetryPolicy(budget_s=wait_s + timeout_s(), read_timeout_s=wait_s, attempts_max=1)
+    return _new_client([url], policy)
+
+
+def _new_client(urls: Sequence[str], policy: RetryPolicy) -> ArtemisClient:
+    from artemis.client import ArtemisClient
+
     verify, certificate = _tls()
-    return ArtemisClient([url], policy=policy, token=token(), verify=verify, cert=certificate)
+    token_file = options().token_file
+    secret = token() if token_file is None else None  # the client reads a file itself, and again when it changes
+    with _token_file_errors():
+        return ArtemisClient(urls, policy=policy, token=secret, token_file=token_file, verify=verify, cert=certificate)
 
 
 def http() -> httpx.Client:
@@ -102,6 +98,32 @@ def http() -> httpx.Client:
     secret = token()
     headers = {} if secret is None else {"authorization": f"Bearer {secret}"}
     return httpx.Client(verify=tls_context(*_tls()), headers=headers, timeout=timeout_s(), trust_env=False)
+
+
+def token() -> str | None:
+    """Return the token from ``--token-file`` or ``ARTEMIS_TOKEN``, if any."""
+    from artemis.client.connection.tokens import read_token
+
+    if (path := options().token_file) is not None:
+        with _token_file_errors():
+            return read_token(path)
+    if not (text := os.environ.get("ARTEMIS_TOKEN")):
+        return None
+    try:
+        return parse_token(text)
+    except ValueError as exc:
+        raise CommandError(f"ARTEMIS_TOKEN: {exc}", EXIT_USAGE) from exc
+
+
+@contextmanager
+def _token_file_errors() -> Iterator[None]:
+    """Report an unusable token file under the name of its option."""
+    try:
+        yield
+    except InvalidInput as exc:
+        if exc.field != "token_file":
+            raise
+        raise CommandError(f"--token-file = {exc.rule}", EXIT_USAGE) from exc
 
 
 def _tls() -> tuple[str | bool, tuple[str, ...] | None]:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import urlsplit
 
 import click
 from click.core import ParameterSource
@@ -29,15 +27,15 @@ from artemis.api.cli.output import (
     warn,
 )
 from artemis.api.cli.services import fail_not_found
-from artemis.api.service.endpoints import address_of, parse_host
 from artemis.api.service.text import counted
-from artemis.errors import ArtemisError, Unavailable
+from artemis.errors import ArtemisError, InvalidInput, Unavailable
 from artemis.model import canonical
 
 WAIT_S = 60.0
 POLL_S = 0.05
 
 _KEY = ("region_id", "service_id", "instance_id")
+_PARAMETER_OF = {"service_id": "SERVICE", "instance_id": "INSTANCE", "url": "--url", "ip": "--ip"}
 
 instance_options = combine(
     single_option("--port", type=click.IntRange(1, 65_535), help="The port on which the instance listens."),
@@ -52,36 +50,32 @@ instance_options = combine(
 """The options that describe an instance, for ``instance_fields``."""
 
 
-def instance_fields(service: str, instance: str, given: Mapping[str, Any]) -> dict[str, Any]:
+def instance_fields(
+    service: str, instance: str, given: Mapping[str, Any], *, needs_address: bool = True
+) -> dict[str, Any]:
     """Build an instance in the API's format from ``instance_options``. Raises ``UsageError``."""
-    for name, value in (("SERVICE", service), ("INSTANCE", instance or None), ("--url", given["url"])):
-        if value is not None and not value.strip():
-            raise click.UsageError(f"{name} must not be empty")
-    url, metadata = given["url"], _metadata(given["metadata"], given["tag"])
-    try:
-        parts = urlsplit(url or "")
-        port = given["port"] or parts.port or 0
-    except ValueError as exc:
-        raise click.BadParameter(str(exc), param_hint="--url") from exc
-    if not port and url is None:
+    from artemis.client.local_instances import local_instance
+
+    url = given["url"]
+    if needs_address and not given["port"] and url is None:
         raise click.UsageError("give --port or --url, so that clients can reach the instance")
-    if url is not None and "://" not in url:
-        warn(f"The URL {url!r} has no scheme, such as http:// or tcp://, so clients may not be able to use it.")
-    host = parts.hostname or ""
-    ip_in_url = host if re.fullmatch(r"[\d.]+|.*:.*", host) else ""
-    ip = _checked_ip(given["ip"]) or (_local_address() if url is None else ip_in_url)
-    return {
+    fields = {
         "region_id": given["region"],
         "zone_id": given["zone"],
-        "service_id": service,
-        "instance_id": instance or f"{socket.gethostname()}-{port}",
-        "ip": ip,
-        "port": port,
-        "url": url or f"http://{address_of(ip, port)}/",
-        "status": "up",
+        "instance_id": instance or None,
+        "ip": given["ip"],
+        "port": given["port"],
+        "url": url,
         "group_id": given["group"],
-        "metadata": metadata or None,
+        "metadata": _metadata(given["metadata"], given["tag"]) or None,
     }
+    try:
+        described = local_instance(servers(), service, fields)
+    except InvalidInput as exc:
+        raise click.UsageError(f"{_PARAMETER_OF.get(exc.field, exc.field)} {exc.rule}") from exc
+    if url is not None and "://" not in url:
+        warn(f"The URL {url!r} has no scheme, such as http:// or tcp://, so clients may not be able to use it.")
+    return {name: getattr(described, name) for name in ("service_id", "status", *fields)}
 
 
 def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
@@ -98,27 +92,6 @@ def _metadata(pairs: Sequence[str], tags: Sequence[str]) -> dict[str, str]:
     if tags:
         metadata["tags"] = ",".join(filter(None, (metadata.get("tags"), *tags)))
     return metadata
-
-
-def _checked_ip(text: str | None) -> str | None:
-    """Return the value of ``--ip`` without brackets. With a port or a scheme, it would make an invalid URL."""
-    ip = (text or "").removeprefix("[").removesuffix("]")
-    if (":" in ip or "/" in ip) and parse_host(ip.partition("%")[0]) is None:
-        raise click.BadParameter(f"must be an address without scheme or port, not {text!r}", param_hint="--ip")
-    return ip or None
-
-
-def _local_address() -> str:
-    """Return the local IP address on the route to the cluster. Connecting a UDP socket sends nothing."""
-    parts = urlsplit(servers()[0])
-    try:
-        found = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)
-        family, _, _, _, address = found[0]
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(address)
-            return str(probe.getsockname()[0])
-    except OSError as exc:
-        raise click.UsageError(f"give --ip, because the address of this machine cannot be found: {exc}") from exc
 
 
 @click.command(cls=CliCommand, short_help="Register an instance.")

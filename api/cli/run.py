@@ -41,7 +41,9 @@ STANDBY_S = 1.0
 @click.command(cls=CliCommand, short_help="Run a program and keep it registered.")
 @click.argument("service", shell_complete=service_names)
 @click.argument("command", metavar="-- COMMAND…", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--instance", metavar="NAME", default="", help="The instance id. [default: HOSTNAME-PORT]")
+@click.option(
+    "--instance", metavar="NAME", default="", help="The instance id. [default: HOSTNAME-PORT, or HOSTNAME-PID]"
+)
 @instance_options
 @check_options
 @click.option("--ttl", metavar="TIME", type=seconds, default="20s", show_default=True, help="Lease TTL.")
@@ -63,7 +65,8 @@ def run(
     signal that ended it. The program keeps running if no node responds.
 
     With --primary, COMMAND starts when the instance is elected, with the fencing token in ARTEMIS_LOCK_TOKEN. It is
-    stopped before another instance can be elected, also if no node responds for most of --ttl.
+    stopped before another instance can be elected, also if no node responds for most of --ttl, and then competes
+    again. Such a program needs no port, so this also runs a scheduler on exactly one of several machines.
 
     Example: artemis run orders --port 8080 -- gunicorn orders:app
     """
@@ -73,7 +76,7 @@ def run(
         raise CommandError(
             "--drain cannot be combined with --primary: the successor starts after the program", EXIT_USAGE
         )
-    fields = instance_fields(service, instance, given)
+    fields = instance_fields(service, instance, given, needs_address=not primary)
     checks = [Check(**check) for check in check_fields(given, fields["url"])]
     ttl_ms = round(ttl * 1000)
     with SignalRelay() as signals:

@@ -17,7 +17,7 @@ from artemis.api.config.permissions import read_failure
 from artemis.api.config.rules import check, read_secrets
 from artemis.api.config.settings import Config
 from artemis.api.config.table import ENV_PREFIX, ConfigError, ExplicitValue, build_struct, flatten, quote, settings
-from artemis.api.config.text_files import decode_text
+from artemis.text_files import decode_text
 
 
 def load(flags: Mapping[str, str | bool | None], environ: Mapping[str, str], config_file: str | None = None) -> Config:

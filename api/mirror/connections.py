@@ -4,37 +4,18 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Generator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
-import httpx
 
-from artemis.api.config.text_files import decode_text, parse_token
-from artemis.api.service.endpoints import PORT_MAX, node_urls
+from artemis.api.service.endpoints import PORT_MAX
 from artemis.client import AsyncArtemisClient, InvalidInput, RetryPolicy
+from artemis.client.connection.nodes import split_nodes
+from artemis.text_files import parse_token
 
 POLICY = RetryPolicy(budget_s=10.0, read_timeout_s=5.0)
 """Twice the default, because thousands of instances are read and written at a time."""
-
-
-class TokenFile(httpx.Auth):
-    """Reads the token for each request, because Kubernetes replaces the files of a Secret while the pod runs."""
-
-    def __init__(self, path: Path) -> None:
-        """Raises ``OSError`` or ``ValueError``."""
-        self._path = path
-        self._token = self._read()
-
-    def _read(self) -> str:
-        return parse_token(decode_text(self._path.read_bytes()))
-
-    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
-        with suppress(OSError, ValueError):  # keep the last token while the file is being replaced
-            self._token = self._read()
-        request.headers["authorization"] = f"Bearer {self._token}"
-        yield request
 
 
 def artemis_client(
@@ -49,26 +30,24 @@ def artemis_client(
     """Return a client for the URLs in ``servers``, each of which may be a list with commas."""
     if key and not cert:
         raise click.UsageError("--key requires --cert")
-    try:
-        auth = None if token_file is None else TokenFile(token_file)
-    except (OSError, ValueError) as exc:
-        raise click.UsageError(f"--token-file {token_file}: {exc}") from exc
-    text = "" if auth else os.environ.get("ARTEMIS_TOKEN", "").strip()
+    text = "" if token_file else os.environ.get("ARTEMIS_TOKEN", "").strip()
     try:
         token = parse_token(text) if text else None
     except ValueError as exc:
         raise click.UsageError(f"ARTEMIS_TOKEN: {exc}") from exc
     try:
         return AsyncArtemisClient(
-            node_urls(servers, tls=bool(cacert or cert)),
+            split_nodes(servers),
             region_id=region,
             policy=POLICY,
-            auth=auth,
             token=token,
+            token_file=token_file,
             verify=str(cacert) if cacert else True,
             cert=tuple(str(path) for path in (cert, key) if path) or None,
         )
     except InvalidInput as exc:
+        if exc.field == "token_file":
+            raise click.UsageError(f"--token-file {exc.rule}") from exc
         raise click.UsageError(f"cannot create a client of Artemis: {exc}") from exc
 
 

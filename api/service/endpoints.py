@@ -1,9 +1,8 @@
-"""The scheme, host and port at which an instance or a node is reached."""
+"""The scheme, host and port at which an instance is reached."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 from socket import AF_INET, inet_pton
@@ -12,7 +11,6 @@ from typing import Literal
 from artemis.model import Instance, canonical
 
 PORT_MAX = 65_535
-NODE_PORT = 8080
 HOST_CHARACTERS_MAX = 253
 
 Scheme = Literal["http", "https"]
@@ -70,16 +68,3 @@ def parse_host(text: str | None) -> tuple[str, bool] | None:
 def address_of(host: str, port: int) -> str:
     """``host:port``, with IPv6 in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def node_urls(servers: Iterable[str], *, tls: bool) -> list[str]:
-    """The URLs in the values of a ``--server`` option: lists, with commas, of URLs, ``HOST:PORT`` or ``HOST``."""
-    return [_node_url(each.strip(), tls) for given in servers for each in given.split(",") if each.strip()]
-
-
-def _node_url(server: str, tls: bool) -> str:
-    if "://" in server:
-        return server
-    address, slash, path = server.partition("/")
-    port = "" if ":" in address.rpartition("]")[2] else f":{NODE_PORT}"
-    return f"{'https' if tls else 'http'}://{address}{port}{slash}{path}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 from urllib.parse import urlencode
@@ -13,7 +13,7 @@ import msgspec
 
 from artemis.client.connection import responses, wire
 from artemis.client.connection.call import Call, ClientSession, Operation
-from artemis.client.connection.nodes import NodeSelector, redact_credentials
+from artemis.client.connection.nodes import NodeSelector
 from artemis.client.connection.policy import RetryBudget, RetryPolicy
 from artemis.client.connection.responses import Parser
 from artemis.client.results import CONSISTENCIES, Consistency, Reply
@@ -27,15 +27,21 @@ class CallFactory:
     """Builds calls with the nodes, policy and session of one client. Invalid arguments raise ``InvalidInput``."""
 
     def __init__(
-        self, nodes: Sequence[str], *, policy: RetryPolicy, rng: random.Random, new_request_id: Callable[[], str]
+        self,
+        nodes: Sequence[str],
+        *,
+        policy: RetryPolicy,
+        rng: random.Random,
+        new_request_id: Callable[[], str],
+        token_headers: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
-        if isinstance(nodes, str) or not isinstance(nodes, Iterable):
-            raise InvalidInput("nodes", f"must be a list of URLs, not {redact_credentials(repr(nodes))}")
         if not isinstance(policy, RetryPolicy):
             raise InvalidInput("policy", f"must be a RetryPolicy, not {policy!r}")
         self.policy = policy
         self.rng = rng
         self._new_request_id = new_request_id
+        self.token_headers = token_headers
+        """Returns the header with the current access token. All attempts of a call send the same one."""
         self.nodes = NodeSelector(nodes, rng)
         self.session = ClientSession()
         self._retries = RetryBudget()
@@ -129,7 +135,7 @@ class CallFactory:
         ``changes`` marks a write, which gets a request ID unless it is ``idempotent``. Without ``policy``, the client's
         policy applies, shortened to ``budget_s``.
         """
-        merged = {"accept": "application/json", **headers}
+        merged = {"accept": "application/json", **self.token_headers(), **headers}
         if body:
             merged["content-type"] = "application/json"
         if changes and not idempotent and "x-artemis-request-id" not in merged:

@@ -20,6 +20,7 @@ DISCOVERY_BELOW_NODES = 3
 DISCOVERY_INTERVAL_S = 60.0
 DISCOVERY_RETRY_S = 5.0
 DISCOVERED_MAX = 50
+DEFAULT_PORT = 8080
 
 
 @dataclass(slots=True)
@@ -139,6 +140,28 @@ class NodeSelector:
         ceiling_s = min(AVOID_MAX_S, AVOID_BASE_S * 2.0 ** min(health.failures, 30))
         health.failures += 1
         health.failed_at, health.backoff_s = now, self._rng.uniform(ceiling_s / 2, ceiling_s)
+
+
+def split_nodes(lists: Iterable[str]) -> list[str]:
+    """Return the nodes in comma-separated lists, such as the values of ``--server``."""
+    return [node.strip() for text in lists for node in text.split(",") if node.strip()]
+
+
+def node_urls(nodes: Iterable[str], *, tls: bool) -> list[str]:
+    """Complete each ``HOST:PORT`` or ``HOST`` to a URL, with https if ``tls`` is set. Raises ``InvalidInput``."""
+    if isinstance(nodes, str) or not isinstance(nodes, Iterable):
+        raise InvalidInput("nodes", f"must be a list of URLs, not {redact_credentials(repr(nodes))}")
+    urls = []
+    for node in nodes:
+        if not isinstance(node, str):
+            raise InvalidInput("nodes", f"must be a list of URLs, not of {type(node).__name__}")
+        if "://" in node:
+            urls.append(node)
+            continue
+        address, slash, path = node.partition("/")
+        port = "" if ":" in address.rpartition("]")[2] else f":{DEFAULT_PORT}"
+        urls.append(f"{'https' if tls else 'http'}://{address}{port}{slash}{path}")
+    return urls
 
 
 def _parse_node_url(node: str) -> tuple[str, Mapping[str, str]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import ssl
 from collections.abc import Mapping
 from typing import Any
@@ -24,7 +23,6 @@ class HttpOptions:
         cert: Cert,
         headers: Mapping[str, str] | None,
         auth: httpx.Auth | tuple[str, str] | None,
-        token: str | None,
         transport: Any,
     ) -> None:
         for field, value in (("auth", auth), ("transport", transport)):
@@ -35,9 +33,8 @@ class HttpOptions:
         self._cert = cert if uses_tls else None
         self._tls = tls_context(self._verify, self._cert)
         self._tls_type = ssl.SSLContext
-        token_header = {} if token is None else _authorization(token)
         self.client_arguments: dict[str, Any] = {
-            "headers": {**(headers or {}), **token_header},
+            "headers": dict(headers or {}),
             "auth": auth,
             "trust_env": False,
         }
@@ -58,14 +55,3 @@ def is_of_httpx2(value: object) -> bool:
     """Whether ``value`` is an object of httpx2, whose classes look like those of httpx but are not compatible."""
     packages = {base.__module__.partition(".")[0] for base in type(value).__mro__}
     return "httpx2" in packages and "httpx" not in packages
-
-
-def _authorization(token: str) -> dict[str, str]:
-    # A token that was read from a file ends with a newline. It may also begin with a byte order mark, which is three
-    # characters if ``open`` has decoded it in a Windows code page.
-    token = token.strip().removeprefix("\N{BYTE ORDER MARK}").removeprefix("\xef\xbb\xbf").strip()
-    if not token:
-        raise InvalidInput("token", "is empty")
-    if not re.fullmatch(r"[!-~]+", token):
-        raise InvalidInput("token", "must be one word of printable ASCII characters")
-    return {"authorization": f"Bearer {token}"}

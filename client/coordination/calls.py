@@ -62,6 +62,7 @@ def post(
     *,
     idempotent: bool = False,
     budget_s: float = float("inf"),
+    headers: Mapping[str, str] = {},
 ) -> Call[T]:
     """Build a write. Fields that are None are omitted, and bytes are sent as base64."""
     return factory.new_call(
@@ -70,6 +71,7 @@ def post(
         make_plain_parser(response_type),
         _encode(body),
         changes=True,
+        headers=headers,
         idempotent=idempotent,
         budget_s=budget_s,
     )
@@ -81,7 +83,11 @@ def get(factory: CallFactory, what: str, path: str, query: Mapping[str, object],
 
 
 def renewal(
-    factory: CallFactory, session_id: str, budget_s: float, backoff_s_max: Callable[[float], float]
+    factory: CallFactory,
+    session_id: str,
+    headers: Mapping[str, str],
+    budget_s: float,
+    backoff_s_max: Callable[[float], float],
 ) -> Call[SessionResponse]:
     """Build a renewal. It has no request ID, because a cached outcome would not extend the session."""
     return factory.new_call(
@@ -90,6 +96,7 @@ def renewal(
         make_plain_parser(SessionResponse),
         _encode({"id": session_id}),
         changes=True,
+        headers=headers,
         idempotent=True,
         budget_s=budget_s,
         # Its own budget: the retries of other calls during an outage must not cost a lock.
@@ -99,7 +106,7 @@ def renewal(
 
 
 def session_poll(
-    factory: CallFactory, session_id: str, since: int, *, wait_s: float, slack_s: float
+    factory: CallFactory, session_id: str, headers: Mapping[str, str], since: int, *, wait_s: float, slack_s: float
 ) -> Call[SessionResponse]:
     """Build one attempt at a long poll, which fails if it takes ``slack_s`` seconds longer than ``wait_s``."""
     policy = replace(
@@ -113,6 +120,7 @@ def session_poll(
         "watch of a session",
         poll_url("/sessions/watch", {"id": session_id, "since": since}),
         make_plain_parser(SessionResponse),
+        headers=headers,
         policy=policy,
         node_budget_ms=max(1, int(slack_s * 600)),
         interruptible=True,

@@ -62,8 +62,17 @@ class SessionKeeper:
 
     instance_key: InstanceKey | None = None
 
-    def __init__(self, client: Coordinator, session: SessionState, ttl_ms: int, created_at: float) -> None:
+    def __init__(
+        self,
+        client: Coordinator,
+        session: SessionState,
+        ttl_ms: int,
+        created_at: float,
+        token_headers: Mapping[str, str],
+    ) -> None:
         self._client = client
+        self.token_headers = token_headers
+        """The access token that opened the session. The token file may since have changed to one that cannot use it."""
         self._pid = os.getpid()
         self._ttl_s = ttl_ms / 1000
         self._revision = session.revision
@@ -91,9 +100,11 @@ class SessionKeeper:
         """Create a session. It is not renewed before ``start``."""
         client.runtime.check_usable()
         body = {"name": name, "ttl_ms": ttl_ms}
-        call = calls.post(client.factory, "creation of a session", "/sessions/create", body, calls.SessionResponse)
+        headers = client.factory.token_headers()
+        what = "creation of a session"
+        call = calls.post(client.factory, what, "/sessions/create", body, calls.SessionResponse, headers=headers)
         response = await client.connection.call(call)
-        return cls(client, response.session, ttl_ms, call.applied_not_before)
+        return cls(client, response.session, ttl_ms, call.applied_not_before, headers)
 
     @classmethod
     async def open(cls, client: Coordinator, name: str, ttl_ms: int) -> SessionKeeper:
@@ -147,7 +158,15 @@ class SessionKeeper:
         await self._discover_members()  # now, because the only known node may fail as soon as the lock is held
         body = {**fields, "session": self.id, "attempt": 1}
         what = f"acquisition of {fields['name']!r}"
-        call = calls.post(self._client.factory, what, "/locks/acquire", body, calls.ClaimResponse, idempotent=True)
+        call = calls.post(
+            self._client.factory,
+            what,
+            "/locks/acquire",
+            body,
+            calls.ClaimResponse,
+            idempotent=True,
+            headers=self.token_headers,
+        )
         claim = (await self._client.connection.call(call)).claim
         if claim is None:
             return False
@@ -195,7 +214,14 @@ class SessionKeeper:
             client.forget(self)
         what, body = "end of a session", {"id": self.id}
         call = calls.post(
-            client.factory, what, "/sessions/close", body, calls.Acknowledgement, idempotent=True, budget_s=budget_s
+            client.factory,
+            what,
+            "/sessions/close",
+            body,
+            calls.Acknowledgement,
+            idempotent=True,
+            budget_s=budget_s,
+            headers=self.token_headers,
         )
         try:
             await client.connection.call(call)
@@ -253,7 +279,9 @@ class SessionKeeper:
         while self.holder is not None and self.deadline > runtime.clock() + STOP_S_MAX:
             if self.was_released or self._is_closing or runtime.is_closed:
                 return
-            call = calls.session_poll(client.factory, self.id, self._revision, wait_s=STOP_S_MAX, slack_s=STOP_S_MAX)
+            call = calls.session_poll(
+                client.factory, self.id, self.token_headers, self._revision, wait_s=STOP_S_MAX, slack_s=STOP_S_MAX
+            )
             outcome = await runtime.attempt(client.connection.call(call))
             if isinstance(outcome, BaseException):
                 self._end_if_refused(outcome, is_renewal=False)
@@ -278,6 +306,8 @@ class SessionKeeper:
         code = error.code if isinstance(error, Refused) else None
         if code == calls.SESSION_NOT_FOUND:
             self._end_within(MARGIN * self._ttl_s, _EXPIRED)
+        elif code in _TOKEN_REFUSED and (current := self._client.factory.token_headers()) != self.token_headers:
+            self.token_headers = current  # a new secret under the same token name still owns the session
         elif code in _TOKEN_REFUSED:
             # This may be a restored cluster, which knows neither the token nor the lock.
             self._log_loss(error)
@@ -302,6 +332,7 @@ class SessionKeeper:
         call = calls.session_poll(
             client.factory,
             self.id,
+            self.token_headers,
             revision,
             wait_s=min(max(0.001, self._until_renewal_s), POLL_S_MAX),
             # A node that hangs may delay the next renewal only by this much.
@@ -315,7 +346,7 @@ class SessionKeeper:
 
     async def _renew(self) -> None:
         budget_s = self._ttl_s if self._is_waiting else max(0.001, self.remaining_s)
-        call = calls.renewal(self._client.factory, self.id, budget_s, lambda _now: self._ttl_s / 20)
+        call = calls.renewal(self._client.factory, self.id, self.token_headers, budget_s, lambda _now: self._ttl_s / 20)
         response = await self._client.connection.call(call, self.ended)
         self._observe(response.session, renewed_at=call.applied_not_before)
 

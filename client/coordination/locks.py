@@ -31,6 +31,11 @@ class SessionHandle:
         return self._keeper.is_alive
 
 
+def token_headers_of(session: SessionHandle) -> Mapping[str, str]:
+    """Return the header with the access token that owns a session. No other token may write its keys."""
+    return session._keeper.token_headers
+
+
 class AsyncSession(SessionHandle):
     """A session of an ``AsyncArtemisClient``."""
 

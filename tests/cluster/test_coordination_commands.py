@@ -136,6 +136,22 @@ def test_run_moves_the_program_with_the_primary(start, artemis, client, service,
     until(lambda: view.primary is not None and view.primary.instance_id == "a")
 
 
+def test_a_program_without_a_port_runs_once_also_on_one_machine(start, artemis, client, service, tmp_path):
+    def candidate(name):
+        return start("run", service, "--primary", "--", "sh", "-c", 'echo $$ > "$0"; exec sleep 300', tmp_path / name)
+
+    view = client.follow(service, any_status=True)
+    first = candidate("a")
+    pid_in(tmp_path / "a")
+    second = candidate("b")
+    until(lambda: sorted(each.status for each in view.instances) == ["starting", "up"])
+    assert not (tmp_path / "b").exists()
+    first.terminate()
+    pid_in(tmp_path / "b")
+    until(lambda: view.primary is not None and view.primary.instance_id.endswith(f"-{second.pid}"))
+    assert artemis("run", service, "--", "true")[0] == 2  # any other program still needs an address
+
+
 def test_the_cluster_chooses_and_moves_a_primary(artemis, client, service):
     for name in "ab":
         client.register(Instance(service_id=service, instance_id=name, url=f"http://{name}.test/"))

@@ -15,9 +15,9 @@ from artemis.api.cli.apply import formats, locations
 from artemis.api.cli.apply.formats import SUFFIXES, Document
 from artemis.api.cli.apply.scanning import stable_scan
 from artemis.api.cli.apply.validation import INVALID, Validator, is_null
-from artemis.api.config.text_files import decode_text
 from artemis.api.service.declarative.definitions import OBJECTS_MAX, SECTIONS, Definition, File, label_of
 from artemis.ownership import ObjectRef
+from artemis.text_files import decode_text
 
 _PATH_PART = re.compile(r"\[(\d+)\]|([^.\[]+)")
 

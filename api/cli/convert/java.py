@@ -11,7 +11,7 @@ from artemis.api.cli.convert.draft import ConvertError, Draft
 from artemis.api.config.addresses import RAFT_PORT_OFFSET, Url
 from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.table import quote
-from artemis.api.config.text_files import decode_text
+from artemis.text_files import decode_text
 
 SERVICE = "artemis.service."
 LEASES = SERVICE + "registry.{}.lease-manager."

@@ -8,7 +8,7 @@ import tomllib
 from artemis.api.cli.convert.draft import ConvertError, Draft
 from artemis.api.config.addresses import RAFT_PORT_OFFSET, Address, Url
 from artemis.api.config.table import quote
-from artemis.api.config.text_files import decode_text
+from artemis.text_files import decode_text
 
 SECTIONS = {"server", "cluster", "replication", "lease", "cache", "ratelimit", "logging", "database", "registry"}
 RENEWAL_S = 30

@@ -20,12 +20,12 @@ import msgspec
 import orjson
 from starlette.exceptions import HTTPException
 
-from artemis.api.config.text_files import is_utf16
 from artemis.api.http.errors import ValidationError, bad_request, too_large
 from artemis.api.http.json_bounds import BoundedJson
 from artemis.api.protocols.dialects import schemas
 from artemis.api.service.json_depth import TooDeep, decode_json
 from artemis.api.service.text import QUOTED_CHARACTERS_MAX, shown, whole_number
+from artemis.text_files import is_utf16
 
 Naming = Literal["camel", "snake"]
 

@@ -127,7 +127,7 @@ def test_what_is_no_instance_and_no_policy_is_refused(new_driver: NewDriver, clu
 
 @pytest.mark.parametrize(
     "nodes",
-    [[], "http://127.0.0.1:1", ["127.0.0.1:8081"], ["ftp://a"], ["http://a:x"], ["http://a b"], None, 5, [None]],
+    [[], "http://127.0.0.1:1", ["127.0.0.1:x"], [""], ["ftp://a"], ["http://a:x"], ["http://a b"], None, 5, [None]],
 )
 def test_bad_addresses_are_refused(nodes: Any) -> None:
 

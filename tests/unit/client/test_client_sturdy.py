@@ -391,7 +391,7 @@ def test_a_password_in_a_url_is_sent_and_shown_nowhere(caplog: pytest.LogCapture
 
 
 @pytest.mark.parametrize(
-    "nodes", [["http://u:secret@h:port"], "http://u:secret@h", ["http://u:sec/ret@h"], ["u:sec@h"]]
+    "nodes", [["http://u:secret@h:port"], "http://u:secret@h", ["http://u:sec/ret@h"], ["u:sec@h:port"]]
 )
 def test_a_bad_url_is_named_without_its_password(nodes: list[str]) -> None:
     with pytest.raises(InvalidInput) as caught:

@@ -8,13 +8,11 @@ import sys
 from pathlib import Path
 from typing import get_args
 
-import httpx
 import pytest
 from click.testing import CliRunner
 from prometheus_client import generate_latest
 
 from artemis.api.mirror import connections
-from artemis.api.mirror.connections import TokenFile
 from artemis.client.kubernetes import cli, launcher
 from artemis.client.kubernetes.status import Reason, Status
 from tools.releases import ROOT, uv
@@ -72,25 +70,9 @@ def test_a_bad_setting_is_named(flags, message, tmp_path, monkeypatch):
     assert "secret" not in result.output
 
 
-def test_a_token_file_may_be_saved_by_any_editor_and_replaced_while_the_sync_runs(tmp_path):
-    path = tmp_path / "token"
-    path.write_bytes(b"\xef\xbb\xbffirst\r\n")
-    auth = TokenFile(path)
-
-    def header():
-        return next(auth.auth_flow(httpx.Request("GET", "http://127.0.0.1"))).headers["authorization"]
-
-    assert header() == "Bearer first"
-    path.unlink()
-    assert header() == "Bearer first"
-    path.write_text("second")
-    assert header() == "Bearer second"
-
-
-def test_a_server_needs_no_scheme(monkeypatch):
-    monkeypatch.setattr(connections, "AsyncArtemisClient", lambda urls, **_: urls)
-    urls = connections.artemis_client(["127.0.0.1:8081, n2"], None, token_file=None, cacert=None, cert=None, key=None)
-    assert urls == ["http://127.0.0.1:8081", "http://n2:8080"]
+def test_a_server_needs_no_scheme():
+    client = connections.artemis_client(["127.0.0.1:8081, n2"], None, token_file=None, cacert=None, cert=None, key=None)
+    assert client._configured_urls == ["http://127.0.0.1:8081", "http://n2:8080"]
 
 
 def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch):

@@ -1,0 +1,70 @@
+"""The environment variables that configure a client. The command line reads the same ones."""
+
+from __future__ import annotations
+
+import difflib
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from artemis.client.connection.nodes import split_nodes
+from artemis.errors import InvalidInput
+from artemis.text_files import parse_token
+
+PREFIX = "ARTEMIS_"
+DEFAULT_SERVER = "http://127.0.0.1:8080"
+_NAMES = ("SERVERS", "TOKEN", "TOKEN_FILE", "CACERT", "CERT", "KEY")
+_VARIABLE_OF = {
+    "nodes": "ARTEMIS_SERVERS",
+    "token": "ARTEMIS_TOKEN",
+    "token_file": "ARTEMIS_TOKEN_FILE",
+    "verify": "ARTEMIS_CACERT",
+    "cert": "ARTEMIS_CERT",
+}
+_MISSPELLING_RATIO = 0.88
+"""Similarity from which a name counts as misspelled: ``SERVER`` and ``CA_CERT`` do, ``SERVER_PORT`` does not."""
+
+
+def client_arguments(overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a client: ``overrides``, and what the environment says about the others.
+
+    An empty variable counts as unset. Raises ``InvalidInput``.
+    """
+    values = {name: os.environ.get(PREFIX + name, "") for name in _NAMES}
+    _refuse_misspellings([name for name in _NAMES if not values[name]])
+
+    arguments: dict[str, Any] = {"nodes": split_nodes((values["SERVERS"] or DEFAULT_SERVER).split())}
+    if "token" not in overrides and "token_file" not in overrides:
+        if values["TOKEN_FILE"]:
+            arguments["token_file"] = values["TOKEN_FILE"]
+        elif values["TOKEN"]:
+            try:
+                arguments["token"] = parse_token(values["TOKEN"])
+            except ValueError as exc:
+                raise InvalidInput("ARTEMIS_TOKEN", str(exc)) from None
+    if values["CACERT"]:
+        arguments["verify"] = values["CACERT"]
+    if values["CERT"]:
+        arguments["cert"] = (values["CERT"], values["KEY"]) if values["KEY"] else values["CERT"]
+    elif values["KEY"] and "cert" not in overrides:
+        raise InvalidInput("ARTEMIS_KEY", "requires ARTEMIS_CERT")
+    return {**arguments, **overrides}
+
+
+def with_variable_name(error: InvalidInput, overrides: Mapping[str, Any]) -> InvalidInput:
+    """Return the error of a client's constructor, with the name of the variable that its argument came from."""
+    if error.field in overrides or error.field not in _VARIABLE_OF:
+        return error
+    variable = _VARIABLE_OF[error.field]
+    if error.field == "cert" and os.environ.get("ARTEMIS_KEY"):
+        variable += " or ARTEMIS_KEY"
+    return InvalidInput(variable, error.rule)
+
+
+def _refuse_misspellings(unset: list[str]) -> None:
+    """Raise if a variable looks like one of the ``unset`` ones. The client would silently use a default instead."""
+    for variable in os.environ:
+        name = variable.removeprefix(PREFIX)
+        if name != variable and name not in _NAMES:
+            for meant in difflib.get_close_matches(name, unset, n=1, cutoff=_MISSPELLING_RATIO):
+                raise InvalidInput(variable, f"is not a variable of the client. Did you mean {PREFIX}{meant}?")

@@ -1,0 +1,94 @@
+"""The defaults of an instance that runs on this machine, for the client and for ``artemis run``."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_address
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+
+from artemis.errors import InvalidInput
+from artemis.model import Instance
+from artemis.worker_ids import worker_instance
+
+PORT_MAX = 65_535
+_FIELD_TYPES = {field.name: field.type for field in msgspec.structs.fields(Instance)}
+
+
+def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, Any]) -> Instance:
+    """Complete ``fields`` to an instance. ``nodes`` are the URLs of the cluster. Raises ``InvalidInput``."""
+    given = _checked({"service_id": service_id, **{name: value for name, value in fields.items() if value is not None}})
+    url = given.get("url")
+    try:
+        parts = urlsplit(url or "")
+        port = given.get("port") or parts.port or 0
+    except ValueError as exc:
+        raise InvalidInput("url", f"is invalid: {exc}") from None
+    host_name = socket.gethostname()
+    has_address = bool(port or url)
+
+    ip = given.get("ip", "").removeprefix("[").removesuffix("]")
+    if (":" in ip or "/" in ip) and not _is_ip(ip):
+        raise InvalidInput("ip", f"must be an address without scheme or port, not {given['ip']!r}")
+    if not ip and url is None:
+        ip = _local_address(nodes)
+    elif not ip and _is_ip(parts.hostname or ""):
+        ip = parts.hostname
+
+    host = f"[{ip}]" if ":" in ip else ip
+    defaults = {
+        "region_id": os.environ.get("ARTEMIS_REGION"),
+        "zone_id": os.environ.get("ARTEMIS_ZONE"),
+        "instance_id": f"{host_name}-{port}" if has_address else host_name,
+        "url": f"{given.get('protocol', 'http')}://{host}:{port}/" if has_address else f"process://{host}/",
+        "status": "up",
+    }
+    instance = Instance(**{**defaults, **given, "ip": ip, "port": port})
+    if has_address or "instance_id" in given:
+        return instance
+    # No port tells two processes of one machine apart. A pull-out of the host name covers them all.
+    return worker_instance(instance, os.getpid())
+
+
+def _checked(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate the fields now, because a registration in the background could only log that they were refused."""
+    checked = {}
+    for name, value in fields.items():
+        if name not in _FIELD_TYPES:
+            raise InvalidInput(name, f"is not a field of an instance; those are {', '.join(_FIELD_TYPES)}")
+        try:
+            checked[name] = msgspec.convert(value, _FIELD_TYPES[name])
+        except msgspec.ValidationError as exc:
+            raise InvalidInput(name, str(exc)) from None
+        if name in ("service_id", "instance_id", "url") and not value.strip():
+            raise InvalidInput(name, "must not be empty")
+    if not 0 < checked.get("port", 1) <= PORT_MAX:
+        raise InvalidInput("port", f"must be from 1 to {PORT_MAX}, not {checked['port']}")
+    return checked
+
+
+def _is_ip(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _local_address(nodes: Sequence[str]) -> str:
+    """Return the local IP address on the route to the cluster. Connecting a UDP socket sends nothing."""
+    error = None
+    for node in nodes:
+        try:
+            parts = urlsplit(node)
+            family, _, _, _, address = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(address)
+                return str(probe.getsockname()[0])
+        except (OSError, ValueError) as exc:  # the name of a node that is down may not resolve
+            error = exc
+    raise InvalidInput("ip", f"is required, because the address of this machine cannot be found: {error}")
