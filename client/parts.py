@@ -38,7 +38,7 @@ class ClientParts:
         self.factory = factory
         self.region_id = region_id
         self.connection = Connection(runtime, factory, new_pool)
-        self.coordinator = Coordinator(self.connection)
+        self.coordinator = Coordinator(self.connection, cache_dir)
         self.registration_calls = RegistrationCalls(factory, default_ttl_ms)
         self.leases = LeaseKeeper(self.connection, self.registration_calls, self.coordinator.end_campaigns)
         self.service_calls = ServiceCalls(factory, region_id, zone_id)

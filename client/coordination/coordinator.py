@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from typing import Any, Protocol
 
@@ -26,7 +27,8 @@ class HeldResource(Protocol):
 class Coordinator:
     """The client as the handles of this package see it."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, cache_dir: str | os.PathLike[str] | None = None) -> None:
+        self.cache_dir = cache_dir
         self.connection = connection
         self.factory = connection.factory
         self.runtime = connection.runtime

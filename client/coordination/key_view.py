@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from functools import partial
 from types import MappingProxyType
 
 from artemis.client.connection.follower import Follower
 from artemis.client.connection.watch import Watch
 from artemis.client.coordination.coordinator import Coordinator
+from artemis.client.coordination.key_cache import KeyCache
 from artemis.client.coordination.key_watch import KeyChanges, KeyCursor, KeyEntry, KeyState, apply_changes
+from artemis.errors import InvalidInput, Unavailable
 
 
 async def read_keys(client: Coordinator, cursor: KeyCursor) -> KeyState:
@@ -18,18 +21,45 @@ async def read_keys(client: Coordinator, cursor: KeyCursor) -> KeyState:
     return state
 
 
-async def follow_keys(client: Coordinator, prefix: str) -> KeyView:
-    """Return the client's view of ``prefix``, once it is current."""
+async def follow_keys(client: Coordinator, prefix: str, *, persist: bool) -> KeyView:
+    """Return the client's view of ``prefix``, once it is current or has been loaded from disk."""
     cursor = KeyCursor(client.factory, prefix, None)
     client.runtime.check_usable()
+    disk_cache = None
+    if persist:
+        if client.cache_dir is None:
+            raise InvalidInput("persist", "requires a client with cache_dir")
+        disk_cache = KeyCache(client.cache_dir, prefix)
+
     if prefix not in client.key_views:
-        state = await read_keys(client, cursor)
+        state, age_s = await _first_state(client, cursor, disk_cache)
         with client.runtime.lock:
             if prefix not in client.key_views:  # another thread or task may have been faster
-                client.key_views[prefix] = KeyView(client, prefix, state, cursor)
+                client.key_views[prefix] = KeyView(client, prefix, state, cursor, age_s)
     view: KeyView = client.key_views[prefix]
+    is_newly_persisted = disk_cache is not None and view._disk_cache is None
+    if is_newly_persisted:
+        view._disk_cache = disk_cache
     await view._follower.catch_up()
+    if is_newly_persisted and not view.stale:
+        await view._save()
     return view
+
+
+async def _first_state(client: Coordinator, cursor: KeyCursor, disk_cache: KeyCache | None) -> tuple[KeyState, float]:
+    """Read the keys from a node, or from ``disk_cache`` during an outage. Return them with their age in seconds."""
+    stored = None if disk_cache is None else await client.runtime.run_file_io(disk_cache.load)
+    if stored is None:
+        return await read_keys(client, cursor), 0.0
+    if client.connection.is_in_outage:
+        # An earlier call has already waited for the nodes. The background watch reads the keys when they are back.
+        cursor.last_error = Unavailable("no node responds", definite=True)
+        return stored
+    try:
+        return await read_keys(client, cursor), 0.0
+    except Unavailable as exc:
+        cursor.last_error = exc
+        return stored
 
 
 class KeyView(Mapping[str, KeyEntry]):
@@ -40,11 +70,15 @@ class KeyView(Mapping[str, KeyEntry]):
     keys, for about ``policy.budget_s`` at most.
     """
 
-    def __init__(self, client: Coordinator, prefix: str, state: KeyState, cursor: KeyCursor | None = None) -> None:
-        """``cursor`` is the one that has read ``state``."""
+    def __init__(
+        self, client: Coordinator, prefix: str, state: KeyState, cursor: KeyCursor | None = None, age_s: float = 0.0
+    ) -> None:
+        """``cursor`` is the one that has read ``state``, or has failed to if ``state`` is from disk."""
         self.prefix = prefix
         self._runtime = client.runtime
+        self._disk_cache: KeyCache | None = None
         self._apply(state)
+        self._confirmed_at -= age_s
         self._follower = Follower(
             client.connection,
             cursor or KeyCursor(client.factory, prefix, state.revision),
@@ -100,6 +134,11 @@ class KeyView(Mapping[str, KeyEntry]):
 
     async def _on_event(self, event: KeyState | KeyChanges) -> None:
         self._apply(event)
+        await self._save()
+
+    async def _save(self) -> None:
+        if self._disk_cache is not None:
+            await self._runtime.run_file_io(partial(self._disk_cache.save, self._entries.values()))
 
     def _apply(self, event: KeyState | KeyChanges) -> None:
         if isinstance(event, KeyState):
@@ -110,4 +149,4 @@ class KeyView(Mapping[str, KeyEntry]):
             apply_changes(entries, event.changes, len(self.prefix))
             self._entries = entries
         self._revision = event.revision
-        self._confirmed_at = self._runtime.clock()
+        self._confirmed_at: float = self._runtime.clock()

@@ -12,7 +12,7 @@ from artemis.client.coordination import calls
 from artemis.client.coordination.coordinator import Coordinator
 from artemis.client.coordination.key_view import KeyView, follow_keys, read_keys
 from artemis.client.coordination.key_watch import KeyCursor, KeyEntry, KeyEvent
-from artemis.client.coordination.locks import LockHandle, SessionHandle
+from artemis.client.coordination.locks import LockHandle, SessionHandle, token_headers_of
 from artemis.client.errors import ConditionFailed, LockLost
 from artemis.errors import InvalidInput
 
@@ -78,7 +78,10 @@ class KeysHandle:
             conditions.append({"lock": lock.name, "token": lock.token})
         body = {"conditions": conditions, "operations": [_encode_step(step) for step in steps]}
         what = f"write of the key {steps[0].key!r}" if len(steps) == 1 else f"transaction of {len(steps)} steps"
-        result = await client.connection.call(calls.post(client.factory, what, "/keys/transaction", body, _Result))
+        sessions = [step.session for step in steps if isinstance(step, Put) and step.session is not None]
+        headers = token_headers_of(sessions[0]) if sessions else {}
+        call = calls.post(client.factory, what, "/keys/transaction", body, _Result, headers=headers)
+        result = await client.connection.call(call)
         if result.succeeded:
             return result
         if lock is not None and any(failure.index == len(revisions) for failure in result.failed):
@@ -151,13 +154,14 @@ class AsyncKeys(KeysHandle):
         self._client.runtime.check_usable()
         return watch_events(self._client.connection, KeyCursor(self._client.factory, prefix, since))
 
-    async def follow(self, prefix: str = "") -> KeyView:
+    async def follow(self, prefix: str = "", *, persist: bool = False) -> KeyView:
         """Cache the keys that begin with ``prefix``, and keep them up to date until the client is closed.
 
-        Following a prefix again returns the same view. Values are never written to ``cache_dir``, so the first call
-        raises ``Unavailable`` during an outage.
+        Following a prefix again returns the same view. The first call raises ``Unavailable`` during an outage, unless
+        ``persist`` is set and an earlier process has stored the keys. ``persist`` writes the values to ``cache_dir``,
+        unencrypted and readable only by the current user.
         """
-        return await follow_keys(self._client, prefix)
+        return await follow_keys(self._client, prefix, persist=persist)
 
 
 def _encode_step(step: Put | Delete) -> dict[str, object]:

@@ -148,7 +148,7 @@ class Runtime(ABC):
         """Whether the work that ``task``, a result of ``current_task``, has begun may be running beside the caller."""
 
     @abstractmethod
-    async def run_file_io(self, work: Callable[[], None]) -> None:
+    async def run_file_io(self, work: Callable[[], T]) -> T:
         """Run ``work`` without blocking an event loop."""
 
     async def attempt(self, work: Awaitable[T]) -> T | BaseException:

@@ -8,7 +8,7 @@ import os
 from collections.abc import Awaitable, Callable
 
 from artemis.client.errors import ClientClosed
-from artemis.client.runtime.base import Environment, Runtime, Work
+from artemis.client.runtime.base import Environment, Runtime, T, Work
 
 FINAL_CALLBACKS_TIMEOUT_S = 1.0
 """How long callbacks may run when the event loop shuts down."""
@@ -109,8 +109,8 @@ class EventLoopRuntime(Runtime):
         # ``asyncio.wait_for`` and ``gather`` run a coroutine in a task that ends with it.
         return isinstance(task, asyncio.Task) and not task.done() and task is not asyncio.current_task()
 
-    async def run_file_io(self, work: Callable[[], None]) -> None:
-        await asyncio.to_thread(work)
+    async def run_file_io(self, work: Callable[[], T]) -> T:
+        return await asyncio.to_thread(work)
 
     def _is_cancellation(self, exc: BaseException) -> bool:
         if isinstance(exc, asyncio.CancelledError):  # a callback or transport may raise it too

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 
 from artemis.client.errors import ClientClosed
 from artemis.client.runtime import greenlets
-from artemis.client.runtime.base import Environment, Runtime, Work
+from artemis.client.runtime.base import Environment, Runtime, T, Work
 from artemis.client.runtime.blocking import run_sync
 from artemis.client.runtime.greenlets import GeventEvent, socket_patcher
 from artemis.client.runtime.signal_safe_event import SignalSafeEvent
@@ -169,8 +169,8 @@ class ThreadRuntime(Runtime):
         # Even a thread that has ended may have handed its work to another.
         return task is not (threading.main_thread() if greenlets.is_deferred_handler() else threading.current_thread())
 
-    async def run_file_io(self, work: Callable[[], None]) -> None:
-        work()
+    async def run_file_io(self, work: Callable[[], T]) -> T:
+        return work()
 
     def _is_cancellation(self, exc: BaseException) -> bool:
         # Signals raise exceptions only in the main thread, but a greenlet can be killed.

@@ -252,7 +252,7 @@ def test_files_that_cannot_be_written_are_told_once(
 def test_the_files_of_a_directory_have_a_limit(
     new_app: NewApp, cluster: PollingCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("artemis.client.discovery.disk_cache.DIRECTORY_BYTES_MAX", 400)
+    monkeypatch.setattr("artemis.client.cache_files.DIRECTORY_BYTES_MAX", 400)
     (tmp_path / "mine.txt").write_bytes(b"x" * 1_000)
     app = new_app(cache_dir=tmp_path)
     for number in range(12):
