@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import httpx
 import pytest
@@ -17,6 +17,7 @@ import trustme
 from artemis.client import ArtemisClient, Instance, ServiceTransport
 from jepsen_lite.cluster import Cluster, free_ports
 from tests.cluster.calls import checked
+from tests.support.applications import python_module
 from tests.support.client_tls import server_side
 from tests.support.fake_cluster import FakeCluster
 from tests.support.forks import holds_in_child
@@ -54,26 +55,9 @@ def port():
 def run(tmp_path, url, service, port):
     """``run(source, *arguments)`` runs ``python -m`` with the module ``application``."""
 
-    @contextmanager
     def running(source, *arguments):
         (tmp_path / "application.py").write_text(source)
-        settings = {"REGISTRY": url, "SERVICE": service, "PORT": str(port), "HOME": str(tmp_path)}
-        with (tmp_path / "log").open("wb") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", *arguments],
-                cwd=tmp_path,
-                env={**os.environ, **settings, "XDG_RUNTIME_DIR": str(tmp_path)},
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        try:
-            yield process
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            sys.stdout.write((tmp_path / "log").read_text())
+        return python_module(tmp_path, {"REGISTRY": url, "SERVICE": service, "PORT": str(port)}, *arguments)
 
     return running
 

@@ -22,6 +22,8 @@ from starlette.testclient import TestClient
 
 from artemis.client import AsyncArtemisClient, ClientClosed, Instance, InvalidInput, asgi
 from artemis.client.asgi import lifespan
+from artemis.client.listings import EXITED, Port, SharedListing, WorkerListing
+from artemis.client.serving import ServerOptions
 from artemis.client.testing import registry
 from artemis.worker_ids import worker_instance
 from tests.support.fake_cluster import FakeCluster
@@ -142,14 +144,66 @@ def test_an_exited_worker_that_cannot_be_removed_is_a_warning(monkeypatch, caplo
 
     async def remove(memory, configured):
         async with memory.async_client() as client:
-            exited = worker_instance(configured.replace(metadata={asgi.EXITED: "true"}), 7)
+            exited = worker_instance(configured.replace(metadata={EXITED: "true"}), 7)
             await client.register(exited, shared=True)
             # The node rejects an instance without an id.
             monkeypatch.setattr(Instance, "to_dict", lambda self: {"service_id": "orders"})
-            await asgi._Listing(client, worker_instance(configured, 8), None, ())._remove_exited_workers(is_stop=True)
+            listing = WorkerListing(client, worker_instance(configured, 8), ServerOptions(0, None, ()))
+            await listing._remove_exited_workers(is_stop=True)
 
     with registry() as memory:
         asyncio.run(remove(memory, Instance(service_id="orders", instance_id="host-1", url="http://a/")))
     (warning,) = caplog.messages
     assert "stay listed until they expire" in warning
     assert "instance" in warning.partition("expire: ")[2]
+
+
+def test_register_lists_the_server_for_as_long_as_the_application_runs() -> None:
+    with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        app = Starlette(lifespan=asgi.register("orders", port, client=memory.async_client(), ip="127.0.0.1"))
+        for _ in range(2):
+            with TestClient(app):
+                until(lambda: [each.port for each in observer.lookup("orders").instances] == [port])
+            assert observer.lookup("orders").instances == ()
+
+
+def test_a_server_on_loopback_is_not_listed_at_another_address(monkeypatch, caplog) -> None:
+    monkeypatch.setattr("artemis.client.local_instances._local_address", lambda nodes: "127.0.0.2")
+    monkeypatch.setattr("artemis.client.listings.WARN_AFTER_S", 0)
+    with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
+        registered = asgi.register("orders", listener.getsockname()[1], client=memory.async_client())
+        with TestClient(Starlette(lifespan=registered)):
+            until(lambda: "accepts no connections at 127.0.0.2" in caplog.text)
+            assert observer.lookup("orders").instances == ()
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("port", None), ("drain_s", -1), ("ttl_ms", "20s"), ("checks", "http"), ("client", "n1"), ("group", "next")],
+)
+def test_register_names_a_wrong_argument(field, value) -> None:
+    with pytest.raises(InvalidInput) as caught:
+        asgi.register("orders", **{"port": 8000, field: value})
+    assert caught.value.field == field
+
+
+def test_of_the_workers_that_share_an_instance_only_the_last_unregisters_it(tmp_path, monkeypatch) -> None:
+    async def serve_and_stop(memory, observer, port):
+        async with memory.async_client() as client:
+            listing = SharedListing(client, instance, ServerOptions(0, None, ()))
+            await listing.run(Port(["127.0.0.1"], port), None)
+            await listing.end(is_replaced=False)
+        return len(observer.lookup("orders").instances)
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    instance = Instance(service_id="orders", instance_id="1", url="http://a/")
+    hold = "import fcntl, sys; file = open(sys.argv[1]); fcntl.lockf(file, fcntl.LOCK_SH); print(flush=True); input()"
+    with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        assert asyncio.run(serve_and_stop(memory, observer, port)) == 0
+        command = [sys.executable, "-c", hold, *tmp_path.glob("*.lock")]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other_worker:
+            other_worker.stdout.readline()
+            assert asyncio.run(serve_and_stop(memory, observer, port)) == 1
+            other_worker.communicate(b"\n")

@@ -15,10 +15,9 @@ BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 OUTPUTS = {
     "docs/client.md": [
-        "['http://10.0.0.7:8080/']\n",
+        "['http://127.0.0.1:8000/']\n",
         "active 10000\n",
         "orders-1\n",
-        "",
         "http://10.0.0.7:8080/ 1 1 False\n",
         "http://10.0.0.7:8080/shop/api/7\n",
         "instance.url | must be a non-blank string, not None\n",
@@ -26,6 +25,7 @@ OUTPUTS = {
     ],
     "docs/reference/python-client.md": [
         "this process leads InstanceVersion(revision=1, epoch=1)\n()\n",
+        "",
         "() 0 n1 stale 0.0\n['http://n1.test:1', 'http://n2.test:2', 'http://n3.test:3']\n",
         "start [('orders', 1)]\n[(2, 'new', 'stock-1')]\n",
         "1 of 1 instances of orders\n() pulled-out\n['new disk', 'its disk fails']\n",
@@ -35,7 +35,9 @@ OUTPUTS = {
 
 
 def blocks(name: str) -> list[str]:
-    return [block for block in BLOCK.findall((ROOT / name).read_text("utf-8")) if "artemis.client" in block]
+    """A block that begins with the name of a file is run by its server, in ``tests/cluster/test_recipes.py``."""
+    found = BLOCK.findall((ROOT / name).read_text("utf-8"))
+    return [block for block in found if "artemis.client" in block and not re.match(r"# \S+\.py\n", block)]
 
 
 @pytest.fixture

@@ -26,6 +26,7 @@ DOMAIN_LIBRARY = {
     "__future__",
     "array",
     "bisect",
+    "codecs",
     "collections",
     "dataclasses",
     "enum",
@@ -48,7 +49,15 @@ ARROWS = {
     DOMAIN: {DOMAIN},
     CONSENSUS: {DOMAIN, CONSENSUS},
     API: {DOMAIN, CONSENSUS, API},
-    CLIENT: {CLIENT, "artemis.errors", "artemis.model", "artemis.region_ids", "artemis.weights", "artemis.worker_ids"},
+    CLIENT: {
+        CLIENT,
+        "artemis.errors",
+        "artemis.model",
+        "artemis.region_ids",
+        "artemis.text_files",
+        "artemis.weights",
+        "artemis.worker_ids",
+    },
 }
 """What each folder may import of this package."""
 
@@ -59,7 +68,6 @@ SYNC = f"{CLIENT}/kubernetes/"
 SYNC_MAY_IMPORT = {
     "artemis.api.mirror": "the sync shares reconciliation, standby and status with the bridge",
     "artemis.api.service.endpoints": "an exported instance has the address that every view of a node gives it",
-    "artemis.api.config.text_files": "the sync reads a token file as the command ``artemis`` does",
     "artemis.api.server.logs": "the sync logs in the formats of a node",
     "artemis.api.server.stderr": "the sync counts the log lines that it drops",
 }
@@ -89,7 +97,7 @@ LAYERS = {
         "part management.model health.definitions",
         "region_ids machines weights worker_ids ring sorted_names",
         "model outcomes",
-        "errors fields lower_case byte_source",
+        "errors fields lower_case byte_source text_files",
     ),
     CONSENSUS: (
         "node",
@@ -149,7 +157,8 @@ LAYERS = {
         "json_depth",
     ),
     CLIENT: (
-        "asgi kubernetes testing",
+        "asgi gunicorn kubernetes testing",
+        "listings",
         "__init__",
         "transports",
         "aio sync",
@@ -157,10 +166,10 @@ LAYERS = {
         "base",
         "parts",
         "coordination",
-        "discovery registration traffic",
+        "discovery environment registration serving traffic",
         "connection",
         "runtime",
-        "checks errors exits results supervisor",
+        "cache_files checks errors exits local_instances results supervisor",
     ),
 }
 """Files and packages of each folder from top to bottom. One may import those below it, and nothing beside or above.

@@ -1,0 +1,350 @@
+"""The recipes of ``docs/client.md`` under their real servers: one instance for each address, from serving to drain."""
+
+import os
+import re
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+
+import httpx
+import pytest
+import trustme
+
+from artemis.client import ArtemisClient, WatchBookmark, WatchChanges
+from jepsen_lite.cluster import Cluster, free_ports
+from tests.cluster.calls import checked
+from tests.support.applications import python_module
+from tests.support.paths import ROOT
+from tests.support.waiting import until, until_equal
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+RECIPES = dict(re.findall(r"(?ms)^```python\n# (\S+\.py)\n(.*?)^```$", (ROOT / "docs/client.md").read_text("utf-8")))
+
+IMPORT = """
+import os, time
+open(f"importing-{os.getpid()}", "w").close()
+while os.path.exists("hold"):
+    time.sleep(0.05)
+assert not os.path.exists("broken")
+"""
+FLASK = f"""{IMPORT}
+from flask import Flask
+app = Flask(__name__)
+app.route("/", methods=["GET", "POST"])(lambda: str(os.getpid()))
+"""
+DJANGO = f"""{IMPORT}
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+urlpatterns = [path("", lambda request: HttpResponse(str(os.getpid())))]
+app = get_wsgi_application()
+"""
+FASTAPI_ROUTE = 'app.api_route("/", methods=["GET", "POST"])(lambda: os.getpid())\n'
+FASTAPI = f"{IMPORT}\nfrom fastapi import FastAPI\napp = FastAPI()\n{FASTAPI_ROUTE}"
+PATCH = "from gevent import monkey; monkey.patch_all()\n"
+UVICORN_WORKER = "--worker-class=uvicorn_worker.UvicornWorker"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"), size=1, arguments=["--check-networks=127.0.0.0/8"])
+    with checked(cluster):
+        yield cluster.addresses["n1"].url.removeprefix("http://")
+
+
+class Site:
+    """A directory with the recipes, adapted to one test's service and port."""
+
+    def __init__(self, directory, node, client, service):
+        self.directory = directory
+        self.variables = {"ARTEMIS_SERVERS": node}
+        self.client = client
+        self.service = service
+        self.port = free_ports(1)[0]
+
+    def recipe(self, name, arguments=""):
+        text = RECIPES[name].replace("8000", str(self.port)).replace("0.0.0.0", "127.0.0.1")
+        text = re.sub(r'register\("orders"(.*?)\)', rf'register("{self.service}"\1, {arguments})', text)
+        return text.replace("config/orders/", f"config/{self.service}/")
+
+    def gunicorn(self, application, *options, arguments="", prelude=""):
+        (self.directory / "gunicorn.conf.py").write_text(prelude + self.recipe("gunicorn.conf.py", arguments))
+        (self.directory / "application.py").write_text(application)
+        return python_module(self.directory, self.variables, "gunicorn", *options, "application:app")
+
+    def asgi(self, server, *options, arguments=""):
+        source = IMPORT + self.recipe("application.py", arguments) + FASTAPI_ROUTE
+        (self.directory / "application.py").write_text(source)
+        if server == "gunicorn":
+            address = [f"--bind=127.0.0.1:{self.port}", UVICORN_WORKER]
+        else:
+            address = [f"--port={self.port}", "--timeout-worker-healthcheck=60"]
+        return python_module(self.directory, self.variables, server, *address, *options, "application:app")
+
+    def listed(self):
+        return [(each.instance_id, each.url) for each in self.client.lookup(self.service).instances]
+
+    def until_listed(self):
+        until_equal(self.listed, [(f"{socket.gethostname()}-{self.port}", f"http://127.0.0.1:{self.port}/")])
+        return self.client.lookup(self.service).revision
+
+    def changes_since(self, revision):
+        found = []
+        for event in self.client.watch(self.service, since=revision, wait_s=0.05):
+            if isinstance(event, WatchBookmark):
+                break
+            assert isinstance(event, WatchChanges)
+            found += [change.type for change in event.changes]
+        return found
+
+    def workers(self):
+        return {path.name.removeprefix("importing-") for path in self.directory.glob("importing-*")}
+
+    def serving_worker(self, method="POST"):
+        return httpx.request(method, f"http://127.0.0.1:{self.port}/", timeout=60, trust_env=False).text
+
+    def until_replaced(self, workers):
+        """Wait until ``workers`` have exited, and another one has responded."""
+
+        def is_replaced():
+            with suppress(httpx.TransportError):  # an exiting worker may reset a connection
+                is_new = self.serving_worker("GET") not in workers
+                return is_new and not any(os.path.exists(f"/proc/{pid}") for pid in workers)
+
+        until(is_replaced, seconds=100)
+
+    @property
+    def log(self):
+        return (self.directory / "log").read_text()
+
+
+@pytest.fixture
+def site(tmp_path, node, service):
+    with ArtemisClient([node]) as client:
+        yield Site(tmp_path, node, client, service)
+
+
+def check_drain(site, server, send=os.kill):
+    """The server, whose drain is long, is unlisted and still serves. A second SIGTERM stops it."""
+    send(server.pid, signal.SIGTERM)
+    until_equal(site.listed, [])
+    assert site.serving_worker().isdigit()
+    assert server.poll() is None
+    os.killpg(server.pid, signal.SIGTERM)
+    assert server.wait(60) in (0, -signal.SIGTERM)
+    assert site.listed() == []
+    assert "Traceback" not in site.log
+
+
+@pytest.mark.parametrize(
+    ("application", "options", "prelude"),
+    [
+        pytest.param(DJANGO, [], "", id="django"),
+        pytest.param(FLASK, ["--threads=2", "--reuse-port"], "", id="flask-threads-reuse-port"),
+        pytest.param(FLASK, ["--worker-class=gevent"], "", id="flask-gevent"),
+        pytest.param(FLASK, ["--worker-class=gevent", "--preload"], PATCH, id="flask-gevent-preload"),
+        pytest.param(FASTAPI, [UVICORN_WORKER], "", id="fastapi"),
+    ],
+)
+def test_gunicorn_is_one_instance_that_a_reload_does_not_touch(site, application, options, prelude):
+    with site.gunicorn(application, "--workers=2", *options, arguments="drain_s=600", prelude=prelude) as master:
+        revision = site.until_listed()
+        until(lambda: site.log.count("Booting worker") == 2)
+        workers = set(re.findall(r"Booting worker with pid: (\d+)", site.log))
+        assert site.serving_worker() in workers
+        master.send_signal(signal.SIGHUP)
+        site.until_replaced(workers)
+        assert site.changes_since(revision) == []
+        check_drain(site, master)
+
+
+@pytest.mark.parametrize("server", ["hook", "gunicorn", "uvicorn"])
+def test_a_release_that_fails_to_import_is_never_listed(site, server):
+    (site.directory / "hold").touch()
+    (site.directory / "broken").touch()
+    revision = site.client.lookup(site.service).revision
+    impatient = "import artemis.client.gunicorn as g; g.WARN_AFTER_S = 1\n"
+    with site.gunicorn(FLASK, prelude=impatient) if server == "hook" else site.asgi(server) as process:
+        until(site.workers)
+        if server == "hook":
+            until(lambda: "no worker accepts connections" in site.log)
+        (site.directory / "hold").unlink()
+        assert process.wait(60) != 0
+    assert site.changes_since(revision) == []
+
+
+@pytest.mark.parametrize("options", [[], ["--preload"]])
+def test_django_whose_views_fail_to_import_is_never_listed(site, options):
+    (site.directory / "urls.py").write_text("import missing_package")
+    revision = site.client.lookup(site.service).revision
+    with site.gunicorn(DJANGO.replace("ROOT_URLCONF=__name__", "ROOT_URLCONF='urls'"), *options) as master:
+        assert master.wait(60) != 0
+    assert "missing_package" in site.log
+    assert site.changes_since(revision) == []
+
+
+def test_a_reload_that_fails_to_import_unlists_the_server(site):
+    with site.gunicorn(FLASK, arguments="ttl_ms=600_000") as master:
+        site.until_listed()
+        (site.directory / "broken").touch()
+        master.send_signal(signal.SIGHUP)
+        assert master.wait(60) != 0
+    assert site.listed() == []
+
+
+def test_a_request_that_waits_for_a_worker_is_served_before_gunicorn_stops(site):
+    """A signal to the whole process group, as from systemd, also stops the workers."""
+    responses = []
+    with site.gunicorn(FLASK, "--timeout=120", "--graceful-timeout=120", arguments="drain_s=0.5") as master:
+        site.until_listed()
+        (site.directory / "hold").touch()
+        (worker,) = site.workers()
+        os.kill(int(worker), signal.SIGTERM)
+        until(lambda: len(site.workers()) == 2)
+        caller = threading.Thread(target=lambda: responses.append(site.serving_worker()))
+        caller.start()
+        master.terminate()
+        until_equal(site.listed, [])
+        with pytest.raises(subprocess.TimeoutExpired):
+            master.wait(2)
+        (site.directory / "hold").unlink()
+        caller.join()
+        assert master.wait(60) == 0
+    assert set(responses) == site.workers() - {worker}
+
+
+def test_gunicorn_stays_listed_through_an_upgrade_with_sigusr2(site):
+    (site.directory / "gunicorn.conf.py").write_text(site.recipe("gunicorn.conf.py", "drain_s=0"))
+    (site.directory / "application.py").write_text(FLASK)
+    # Gunicorn starts itself again from its command line, which has to be that of its script.
+    launch = "import os, sys; os.execv(sys.argv[1], sys.argv[1:])"
+    (site.directory / "launch.py").write_text(launch)
+    script = os.path.join(os.path.dirname(sys.executable), "gunicorn")
+    with python_module(site.directory, site.variables, "launch", script, "--pid=pid", "application:app") as old:
+        revision = site.until_listed()
+        old.send_signal(signal.SIGUSR2)
+        until(lambda: site.changes_since(revision))
+        new_pid = int((site.directory / "pid.2").read_text())
+        old.terminate()
+        assert old.wait(60) == 0
+        assert site.serving_worker().isdigit()
+        assert set(site.changes_since(revision)) == {"change"}
+        os.kill(new_pid, signal.SIGTERM)
+        until_equal(site.listed, [])
+
+
+def test_gunicorn_with_tls_has_an_https_url(site):
+    authority = trustme.CA()
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(site.directory / "server.pem")
+    trusting = ssl.create_default_context()
+    authority.configure_trust(trusting)
+    with site.gunicorn(FLASK, "--certfile=server.pem"):
+        until(site.listed)
+        assert httpx.get(site.listed()[0][1], verify=trusting, trust_env=False).text in site.workers()
+        assert "Traceback" not in site.log
+
+
+def test_gunicorn_behind_a_unix_socket_lists_the_port_of_its_proxy(site):
+    with site.gunicorn(FLASK, "--bind=unix:socket", arguments=f"port={site.port}") as master:
+        site.until_listed()
+        site.gunicorn(FLASK, arguments="port=1")  # only writes the files
+        master.send_signal(signal.SIGHUP)
+        until(lambda: "a reload does not apply changed arguments" in site.log)
+
+
+REMOTE_CLUSTER = "import artemis.client.local_instances as i; i._local_address = lambda nodes: '192.0.2.7'\n"
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "arguments", "prelude", "message"),
+    [
+        ({"ARTEMIS_TOKEN_FILE": "missing"}, [], "", "", "Error: artemis: ARTEMIS_TOKEN_FILE: missing: cannot be read"),
+        ({}, [], "zone='a'", "", "Error: artemis: zone: is not a field"),
+        ({}, [], "drain_s='3s'", "", "drain_s: must be a number of seconds"),
+        ({}, ["--bind=unix:socket"], "", "", "Error: artemis: port: is required"),
+        ({}, [], "", REMOTE_CLUSTER, "Error: artemis: bind: is 127.0.0.1, which other machines cannot reach"),
+    ],
+)
+def test_a_wrong_variable_or_argument_stops_gunicorn_at_start(site, variables, options, arguments, prelude, message):
+    site.variables |= variables
+    with site.gunicorn(FLASK, *options, arguments=arguments, prelude=prelude) as master:
+        assert master.wait(60) == 1
+    assert message in site.log
+
+
+@pytest.mark.parametrize("server", ["hook", "uvicorn"])
+def test_a_server_starts_and_stops_while_the_registry_is_down(site, server):
+    site.variables["ARTEMIS_SERVERS"] = f"127.0.0.1:{free_ports(1)[0]}"
+    running = site.gunicorn(FLASK, arguments="drain_s=0") if server == "hook" else site.asgi(server, "--workers=2")
+
+    def serves():
+        with suppress(httpx.ConnectError):
+            return site.serving_worker()
+
+    with running as process:
+        until(serves)
+        process.terminate()
+        assert process.wait(60) == 0
+    assert "Traceback" not in site.log
+
+
+def test_uvicorn_is_listed_and_drained(site):
+    with site.asgi("uvicorn", arguments="drain_s=600") as server:
+        site.until_listed()
+        check_drain(site, server)
+
+
+def test_the_last_worker_of_uvicorn_unlists_it_before_the_drain(site):
+    with site.asgi("uvicorn", "--workers=2", arguments="drain_s=600, ttl_ms=600_000") as server:
+        site.until_listed()
+        until(lambda: site.log.count("Application startup complete") == 2)
+        check_drain(site, server)
+
+
+@pytest.mark.parametrize("server", ["uvicorn", "gunicorn"])
+def test_asgi_workers_share_an_instance_that_stays_in_traffic_during_a_reload(site, server):
+    check = "checks=[__import__('artemis.client').client.Check(type='tcp', interval_ms=1000)]"
+    with site.asgi(server, "--workers=2", arguments=f"drain_s=0.1, ttl_ms=600_000, {check}") as process:
+        revision = site.until_listed()
+        until(lambda: site.log.count("Application startup complete") == 2)
+        process.send_signal(signal.SIGHUP)
+        site.until_replaced(site.workers())
+        until(lambda: site.log.count("Application startup complete") == 4)
+        assert "delete" not in site.changes_since(revision)
+        site.until_listed()
+        process.terminate()
+        assert process.wait(60) == 0
+    assert site.listed() == []
+    assert "Traceback" not in site.log
+
+
+def test_a_celery_worker_starts_during_an_outage_with_its_settings(site):
+    def limit_in_worker():
+        with python_module(site.directory, variables, "celery", "-A", "tasks", "worker", "-c1", "--without-mingle"):
+            call = "import tasks; print(tasks.order_limit.delay().get(timeout=60, interval=0.05))"
+            environment = {**os.environ, **variables}
+            return subprocess.check_output([sys.executable, "-c", call], cwd=site.directory, env=environment)
+
+    (site.directory / "tasks.py").write_text(site.recipe("tasks.py"))
+    (site.directory / "queue").mkdir()
+    (site.directory / "results").mkdir()
+    (site.directory / "celeryconfig.py").write_text(
+        'broker_url = "filesystem://"\nresult_backend = f"file://{__import__(\'os\').getcwd()}/results"\n'
+        'broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue"}\n'
+    )
+    variables = {**site.variables, "CELERY_CONFIG_MODULE": "celeryconfig"}
+    site.client.keys.put(f"config/{site.service}/limit", "50")
+    assert limit_in_worker() == b"50\n"
+    variables["ARTEMIS_SERVERS"] = f"127.0.0.1:{free_ports(1)[0]}"
+    assert limit_in_worker() == b"50\n"
+
+
+def test_every_recipe_is_tested():
+    assert set(RECIPES) == {"gunicorn.conf.py", "application.py", "tasks.py"}

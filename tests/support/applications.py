@@ -1,0 +1,30 @@
+"""Runs an application's server as a process."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+
+
+@contextmanager
+def python_module(directory, variables, *arguments, log_name="log"):
+    """Run ``python -m`` in ``directory``. At the end, kill all its processes and print their output."""
+    home = {"HOME": str(directory), "XDG_RUNTIME_DIR": str(directory), "TMPDIR": str(directory)}
+    with (directory / log_name).open("wb") as log:
+        process = subprocess.Popen(
+            [sys.executable, "-m", *arguments],
+            cwd=directory,
+            env={**os.environ, **home, **variables},
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        sys.stdout.write((directory / log_name).read_text())
