@@ -103,7 +103,7 @@ lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes n
 	$(BIN)/ruff format --check .
 	@# The plain client, then the extras kubernetes, server and dev. Packages of "dev groups" must not be imported.
 	@# DEP002 reports unused packages, so it applies only where all their users are scanned.
-	$(BIN)/deptry artemis client --extend-exclude 'client/(kubernetes|testing)' --optional-dependencies-dev-groups server,kubernetes,dev
+	$(BIN)/deptry artemis client --extend-exclude 'client/(kubernetes|testing|requests|aiohttp)' --optional-dependencies-dev-groups server,kubernetes,requests,aiohttp,dev
 	$(BIN)/deptry client/kubernetes api/mirror --optional-dependencies-dev-groups server,dev --ignore DEP002
 	$(BIN)/deptry artemis consensus api client --extend-exclude client/kubernetes --optional-dependencies-dev-groups kubernetes,dev
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002

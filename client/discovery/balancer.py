@@ -13,6 +13,7 @@ from itertools import accumulate, count
 from typing import Generic, Literal, NamedTuple, TypeVar
 
 from artemis.client.results import RoutedGroup
+from artemis.errors import InvalidInput
 from artemis.model import Instance, InstanceKey, canonical, is_available, key_of
 from artemis.region_ids import suffix_of
 from artemis.weights import Rule, TrafficSplit, WeightedGroup, group_name, integer_weights, own_weight
@@ -28,6 +29,12 @@ GROUP_WEIGHT_MAX = 1_000_000
 
 T = TypeVar("T")
 Address = str | tuple[str, int] | InstanceKey
+
+
+def check_strategy(strategy: object) -> None:
+    """Raise ``InvalidInput`` unless ``strategy`` is one of ``STRATEGIES``."""
+    if strategy not in STRATEGIES:
+        raise InvalidInput("strategy", f"must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
 
 
 def address_of(instance: Instance) -> Address:

@@ -7,10 +7,9 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from artemis.client.connection.follower import Follower
-from artemis.client.discovery.balancer import STRATEGIES, Address, Strategy, address_of
+from artemis.client.discovery.balancer import Address, Strategy, address_of, check_strategy
 from artemis.client.discovery.service_cache import CachedService, ServiceCache
 from artemis.client.errors import NoInstance
-from artemis.errors import InvalidInput
 from artemis.model import Instance, canonical, is_available, key_of
 from artemis.weights import CANARY
 
@@ -91,8 +90,7 @@ class ServiceView:
 
         Raises ``NoInstance``.
         """
-        if strategy not in STRATEGIES:
-            raise InvalidInput("strategy", f"must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
+        check_strategy(strategy)
         found = self.pick_untried(prefer_zone, strategy, (), rule)
         if found is None:
             raise NoInstance(self._explain_no_instance())

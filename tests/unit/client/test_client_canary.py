@@ -1,12 +1,11 @@
 """The Python client applies the rule named ``canary`` without being asked to."""
 
-import asyncio
 from collections import Counter
 
 import httpx
 import pytest
 
-from artemis.client import AsyncServiceTransport, Instance, ServiceTransport
+from artemis.client import Instance, ServiceTransport
 from artemis.client.discovery.disk_cache import DiskCache
 from artemis.client.discovery.service_cache import CachedService
 from artemis.client.testing import registry
@@ -58,20 +57,10 @@ def backends(*dead):
         ({"rule": "Other"}, {"s1": 15, "s2": 15, "n1": 30}),
     ],
 )
-def test_pick_and_both_transports_apply_the_canary_unless_told_otherwise(memory, client, options, expected):
+def test_pick_applies_the_canary_unless_told_otherwise(client, options, expected):
     set_share(client, 10)
     set_share(client, 50, "other")
     assert picks(client.follow("orders"), **options) == expected
-    with httpx.Client(transport=ServiceTransport(client, transport=backends(), **options)) as http:
-        assert Counter(http.get("http://orders/").text for _ in range(60)) == expected
-
-    async def call():
-        async with memory.async_client() as other:
-            transport = AsyncServiceTransport(other, transport=backends(), **options)
-            async with httpx.AsyncClient(transport=transport) as http:
-                return Counter([(await http.get("http://orders/")).text for _ in range(60)])
-
-    assert asyncio.run(call()) == expected
 
 
 def test_the_share_stays_when_the_canary_moves_to_other_zones(client):

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
+import socket
+from collections.abc import Iterator
 from pathlib import Path
 
+import aiohappyeyeballs
 import httpx
 import pytest
 
+from tests.support.callers import Server
 from tests.support.fake_cluster import FakeCluster
 from tests.support.paths import ROOT
 
@@ -19,6 +23,8 @@ OUTPUTS = {
         "active 10000\n",
         "orders-1\n",
         "http://10.0.0.7:8080/ 1 1 False\n",
+        "http://10.0.0.7:8080/shop/api/7\n",
+        "http://10.0.0.7:8080/shop/api/7\n",
         "http://10.0.0.7:8080/shop/api/7\n",
         "instance.url | must be a non-blank string, not None\n",
         "http://10.0.0.7:8080/\n()\n",
@@ -41,7 +47,21 @@ def blocks(name: str) -> list[str]:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeCluster:
+def instance(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Every connection of requests and aiohttp leads to a server on loopback, which responds with the request's URL."""
+    server = Server("orders")
+    server.respond = lambda request: (200, {}, f"http://{request.headers['host']}{request.path}".encode())
+    addresses = socket.getaddrinfo("127.0.0.1", server.port, type=socket.SOCK_STREAM)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *arguments, **options: addresses)
+    # aiohttp does not resolve IP addresses.
+    connect = aiohappyeyeballs.start_connection
+    monkeypatch.setattr(aiohappyeyeballs, "start_connection", lambda addr_infos, **rest: connect(addresses, **rest))
+    yield
+    server.stop()
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, instance: None) -> FakeCluster:
     """The addresses of the snippets lead to a cluster in memory. Instances answer with the URL they are asked for."""
     monkeypatch.chdir(tmp_path)
     cluster = FakeCluster()

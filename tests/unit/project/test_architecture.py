@@ -160,7 +160,8 @@ LAYERS = {
         "asgi gunicorn kubernetes testing",
         "listings",
         "__init__",
-        "transports",
+        "aiohttp requests transports",
+        "service_calls",
         "aio sync",
         "operations",
         "base",
@@ -207,6 +208,9 @@ CACHES = {
     "api/protocols/openapi/schemas.py:response_of": "by class",
     "api/server/scheduler.py:__init__": "4,096 addresses",
     "api/protocols/artemis/status/lease_report.py:_second": "4,096 numbers",
+    "client/requests.py:_extend_connection_class": "by class",
+    "client/service_calls.py:service_id_of": "4,096 host names",
+    "client/service_calls.py:_parse_endpoint": "4,096 URLs of registered instances",
     "artemis/lower_case.py:_later": "one value",
 }
 """Functions that remember their results, as ``path:function``, and why requests cannot fill the memory with them."""

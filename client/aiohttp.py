@@ -1,0 +1,180 @@
+"""An aiohttp session that calls services by name, under the rules of ``service_calls``.
+
+It takes three of aiohttp's extension points. Only a middleware can send a request again, only a connector sees the
+request's timeout, and only a response class can change the ``Location`` that the session follows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NoReturn
+from urllib.request import getproxies
+
+import aiohttp
+from aiohttp import ClientRequest, ClientResponse, ClientTimeout, hdrs
+from multidict import CIMultiDictProxy
+from yarl import URL
+
+from artemis.client.aio import AsyncArtemisClient
+from artemis.client.discovery.balancer import Strategy
+from artemis.client.service_calls import KEEPALIVE_S, Failure, PickOptions, ServiceCall, check_client, service_id_of
+from artemis.errors import ArtemisError, InvalidInput
+from artemis.weights import CANARY
+
+if not hasattr(aiohttp, "ClientMiddlewareType"):
+    raise ImportError("artemis.client.aiohttp requires aiohttp 3.12 or later")
+
+_DISCONNECTS = (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError, aiohttp.ClientConnectionResetError)
+
+
+def service_session(
+    client: AsyncArtemisClient,
+    *,
+    prefer_zone: str | None = None,
+    strategy: Strategy = "round-robin",
+    rule: str | None = CANARY,
+    connector_options: Mapping[str, Any] | None = None,
+    **session_options: Any,
+) -> aiohttp.ClientSession:
+    """Create an ``aiohttp.ClientSession`` that calls services by name. An event loop must be running.
+
+    ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``, ``connector_options`` to
+    ``aiohttp.TCPConnector``, and the other arguments to ``aiohttp.ClientSession``. Closing the session does not close
+    ``client``.
+
+    Raises ``InvalidInput``.
+    """
+    check_client(client, AsyncArtemisClient)
+    options = PickOptions(prefer_zone, strategy, rule)
+    if "connector" in session_options:
+        raise InvalidInput("connector", "is created by the session; pass its arguments as connector_options")
+    connector_options = dict(connector_options or {})
+    if not connector_options.get("force_close"):
+        connector_options.setdefault("keepalive_timeout", KEEPALIVE_S)
+    connector = _ServiceConnector(client, options, **connector_options)
+    # The application's middlewares come first, so they see the service name, and one call for all attempts.
+    middlewares = (*(session_options.pop("middlewares", None) or ()), connector.send_by_name)
+    response_class: type[ClientResponse] = _ServiceResponse
+    if "response_class" in session_options:
+        response_class = type("ServiceResponse", (_ServiceResponse, session_options.pop("response_class")), {})
+    return aiohttp.ClientSession(
+        connector=connector, middlewares=middlewares, response_class=response_class, **session_options
+    )
+
+
+class _ServiceResponse(ClientResponse):
+    """A response whose ``Location`` header can be replaced."""
+
+    _rewritten_headers: CIMultiDictProxy[str] | None = None
+
+    @property
+    def headers(self) -> CIMultiDictProxy[str]:
+        return self._rewritten_headers or super().headers
+
+    def set_location(self, location: str) -> None:
+        headers = self.headers.copy()
+        headers[hdrs.LOCATION] = location
+        self._rewritten_headers = CIMultiDictProxy(headers)
+
+
+class _ServiceConnector(aiohttp.TCPConnector):
+    """The connector of a service session. ``send_by_name`` is the session's middleware."""
+
+    def __init__(self, client: AsyncArtemisClient, options: PickOptions, **connector_options: Any) -> None:
+        super().__init__(**connector_options)
+        self._artemis = client
+        self._pick_options = options
+        self._calls: dict[ClientRequest, ServiceCall] = {}
+        """The requests that are in ``send_by_name``."""
+
+    async def send_by_name(self, request: ClientRequest, handler: aiohttp.ClientHandlerType) -> ClientResponse:
+        """Send ``request`` to an instance of the service that its URL names."""
+        url = request.url
+        service_id = _service_id_of(url)
+        if service_id is None:
+            return await handler(request)
+        try:
+            call = ServiceCall(await self._artemis.follow(service_id), self._pick_options, url.scheme)
+        except ArtemisError as exc:
+            raise aiohttp.ClientConnectorError(request.connection_key, OSError(None, str(exc))) from exc
+        if request.proxy is not None and _has_environment_proxy(request):
+            request.proxy = None
+        headers = request.headers
+        has_default_host = headers.get(hdrs.HOST) == url.host_port_subcomponent
+        self._calls[request] = call
+        try:
+            while True:
+                request.url = URL(call.endpoint.base_url + url.raw_path_qs, encoded=True)
+                if has_default_host:
+                    headers[hdrs.HOST] = call.endpoint.authority
+                try:
+                    response = await handler(request)
+                    break
+                except (aiohttp.ClientError, OSError) as exc:
+                    failure = _classify(exc, call)
+                    if not call.retry(failure, request.method, can_replay_body=_can_replay_body(request)):
+                        _raise_described(exc, failure, call)
+        finally:
+            # An outer middleware may send the request again.
+            del self._calls[request]
+            request.url = url
+            if has_default_host:
+                headers[hdrs.HOST] = url.host_port_subcomponent or ""
+        if hdrs.LOCATION in response.headers and isinstance(response, _ServiceResponse):
+            response.set_location(call.rewrite_location(response.headers[hdrs.LOCATION], str(url)))
+        return response
+
+    async def connect(self, req: ClientRequest, traces: list[Any], timeout: ClientTimeout) -> Any:
+        """Connect within the share of ``timeout`` that the current attempt has."""
+        call = self._calls.get(req)
+        if call is not None:
+            limits = filter(None, (timeout.total, timeout.connect, timeout.sock_connect))
+            call.connect_timeout_s = min(limits, default=None)
+            timeout = ClientTimeout(
+                connect=timeout.connect, sock_connect=call.attempt_connect_s(), ceil_threshold=timeout.ceil_threshold
+            )
+        elif _service_id_of(req.url) is not None:
+            raise InvalidInput("middlewares", "must be given to the session, not to a request to a service")
+        return await super().connect(req, traces, timeout)
+
+
+def _service_id_of(url: URL) -> str | None:
+    return service_id_of(url.scheme, url.raw_host or "", url.explicit_port)
+
+
+def _has_environment_proxy(request: ClientRequest) -> bool:
+    """Whether the proxy is from the environment, whose ``NO_PROXY`` was compared with the name, not the address."""
+    configured = getproxies().get(request.url.scheme)
+    return request.session.trust_env and configured is not None and URL(configured).with_user(None) == request.proxy
+
+
+def _can_replay_body(request: ClientRequest) -> bool:
+    return isinstance(request.body, bytes | aiohttp.BytesPayload) and hdrs.EXPECT not in request.headers
+
+
+def _classify(error: Exception, call: ServiceCall) -> Failure:
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        # An attempt to connect has only half of the time, so the rest was spent waiting for the pool.
+        return Failure.NOT_SENT if call.remaining_connect_s() > 0 else Failure.LOCAL
+    if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerFingerprintMismatch):
+        return Failure.NOT_SENT
+    if isinstance(error, TimeoutError | aiohttp.ClientHttpProxyError):
+        return Failure.NO_RESPONSE
+    if isinstance(error, (*_DISCONNECTS, OSError, aiohttp.ClientResponseError)):
+        return Failure.BROKEN
+    return Failure.LOCAL
+
+
+def _raise_described(error: Exception, failure: Failure, call: ServiceCall) -> NoReturn:
+    """Raise the error of the last attempt, with the service and the instance in its text."""
+    if failure is Failure.BROKEN and not isinstance(error, aiohttp.ClientResponseError):
+        # After ClientOSError or ServerDisconnectedError, the session would start over, even with a PUT or DELETE.
+        raise aiohttp.ClientConnectionResetError(call.describe(error)) from error
+    if isinstance(error, TimeoutError):
+        raise type(error)(call.describe(str(error) or "timed out")) from error
+    # These classes build their text from attributes.
+    if isinstance(error, aiohttp.ClientConnectorError) and not isinstance(error, aiohttp.ClientSSLError):
+        error.strerror = call.describe(error.strerror)
+    else:
+        error.add_note(call.describe(type(error).__name__))
+    raise error

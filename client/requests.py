@@ -1,0 +1,249 @@
+"""An adapter for requests that calls services by name, under the rules of ``service_calls``."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import cache
+from time import monotonic
+from typing import Any, NoReturn
+from urllib.parse import urlsplit
+from urllib.request import getproxies
+
+import requests
+import urllib3
+from requests.adapters import DEFAULT_POOLSIZE, HTTPAdapter
+from requests.cookies import extract_cookies_to_jar
+from requests.utils import select_proxy
+from urllib3.connection import HTTPConnection
+
+from artemis.client.discovery.balancer import Strategy
+from artemis.client.service_calls import KEEPALIVE_S, Failure, PickOptions, ServiceCall, check_client, service_id_of
+from artemis.client.sync import ArtemisClient
+from artemis.errors import ArtemisError, InvalidInput
+from artemis.weights import CANARY
+
+if not hasattr(HTTPAdapter, "get_connection_with_tls_context") or not hasattr(HTTPConnection, "is_connected"):
+    raise ImportError("artemis.client.requests requires requests 2.32.2 and urllib3 2, or later versions")
+
+POOLS_MAX = 100
+"""The default number of addresses whose connections are kept. With the 10 of requests, a rotation through 11 instances
+would never reuse one."""
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """What the adapter and urllib3's connection tell each other about one attempt."""
+
+    connect_timeout_s: float | None
+    has_failed_to_connect: bool = False
+
+
+_current_attempt: ContextVar[_Attempt | None] = ContextVar("artemis_attempt", default=None)
+
+
+class ServiceAdapter(HTTPAdapter):
+    """A transport adapter that calls services by name: ``session.mount("http://", ServiceAdapter(client))``.
+
+    ``prefer_zone``, ``strategy`` and ``rule`` are passed to ``ServiceView.pick``. The other arguments are those of
+    ``HTTPAdapter``, but ``max_retries`` must be 0. Closing the adapter does not close ``client``.
+
+    Raises ``InvalidInput``.
+    """
+
+    def __init__(
+        self,
+        client: ArtemisClient,
+        *,
+        prefer_zone: str | None = None,
+        strategy: Strategy = "round-robin",
+        rule: str | None = CANARY,
+        pool_connections: int = POOLS_MAX,
+        pool_maxsize: int = DEFAULT_POOLSIZE,
+        max_retries: int = 0,
+        pool_block: bool = False,
+    ) -> None:
+        check_client(client, ArtemisClient)
+        if max_retries != 0:
+            raise InvalidInput(
+                "max_retries",
+                "must be 0: the adapter retries at other instances, whereas urllib3 would repeat a request at the one "
+                "that has failed",
+            )
+        self._client = client
+        self._options = PickOptions(prefer_zone, strategy, rule)
+        self._pid = os.getpid()
+        self._inherited_pools: list[object] = []
+        """Those of the parent process. Closing them, even by garbage collection, takes locks that it may have held."""
+        super().__init__(pool_connections=pool_connections, pool_maxsize=pool_maxsize, pool_block=pool_block)
+        self._pool_arguments = (pool_connections, pool_maxsize, pool_block)
+
+    def send(
+        self,
+        request: requests.PreparedRequest,
+        stream: bool = False,
+        timeout: Any = None,
+        verify: bool | str = True,
+        cert: Any = None,
+        proxies: Any = None,
+    ) -> requests.Response:
+        """Send ``request`` to an instance of the service that its URL names."""
+        self._replace_inherited_pools()
+        url = urlsplit(request.url or "")
+        service_id = service_id_of(url.scheme, url.hostname or "", url.port)
+        if service_id is None:
+            return self._send_attempt(None, request, stream, timeout, verify, cert, proxies)
+        try:
+            call = ServiceCall(self._client.follow(service_id), self._options, url.scheme)
+        except ArtemisError as exc:
+            raise requests.ConnectionError(str(exc), request=request) from exc
+        call.connect_timeout_s = _connect_timeout_s(timeout)
+        proxies = _explicit_proxies(request.url or "", proxies)
+        while True:
+            attempt = _Attempt(call.attempt_connect_s())
+            rewritten = _rewrite_request(request, call, is_proxied=bool(proxies))
+            try:
+                response = self._send_attempt(attempt, rewritten, stream, timeout, verify, cert, proxies)
+            except (requests.ConnectionError, requests.Timeout) as exc:
+                can_replay_body = isinstance(request.body, bytes | str | None)
+                if not call.retry(_classify(exc, attempt), request.method or "", can_replay_body=can_replay_body):
+                    raise type(exc)(call.describe(exc), request=request) from exc
+            else:
+                _rewrite_response(response, request, call)
+                return response
+
+    def _send_attempt(self, attempt: _Attempt | None, *arguments: Any) -> requests.Response:
+        token = _current_attempt.set(attempt)
+        try:
+            return super().send(*arguments)
+        finally:
+            _current_attempt.reset(token)
+
+    def get_connection_with_tls_context(self, *arguments: Any, **options: Any) -> Any:
+        """Return urllib3's pool for a request, after making it create connections of the class ``_Connection``."""
+        pool: Any = super().get_connection_with_tls_context(*arguments, **options)
+        pool.ConnectionCls = _extend_connection_class(pool.ConnectionCls)
+        return pool
+
+    def _replace_inherited_pools(self) -> None:
+        """Give a forked child its own connections. It would otherwise read responses that are meant for its parent."""
+        pid = os.getpid()
+        if pid != self._pid:
+            self._inherited_pools += [self.poolmanager, self.proxy_manager]
+            self.proxy_manager = {}
+            connections, maxsize, block = self._pool_arguments
+            self.init_poolmanager(connections, maxsize, block=block)
+            self._pid = pid
+
+    def close(self) -> None:
+        """Close the connections to services."""
+        self._replace_inherited_pools()
+        super().close()
+
+    def __getstate__(self) -> NoReturn:
+        raise TypeError("a ServiceAdapter cannot be pickled or copied, because its ArtemisClient cannot")
+
+
+class _Connection(HTTPConnection):
+    """Adds what urllib3 lacks: an idle timeout, and a clear line between connecting and sending.
+
+    urllib3 uses the connect timeout for sending the body as well, and raises the same errors for a failed TLS handshake
+    as for a failure after the request was sent.
+    """
+
+    _used_at = math.inf
+
+    def connect(self) -> None:
+        attempt = _current_attempt.get()
+        if attempt is None:
+            super().connect()
+            return
+        send_timeout = self.timeout
+        if attempt.connect_timeout_s is not None:
+            self.timeout = attempt.connect_timeout_s
+        attempt.has_failed_to_connect = True
+        super().connect()
+        attempt.has_failed_to_connect = False
+        self.timeout = send_timeout
+        self.sock.settimeout(urllib3.Timeout.resolve_default_timeout(send_timeout))
+
+    def getresponse(self) -> Any:
+        response = super().getresponse()
+        self._used_at = monotonic()
+        return response
+
+    @property
+    def is_connected(self) -> bool:
+        return monotonic() - self._used_at < KEEPALIVE_S and super().is_connected
+
+
+@cache
+def _extend_connection_class(base: type[HTTPConnection]) -> type[HTTPConnection]:
+    """Mix ``_Connection`` into one of urllib3's classes for HTTP, HTTPS and SOCKS."""
+    if issubclass(base, _Connection):
+        return base
+    return type(base.__name__, (_Connection, base), {})
+
+
+def _connect_timeout_s(timeout: object) -> float | None:
+    """Return the connect timeout from any form of the ``timeout`` argument. requests rejects the invalid ones."""
+    if isinstance(timeout, urllib3.Timeout):
+        timeout = timeout.connect_timeout
+    elif isinstance(timeout, tuple) and timeout:
+        timeout = timeout[0]
+    return timeout if isinstance(timeout, int | float) else None
+
+
+def _explicit_proxies(url: str, proxies: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the proxy that the application has set for ``url``, without those from the environment.
+
+    The session has merged the two, and has compared ``NO_PROXY`` with the service name, not the instance's address.
+    """
+    if not proxies or not select_proxy(url, proxies):
+        return {}
+    environment = getproxies()
+    proxy = select_proxy(url, {key: value for key, value in proxies.items() if environment.get(key) != value})
+    return {"all": proxy} if proxy else {}
+
+
+def _rewrite_request(
+    request: requests.PreparedRequest, call: ServiceCall, *, is_proxied: bool
+) -> requests.PreparedRequest:
+    """Address ``request`` to the call's endpoint. urllib3 derives ``Host`` from the URL, unless the header is set."""
+    rewritten = requests.PreparedRequest()
+    rewritten.method = request.method
+    rewritten.url = call.endpoint.base_url + request.path_url
+    rewritten.body = request.body
+    rewritten.headers = request.headers
+    if not is_proxied and "Proxy-Authorization" in request.headers:
+        # After a redirect, the session adds the password of the environment's proxy.
+        rewritten.headers = request.headers.copy()
+        del rewritten.headers["Proxy-Authorization"]
+    return rewritten
+
+
+def _rewrite_response(response: requests.Response, request: requests.PreparedRequest, call: ServiceCall) -> None:
+    """Make ``response`` belong to the service name, which the session uses for cookies, credentials and redirects."""
+    response.request = request
+    response.url = request.url or ""
+    if "set-cookie" in response.headers:
+        response.cookies.clear()
+        extract_cookies_to_jar(response.cookies, request, response.raw)  # type: ignore[no-untyped-call]
+    if "location" in response.headers:
+        response.headers["Location"] = call.rewrite_location(response.headers["location"], response.url)
+
+
+def _classify(error: requests.RequestException, attempt: _Attempt) -> Failure:
+    if attempt.has_failed_to_connect:
+        return Failure.NOT_SENT
+    cause = error.args[0] if error.args else None
+    if isinstance(cause, urllib3.exceptions.ClosedPoolError):
+        return Failure.LOCAL
+    # requests reports a timeout while sending the body as a broken connection.
+    is_send_timeout = isinstance(cause, Exception) and any(isinstance(each, TimeoutError) for each in cause.args)
+    if is_send_timeout or isinstance(error, requests.Timeout | requests.exceptions.ProxyError):
+        return Failure.NO_RESPONSE
+    return Failure.BROKEN

@@ -1,0 +1,230 @@
+"""The rules for calling a service by name: ``http://orders/api/7`` goes to an instance of ``orders``.
+
+- The instance's URL supplies scheme, host and port. Its path is prepended to the request's path.
+- ``https://orders`` goes only to instances with an ``https`` URL, ``http://orders`` to any.
+- A URL with a port or an IP address is not a service name, and is called directly.
+- A request that cannot connect is retried at other addresses, once each. So is a GET, HEAD or OPTIONS whose connection
+  breaks before the response. No other request is sent twice.
+- Each connection attempt may use half of the remaining connect timeout.
+- ``Host`` is the instance's address, unless the caller has set another.
+- Redirects to the same instance are rewritten to the service name.
+
+This module does no IO. The adapters ``transports`` (httpx), ``requests`` and ``aiohttp`` send the requests, and
+translate the errors of their library to a ``Failure``.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from contextlib import suppress
+from functools import lru_cache
+from ipaddress import ip_address
+from time import monotonic
+from typing import NamedTuple
+from urllib.parse import unquote, urljoin, urlsplit, urlunsplit
+
+import httpx
+
+from artemis.client.aio import AsyncArtemisClient
+from artemis.client.discovery.balancer import Address, Strategy, address_of, check_strategy
+from artemis.client.discovery.views import ServiceView
+from artemis.client.errors import ClientClosed, NoInstance
+from artemis.client.sync import ArtemisClient
+from artemis.errors import InvalidInput
+from artemis.model import Instance
+
+KEEPALIVE_S = 4.0
+"""An idle connection is not reused after this time. uvicorn closes it after 5 s, and a request sent then would fail."""
+PARSED_MAX = 4096
+"""The number of host names, and of instance URLs, whose parsed form is cached."""
+
+_PORT_MAX = 65_535
+_DEFAULT_PORTS = {"http": 80, "https": 443, "ws": 80, "wss": 443}
+_TLS_SCHEMES = ("https", "wss")
+_SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
+
+
+class Failure(enum.Enum):
+    """How an attempt has failed."""
+
+    NOT_SENT = enum.auto()
+    """No connection was made, or its TLS handshake failed."""
+    BROKEN = enum.auto()
+    """The connection broke before the response. The instance may have received the request."""
+    NO_RESPONSE = enum.auto()
+    """Any other failure that counts against the instance, such as a read timeout."""
+    LOCAL = enum.auto()
+    """The cause is in the calling process, such as a full connection pool."""
+
+
+class NoUsableUrl(NoInstance):
+    """The service has instances, but none has a URL that the request may be sent to."""
+
+
+class Endpoint(NamedTuple):
+    """The parsed URL of an instance."""
+
+    scheme: str
+    host: str
+    port: int
+    authority: str
+    """Host and port, as in the ``Host`` header."""
+    base_path: str
+    """Without a trailing slash."""
+    base_url: str
+    """The URL that a request's path is appended to."""
+
+
+class PickOptions:
+    """An adapter's arguments for ``ServiceView.pick``. Wrong ones raise ``InvalidInput``."""
+
+    def __init__(self, prefer_zone: str | None, strategy: Strategy, rule: str | None) -> None:
+        check_strategy(strategy)
+        for field, value in (("prefer_zone", prefer_zone), ("rule", rule)):
+            if value and not isinstance(value, str):
+                raise InvalidInput(field, f"must be a string or None, not {value!r}")
+        self.prefer_zone = prefer_zone
+        self.strategy = strategy
+        self.rule = rule
+
+
+def check_client(client: object, expected: type[ArtemisClient | AsyncArtemisClient]) -> None:
+    """Raise ``InvalidInput`` unless ``client`` is of the expected class, or a stand-in such as a mock."""
+    is_other_kind = isinstance(client, ArtemisClient | AsyncArtemisClient) and not isinstance(client, expected)
+    if is_other_kind or isinstance(client, type) or not hasattr(client, "follow"):
+        raise InvalidInput("client", f"must be an {expected.__name__}, not {type(client).__name__}")
+
+
+@lru_cache(maxsize=PARSED_MAX)
+def service_id_of(scheme: str, host: str, port: int | None) -> str | None:
+    """Return the service that a URL with these parts names, or None if the URL is to be called directly."""
+    # httpx drops the default port from its URLs, so that port cannot count in any library.
+    if port not in (None, _DEFAULT_PORTS.get(scheme)):
+        return None
+    with suppress(ValueError):
+        ip_address(host)
+        return None
+    return unquote(".".join(map(_decode_label, host.split("."))))
+
+
+def _decode_label(label: str) -> str:
+    """Undo the IDNA encoding that HTTP libraries apply to host names outside ASCII."""
+    if label.startswith("xn--"):
+        with suppress(UnicodeError):
+            return label.removeprefix("xn--").encode("ascii").decode("punycode")
+    return label
+
+
+@lru_cache(maxsize=PARSED_MAX)
+def _parse_endpoint(instance_url: str | None) -> Endpoint | None:
+    """Return None unless the URL is a valid HTTP or HTTPS URL. Its credentials, query and fragment are ignored."""
+    try:
+        url = httpx.URL(instance_url or "")
+    except httpx.InvalidURL:
+        return None
+    if url.scheme not in ("http", "https") or not url.raw_host:
+        return None
+    port = _DEFAULT_PORTS[url.scheme] if url.port is None else url.port
+    if not 0 < port <= _PORT_MAX:
+        return None
+    authority = url.netloc.decode("ascii")
+    base_path = url.raw_path.decode("ascii").partition("?")[0].rstrip("/")
+    base_url = f"{url.scheme}://{authority}{base_path}"
+    return Endpoint(url.scheme, url.raw_host.decode("ascii"), port, authority, base_path, base_url)
+
+
+class ServiceCall:
+    """One request to a service, through all its attempts. ``endpoint`` is where the current attempt goes.
+
+    The constructor picks the first instance. It raises ``NoInstance`` or ``ClientClosed``.
+    """
+
+    endpoint: Endpoint
+    connect_timeout_s: float | None
+    """The request's connect timeout, which all attempts share. The adapter sets it."""
+
+    def __init__(self, service: ServiceView, options: PickOptions, scheme: str) -> None:
+        self._service = service
+        self._options = options
+        self._needs_tls = scheme in _TLS_SCHEMES
+        self._tried: frozenset[Address] = frozenset()
+        self._attempt = 0
+        self.connect_timeout_s = None
+        instance = service.pick(prefer_zone=options.prefer_zone, strategy=options.strategy, rule=options.rule)
+        if not self._begin_attempt(instance):
+            required = "https" if self._needs_tls else "http"
+            raise NoUsableUrl(
+                f"service {service.service_id!r}, instance {instance.instance_id!r}: it has no {required} URL"
+            )
+        self._began = self._attempt_began
+
+    def _begin_attempt(self, instance: Instance | None) -> bool:
+        """Move to ``instance``, or to another if its URL is not usable. Return False if none is left."""
+        while instance is not None:
+            endpoint = _parse_endpoint(instance.url)
+            if endpoint is not None and (endpoint.scheme == "https" or not self._needs_tls):
+                self.endpoint = endpoint
+                self._instance = instance
+                self._attempt += 1
+                self._attempt_began = monotonic()
+                return True
+            instance = self._pick_other_than(instance)
+        return False
+
+    def _pick_other_than(self, instance: Instance) -> Instance | None:
+        self._tried |= {address_of(instance)}
+        options = self._options
+        return self._service.pick_untried(options.prefer_zone, options.strategy, self._tried, options.rule)
+
+    def remaining_connect_s(self) -> float:
+        """Return what is left of the connect timeout; infinite if there is none."""
+        if self.connect_timeout_s is None:
+            return math.inf
+        return self._began + self.connect_timeout_s - monotonic()
+
+    def attempt_connect_s(self) -> float | None:
+        """Return the connect timeout of the current attempt, which leaves time for another one."""
+        if self.connect_timeout_s is None:
+            return None
+        return max(0.001, self.remaining_connect_s() / 2)
+
+    def retry(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
+        """Record that the current attempt has failed. Return True if the request is to go to the new ``endpoint``."""
+        if failure is Failure.LOCAL:
+            return False
+        self._service.report_failure(self._instance, took_s=monotonic() - self._attempt_began)
+        is_safe_to_repeat = failure is Failure.BROKEN and method in _SAFE_METHODS and can_replay_body
+        if failure is not Failure.NOT_SENT and not is_safe_to_repeat:
+            return False
+        if self.remaining_connect_s() <= 0:
+            return False
+        try:
+            return self._begin_attempt(self._pick_other_than(self._instance))
+        except ClientClosed:
+            return False
+
+    def describe(self, error: object) -> str:
+        """Return the message for the error of the last attempt."""
+        service_id = self._service.service_id
+        return f"service {service_id!r}, instance {self._instance.instance_id!r}, attempt {self._attempt}: {error}"
+
+    def rewrite_location(self, location: str, request_url: str) -> str:
+        """Return the ``Location`` header as the caller should see it. ``request_url`` has the service name.
+
+        A location at the same instance gets the service name. Otherwise the HTTP library would see another origin, and
+        drop the request's credentials.
+        """
+        endpoint = self.endpoint
+        try:
+            named = urlsplit(request_url)
+            sent = urlunsplit((endpoint.scheme, endpoint.authority, endpoint.base_path + named.path, named.query, ""))
+            target = urlsplit(urljoin(sent, location))
+            origin = (target.scheme, target.hostname, target.port or _DEFAULT_PORTS.get(target.scheme))
+        except ValueError:
+            return location
+        path = target.path or "/"
+        if origin == (endpoint.scheme, endpoint.host, endpoint.port) and path.startswith(endpoint.base_path + "/"):
+            path = path.removeprefix(endpoint.base_path)
+            return urlunsplit((named.scheme, named.netloc, path, target.query, target.fragment))
+        return target.geturl()
