@@ -24,12 +24,11 @@ from zlib import crc32
 import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import replace
-from starlette.exceptions import HTTPException
 
 from artemis.api.bridge.adapter import DIGEST, MARKER, Adapter, Copy, Entry, Key, Listing, SourceError, valid_digest
 from artemis.api.bridge.http import BODY_BYTES_MAX, INSTANCE_BYTES_MAX, INSTANCES_MAX, Http, Response
 from artemis.api.mirror.backoff import Backoff
-from artemis.api.protocols.common.warnings import WarningCollector
+from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.protocols.eureka.decoding import decode_instance
 from artemis.api.protocols.eureka.instances import ListedInstance, describe
 from artemis.api.service.discovery.routing import State
@@ -231,13 +230,11 @@ class EurekaAdapter(Adapter):
         sent: dict[str, Any] = {}
         try:
             sent = _decoder.decode(text)
-            instance, fields = decode_instance(
-                sent, app, INSTANCE_BYTES_MAX, WarningCollector(lenient=True), is_xml=False
-            )
-        except (HTTPException, msgspec.DecodeError, RecursionError, ValueError) as exc:
+            instance, fields = decode_instance(sent, app, INSTANCE_BYTES_MAX, WarningList(), is_xml=False)
+        except (msgspec.DecodeError, RecursionError, ValueError) as exc:
             name = sent.get("instanceId") or sent.get("hostName")
             handle = _Handle(app[:200], name[:200] if isinstance(name, str) else f"#{crc32(text):08x}")
-            return _Parsed(handle.key, handle, exc.detail if isinstance(exc, HTTPException) else str(exc)[:200])
+            return _Parsed(handle.key, handle, str(exc)[:200])
         handle, metadata = _Handle(app, instance.instance_id), instance.metadata or {}
         value: Entry | Copy | None
         if metadata.get(MARKER) == self._name or self._is_date_of_copy(fields.last_dirty_timestamp):

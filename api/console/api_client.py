@@ -15,7 +15,7 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Scope
 
 from artemis.api.http.auth import authorize
-from artemis.api.server.http_cycle import CONNECTION
+from artemis.api.server.extensions import CONNECTION
 from artemis.api.service.access.guard import Guard
 from artemis.api.service.operations import LIST_TOKENS
 from artemis.api.service.work import pause

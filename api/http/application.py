@@ -51,11 +51,12 @@ class Application(Starlette):
         self._probe_port = None if settings.probe_listen is None else settings.probe_listen.port
         handlers = {HTTPException: dispatcher.handle_error, LimitReached: dispatcher.handle_error}
         # Starlette applies exception handlers inside all middleware. A second instance covers errors of the middleware.
-        middleware = [Middleware(NormalizePathMiddleware), Middleware(ExceptionMiddleware, handlers)]
+        # Arguments go by keyword for older versions of Starlette, with which ``artemis.client.testing`` has to work.
+        middleware = [Middleware(NormalizePathMiddleware), Middleware(ExceptionMiddleware, handlers=handlers)]
         if self._probe_port is not None:
             by_path = {route.path: route for route in probes}
-            middleware.append(Middleware(ProbePortMiddleware, self._probe_port, by_path, origins))
-        middleware.append(Middleware(OriginMiddleware, origins))
+            middleware.append(Middleware(ProbePortMiddleware, port=self._probe_port, probes=by_path, policy=origins))
+        middleware.append(Middleware(OriginMiddleware, policy=origins))
         tree = route_tree((*probes, *routes), self._not_found)
         super().__init__(routes=tree, middleware=middleware, exception_handlers=handlers)
         self.router.redirect_slashes = False

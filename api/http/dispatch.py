@@ -27,7 +27,7 @@ from artemis.api.http.requests import REQUEST_ID, ApiRequest
 from artemis.api.http.responses import NOT_APPLIED, OUTCOME, UNKNOWN, ApiResponse, Headers, Refusal, ResponseHeaders
 from artemis.api.http.routing import ApiRoute
 from artemis.api.server.connection_limiter import RETRY_AFTER
-from artemis.api.server.http_cycle import CONNECTION
+from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.statuses import serves_consul_locks, status_at
 from artemis.api.service.access.auth import RESOURCE_CHARACTERS_MAX
 from artemis.api.service.access.guard import Grant, Guard

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from artemis.api.http.origins import OriginPolicy
 from artemis.api.http.responses import Headers, header_lines
 from artemis.api.http.routing import ProtectedRoute
-from artemis.api.server.http_cycle import WHOLE_RESPONSE
+from artemis.api.server.extensions import WHOLE_RESPONSE
 
 PREFLIGHT_MAX_AGE_S = 3600
 

@@ -20,7 +20,7 @@ from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse, ResponseHeaders, header_lines
 from artemis.api.http.routing import ApiRoute
 from artemis.api.server.cadence import WaitingConnection
-from artemis.api.server.http_cycle import CONNECTION
+from artemis.api.server.extensions import CONNECTION
 from artemis.api.server.request_age import CADENCE
 from artemis.api.service.access.guard import DENIALS, Guard
 from artemis.api.service.limits import Client, ResourceLimits

@@ -10,19 +10,28 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from traceback import clear_frames
+from typing import TYPE_CHECKING
 
 from starlette.exceptions import HTTPException
+from starlette.status import (
+    WS_1000_NORMAL_CLOSURE,
+    WS_1008_POLICY_VIOLATION,
+    WS_1011_INTERNAL_ERROR,
+    WS_1013_TRY_AGAIN_LATER,
+)
 from starlette.types import Message, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
-from websockets.frames import CloseCode
 
 from artemis.api.http.auth import authorize, grant_of
-from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
+from artemis.api.server.extensions import SOCKET
 from artemis.api.service.access.auth import Principal
 from artemis.api.service.access.guard import DENIALS, Grant, Guard
 from artemis.api.service.limits import Client, LimitReached, ResourceLimits
 from artemis.api.service.operations import Operation
 from artemis.errors import ArtemisError
+
+if TYPE_CHECKING:
+    from artemis.api.server.socket_protocol import SocketProtocol
 
 SocketHandler = Callable[["ApiSocket"], Awaitable[None]]
 
@@ -64,12 +73,12 @@ class ApiSocket(WebSocket):
             return self._grant.verify()
         except DENIALS as denial:
             self.revoke(denial)
-        raise WebSocketDisconnect(CloseCode.POLICY_VIOLATION)
+        raise WebSocketDisconnect(WS_1008_POLICY_VIOLATION)
 
     def revoke(self, denial: ArtemisError) -> None:
         """Close the socket because its client has lost its permission."""
         reason = denial.message.partition(". ")[0]  # a close frame has no room for advice
-        self.connection.fail(CloseCode.POLICY_VIOLATION, reason)
+        self.connection.fail(WS_1008_POLICY_VIOLATION, reason)
 
     async def receive_message(self) -> Message:
         """Return the next message, text or binary. Do not keep it: its memory is counted only until the next call."""
@@ -104,10 +113,10 @@ class ApiSocket(WebSocket):
             async with asyncio.timeout(SEND_SECONDS):
                 await self.connection.writable.wait()
             return
-        self.connection.fail(CloseCode.TRY_AGAIN_LATER, "the client reads too slowly; resume from the last revision")
-        raise SocketStalled(CloseCode.TRY_AGAIN_LATER)
+        self.connection.fail(WS_1013_TRY_AGAIN_LATER, "the client reads too slowly; resume from the last revision")
+        raise SocketStalled(WS_1013_TRY_AGAIN_LATER)
 
-    async def close(self, code: int = CloseCode.NORMAL_CLOSURE, reason: str | None = None) -> None:
+    async def close(self, code: int = WS_1000_NORMAL_CLOSURE, reason: str | None = None) -> None:
         """Close the socket if it is open. Only a client that still reads gets time for the closing handshake."""
         connection = self.connection
         if connection.writable.is_set() and not (connection.close_sent or connection.disconnected):
@@ -150,7 +159,7 @@ class OpenSockets:
                     raise RuntimeError("a handler may reject a socket only before it accepts it") from exc
             else:
                 # Without a close code the client would take an internal error for a broken connection.
-                socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+                socket.connection.fail(WS_1011_INTERNAL_ERROR, "internal error; see the log of the node")
             raise
         finally:
             self._guard.release(grant)

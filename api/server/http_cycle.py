@@ -8,74 +8,24 @@ which an application may send a complete, already encoded response in one messag
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, Final, Literal, TypedDict, cast
+from collections.abc import Callable
+from typing import Any, Final, cast
 
 from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
-WHOLE_RESPONSE: Final = "artemis.response"
-CONNECTION: Final = "artemis.connection"
-"""Key of ASGI scopes. Its value is the ``ClientConnection``."""
+from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, WholeResponse
+
 MOVE_TO: Final = b"x-artemis-move-to"
 """Response header with the URL of a member that has fewer clients (``mover.py``)."""
 COPIED_BYTES_MAX: Final = 64 * 1024
 """A longer body is written separately: copying it would take longer than a second write."""
 
 
-class WholeResponse(TypedDict):
-    """An ASGI message with a complete response."""
-
-    type: Literal["artemis.response"]
-    status: int
-    head: bytes
-    """Header lines, each ended by CRLF, including content-length."""
-    body: bytes
-    rest: Sequence[bytes]
-    """Further pieces of a long body."""
-
-
 def status_line(status: int) -> bytes:
     """The first line of an HTTP/1.1 response, with its CRLF."""
     return STATUS_LINE[status]
-
-
-class ClientConnection:
-    """What the application may know of a connection: ``work.Connection``."""
-
-    is_half_closed = False
-    is_streaming = False
-    """A streamed watch is in progress."""
-    move_to: str | None = None
-    """The URL of a member with fewer clients. If it is set, the client is asked to continue there."""
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport, reserve: Callable[[int], None]
-    ) -> None:
-        self.loop = loop
-        self._transport = transport
-        self.reserve = reserve
-
-    @property
-    def is_closed(self) -> bool:
-        return self._transport.is_closing()
-
-    @property
-    def is_drained(self) -> bool:
-        """Whether the connection is open, and the kernel has taken everything that was written to it."""
-        return not (self._transport.is_closing() or self._transport.get_write_buffer_size())
-
-    def write(self, data: bytes) -> None:
-        """Continue a streamed response from outside the task of its request. Check ``is_drained`` first."""
-        self._transport.write(data)
-
-    def close(self) -> None:
-        """Close the connection once everything is written."""
-        self._transport.close()
-
-    def abort(self) -> None:
-        self._transport.abort()
 
 
 class BoundedFlowControl(FlowControl):

@@ -35,8 +35,9 @@ from artemis.api.server.backlog import BRIEF_SECONDS, SHED_SECONDS
 from artemis.api.server.cadence import REPEAT_IDLE_S_MIN, Cadence
 from artemis.api.server.config import ServerConfig
 from artemis.api.server.connection_limiter import ALWAYS_SERVED, refusal_response
+from artemis.api.server.extensions import CONNECTION, WHOLE_RESPONSE, ClientConnection
 from artemis.api.server.header_cache import HEAD_END
-from artemis.api.server.http_cycle import CONNECTION, WHOLE_RESPONSE, BoundedFlowControl, ClientConnection, RequestCycle
+from artemis.api.server.http_cycle import BoundedFlowControl, RequestCycle
 from artemis.api.server.request_age import CADENCE, CERTIFICATE, ELAPSED
 from artemis.api.server.runner import RequestRunner
 from artemis.api.service.limits import CLIENT

@@ -22,7 +22,7 @@ import asyncio
 import itertools
 import socket
 from collections.abc import Coroutine
-from typing import Any, Final, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from starlette.websockets import WebSocketDisconnect
 from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
@@ -31,11 +31,10 @@ from websockets.frames import CloseCode, Frame
 from websockets.http11 import Request
 
 from artemis.api.server.config import ServerConfig
+from artemis.api.server.extensions import SOCKET
 from artemis.api.server.request_age import CERTIFICATE, ELAPSED
 from artemis.api.service.discovery.feed import on_grid
 from artemis.consensus.transport.tls import names_of
-
-SOCKET: Final = "artemis.socket"
 
 MESSAGE_BYTES_MAX = 1024 * 1024
 """Limit for a message of a client."""

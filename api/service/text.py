@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 
 CAPACITY_WARNING = "capacity: "
 """Begins the warnings about limits. They concern the whole cluster, so every member reports them."""
 QUOTED_CHARACTERS_MAX = 60
 _LITERALS = {None: "null", True: "true", False: "false"}
+
+
+@lru_cache(maxsize=256)
+def camel(name: str) -> str:
+    """``service_id`` -> ``serviceId``."""
+    first, *others = name.split("_")
+    return first + "".join(map(str.capitalize, others))
 
 
 def is_blank(text: str | None) -> bool:

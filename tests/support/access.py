@@ -13,8 +13,8 @@ from starlette.types import Message, Receive, Scope, Send
 
 from artemis.api.app import create_app
 from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.server.extensions import SOCKET
 from artemis.api.server.request_age import CERTIFICATE
-from artemis.api.server.socket_protocol import SOCKET
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import DAY_MS, Authorizer
 from artemis.auth.tokens import Permission, PutToken, Token

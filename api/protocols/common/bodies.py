@@ -14,7 +14,7 @@ from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import read_response
 from artemis.api.protocols.dialects.parsing import DialectRequest, select_dialect
-from artemis.api.protocols.dialects.snake import camel
+from artemis.api.service.text import camel
 
 Fields = dict[str, object]
 """A JSON object with camelCase keys. The dialect of the client respells them."""

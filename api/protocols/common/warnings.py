@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 
 from starlette.exceptions import HTTPException
@@ -10,14 +10,14 @@ from starlette.exceptions import HTTPException
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
 from artemis.api.http.responses import Headers
+from artemis.api.protocols.common.warning_list import IGNORED, WarningList
 from artemis.api.service.registration.input_warnings import WARNINGS_MAX, InputWarning, WarningReason
 
 TEXT_BYTES_MAX = 190
 """With ``WARNINGS_MAX`` for fields and for values, a response stays within the 4 kB of headers that nginx allows."""
-IGNORED = "It was ignored."
 
 
-class WarningCollector:
+class WarningCollector(WarningList):
     """Collects the warnings of one Consul or Eureka request while it is decoded.
 
     Release 0.2.0 read only a few fields of these protocols, and its clients must keep working. In a request that it
@@ -25,27 +25,14 @@ class WarningCollector:
     """
 
     def __init__(self, *, lenient: bool = False) -> None:
+        super().__init__()
         self.lenient = lenient
-        self._warnings: list[InputWarning] = []
-
-    def __iter__(self) -> Iterator[InputWarning]:
-        return iter(self._warnings)
-
-    def add(self, text: str, reason: WarningReason = "adjusted") -> None:
-        self._warnings.append(InputWarning(reason, text))
-
-    def clamped(self, name: str, value: int, least: int, most: int, unit: str = "") -> int:
-        """Move ``value`` into a range, with a warning if it is outside."""
-        within = min(max(value, least), most)
-        if within != value:
-            self.add(f"{name}: must be {least} to {most}{unit}. It counts as {within}{unit}.")
-        return within
 
     def reject(self, message: str, consequence: str = IGNORED, reason: WarningReason = "invalid-value") -> None:
         """Raise ``HTTPException`` (400), or add a warning if the request is decoded leniently."""
         if not self.lenient:
             raise bad_request(message)
-        self.add(f"{message}. {consequence}", reason)
+        super().reject(message, consequence, reason)
 
     def tolerating(self, consequence: str = IGNORED) -> _Tolerating:
         """A context manager that passes an ``HTTPException`` of its block to ``reject``, and continues after it."""

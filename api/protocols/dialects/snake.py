@@ -23,6 +23,7 @@ from artemis.api.protocols.dialects import FAILURE_CODES, DataMap, Dialect, Resp
 from artemis.api.service.discovery.routing import RoutingTable
 from artemis.api.service.endpoints import PORT_MAX
 from artemis.api.service.registration.validation import InstanceRef, InstanceSpec, ItemFailure
+from artemis.api.service.text import camel
 from artemis.changes import Change, wire_instance
 from artemis.management.routes import Route, Routes
 from artemis.model import Instance, Record
@@ -66,13 +67,6 @@ class FieldNames(NamedTuple):
     logic_instances: str = "logic_instances"
     group_key: str = "group_key"
     instance_ids: str = "instance_ids"
-
-
-@lru_cache(maxsize=256)
-def camel(name: str) -> str:
-    """``service_id`` -> ``serviceId``."""
-    first, *others = name.split("_")
-    return first + "".join(map(str.capitalize, others))
 
 
 @lru_cache(maxsize=256)

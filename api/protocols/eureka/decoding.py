@@ -13,8 +13,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from artemis.api.http.errors import bad_request
-from artemis.api.protocols.common.warnings import WarningCollector
+from artemis.api.protocols.common.warning_list import WarningList
 from artemis.api.service.endpoints import PORT_MAX, endpoint_of
 from artemis.api.service.eureka.fields import (
     AMAZON_CLASS,
@@ -42,14 +41,18 @@ _SERVER_BYTES = 128
 """Upper bound of what the server adds to the stored fields: timestamps and an override."""
 
 
-class _Element:
-    """A JSON object or an XML element. The accessors return None for a missing field, and raise ``HTTPException``."""
+class InvalidRegistration(ValueError):
+    """A registration that cannot be decoded. The message starts with the path of the invalid field."""
 
-    def __init__(self, value: object, path: str, warnings: WarningCollector, *, is_xml: bool) -> None:
+
+class _Element:
+    """A JSON object or XML element. Accessors return None for a missing field, or raise ``InvalidRegistration``."""
+
+    def __init__(self, value: object, path: str, warnings: WarningList, *, is_xml: bool) -> None:
         if is_xml and isinstance(value, str):  # an element with neither attributes nor children
             value = {"$": value}
         if not isinstance(value, dict):
-            raise bad_request(f"{path}: must be an object")
+            raise InvalidRegistration(f"{path}: must be an object")
         self.values: Mapping[str, object] = value
         self.path = path
         self.warnings = warnings
@@ -66,14 +69,16 @@ class _Element:
 
     def tolerated_text(self, name: str) -> str | None:
         """As ``text``, for a field that release 0.2.0 did not read. Another type is a warning."""
-        with self.warnings.tolerating():
+        try:
             return self.text(name)
-        return None
+        except InvalidRegistration as exc:
+            self.warnings.reject(str(exc))
+            return None
 
     def required_text(self, name: str) -> str:
         text = self.text(name)
         if text is None:
-            raise bad_request(f"{self.path}.{name}: is required")
+            raise InvalidRegistration(f"{self.path}.{name}: is required")
         return text
 
     def integer(self, name: str) -> int | None:
@@ -87,7 +92,7 @@ class _Element:
         try:
             return msgspec.convert(text, int, strict=False)  # spellings such as 8080.0 and 1e3, and over 19 digits
         except msgspec.ValidationError:
-            raise bad_request(f"{self.path}.{name}: must be an integer, not {shown(text)}") from None
+            raise InvalidRegistration(f"{self.path}.{name}: must be an integer, not {shown(text)}") from None
 
     def clamped(self, name: str, most: int) -> int | None:
         """An integer, moved into the range from ``-most`` to ``most``."""
@@ -120,16 +125,16 @@ def signed_number(text: str) -> int | None:
 
 
 def decode_instance(
-    value: object, app: str, bytes_max: int, warnings: WarningCollector, *, is_xml: bool
+    value: object, app: str, bytes_max: int, warnings: WarningList, *, is_xml: bool
 ) -> tuple[Instance, EurekaFields]:
-    """Decode a registration at the path of ``app``. Raises ``HTTPException`` (400).
+    """Decode a registration at the path of ``app``. Raises ``InvalidRegistration``.
 
-    ``bytes_max``: the size to which the quota limits a registration. ``warnings`` must be lenient.
+    ``bytes_max``: the size to which the quota limits a registration.
     """
     sent = _Element(value, "instance", warnings, is_xml=is_xml)
     name, host_name, ip = sent.required_text("app"), sent.required_text("hostName"), sent.required_text("ipAddr")
     if canonical(name) != canonical(app) or is_blank(name):
-        raise bad_request(f"instance.app: must be that of the path, {shown(app)}, not {shown(name)}")
+        raise InvalidRegistration(f"instance.app: must be that of the path, {shown(app)}, not {shown(name)}")
     metadata, center = sent.metadata(), _data_center(sent)
     if None in metadata.values():
         warnings.add("instance.metadata: Eureka clients do not see the entries that are null.")
@@ -140,12 +145,14 @@ def decode_instance(
     amazon_id = center.metadata.get(AMAZON_ID)
     instance_id = sent_id or (host_name if is_blank(amazon_id) else amazon_id) or ""
     if is_blank(instance_id):
-        raise bad_request("instance.instanceId: must not be blank")
+        raise InvalidRegistration("instance.instanceId: must not be blank")
     if center.name == "Amazon":
         center = replace(center, metadata={AMAZON_ID: instance_id, **center.metadata})
     dirty, country_id = sent.clamped("lastDirtyTimestamp", INT64_MAX), None
-    with warnings.tolerating():
+    try:
         country_id = sent.clamped("countryId", INT32_MAX)
+    except InvalidRegistration as exc:
+        warnings.reject(str(exc))
     group, sid, status = sent.tolerated_text("appGroupName"), sent.tolerated_text("sid"), sent.text("status")
     port, secure_port = _ports(sent)
     fields = EurekaFields(
@@ -180,7 +187,7 @@ def decode_instance(
     return instance, fields
 
 
-def _addresses(host_name: str, ip: str, home_page_url: str | None, warnings: WarningCollector) -> tuple[str, str]:
+def _addresses(host_name: str, ip: str, home_page_url: str | None, warnings: WarningList) -> tuple[str, str]:
     """``hostName`` and ``ipAddr``. Clients connect to either, so a blank one is replaced with what else is known."""
     if not is_blank(host_name) and not is_blank(ip):
         return host_name, ip
@@ -203,7 +210,7 @@ def _ports(sent: _Element) -> tuple[PortInfo | None, PortInfo | None]:
             return port
         message = f"instance.{name}.$: must be an integer from 0 to {PORT_MAX}, not {shown(port.number)}"
         if name == in_use:
-            raise bad_request(message)
+            raise InvalidRegistration(message)
         sent.warnings.reject(message, "The port counts as disabled.")
         return PortInfo(default.number, False)
 
@@ -215,7 +222,7 @@ def _port(sent: _Element | None, default: PortInfo) -> PortInfo | None:
         return None
     number, flag = sent.integer("$"), canonical(sent.text("@enabled")).strip()
     if flag not in ("", "true", "false", "1", "0"):
-        raise bad_request(f"{sent.path}.@enabled: must be true or false, not {shown(flag)}")
+        raise InvalidRegistration(f"{sent.path}.@enabled: must be true or false, not {shown(flag)}")
     return PortInfo(default.number if number is None else number, flag in ("true", "1") if flag else default.enabled)
 
 
@@ -231,7 +238,7 @@ def _data_center(instance: _Element) -> DataCenterInfo:
     """In JSON, the Java class decides whether this is Amazon. In XML, the name does, and the class may be missing."""
     sent, warnings = instance.child("dataCenterInfo"), instance.warnings
     if sent is None:
-        raise bad_request("instance.dataCenterInfo: is required")
+        raise InvalidRegistration("instance.dataCenterInfo: is required")
     kind = None if sent.is_xml else sent.required_text("@class")
     if kind is not None and kind not in _CLASSES:
         warnings.reject(f"{sent.path}.@class: {shown(kind)} is not a class that clients know")
@@ -255,4 +262,4 @@ def _text(value: object, path: str) -> str | None:
         return value.decode()
     if isinstance(value, int):
         return str(value).lower()
-    raise bad_request(f"{path}: must be a string")
+    raise InvalidRegistration(f"{path}: must be a string")

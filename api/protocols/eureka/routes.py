@@ -26,7 +26,7 @@ from artemis.api.protocols.common.warnings import WarningCollector, warning_head
 from artemis.api.protocols.dialects.lenient_json import parse
 from artemis.api.protocols.eureka import xml
 from artemis.api.protocols.eureka.applications import DELTA_CACHE_S, JSON, XML, Applications
-from artemis.api.protocols.eureka.decoding import decode_instance, signed_number
+from artemis.api.protocols.eureka.decoding import InvalidRegistration, decode_instance, signed_number
 from artemis.api.protocols.eureka.regions import Regions, read_regions
 from artemis.api.protocols.eureka.warnings import registration_warnings
 from artemis.api.service.context import CallContext
@@ -65,7 +65,10 @@ class EurekaRoutes:
             raise bad_request(f"{ROOT_FIELD}: is required")
         sent, app, warnings = body[ROOT_FIELD], request.path_values[0], WarningCollector(lenient=True)
         stored_max = self._deps.layer.validator.instance_bytes_max
-        instance, fields = decode_instance(sent, app, stored_max, warnings, is_xml=request.is_xml)
+        try:
+            instance, fields = decode_instance(sent, app, stored_max, warnings, is_xml=request.is_xml)
+        except InvalidRegistration as exc:
+            raise bad_request(str(exc)) from None
         # The service layer applies these limits.
         least, most = self._deps.settings.ttl_ms_min, self._deps.settings.ttl_ms_max
         ttl_ms = fields.lease_info.duration_in_secs * 1000

@@ -28,7 +28,7 @@ from artemis.api.http.responses import ApiResponse, split_headers
 from artemis.api.protocols.common.long_poll import client_gone
 from artemis.api.protocols.dialects.parsing import DialectRequest
 from artemis.api.protocols.watch.common import MESSAGE_CHANGES_MAX, BatchEncoder, WatchParams, subscribe
-from artemis.api.server.http_cycle import CONNECTION, ClientConnection
+from artemis.api.server.extensions import CONNECTION, ClientConnection
 from artemis.api.service import operations
 from artemis.api.service.discovery.feed import GRID_SECONDS, Behind, ChangeBatch, Subscription
 from artemis.api.service.limits import LimitReached

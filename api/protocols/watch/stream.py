@@ -25,9 +25,9 @@ from functools import partial
 
 import orjson
 from starlette.exceptions import HTTPException
+from starlette.status import WS_1008_POLICY_VIOLATION, WS_1011_INTERNAL_ERROR, WS_1013_TRY_AGAIN_LATER
 from starlette.types import Message, Scope
 from starlette.websockets import WebSocketDisconnect
-from websockets.frames import CloseCode
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.errors import bad_request
@@ -89,14 +89,14 @@ class WatchSocket:
             with subscribe(self._deps, socket.scope, since, params) as subscription:
                 await self._stream(socket, dialect, subscription)
         except (LimitReached, Unavailable) as exc:
-            socket.connection.fail(CloseCode.TRY_AGAIN_LATER, exc.message)
+            socket.connection.fail(WS_1013_TRY_AGAIN_LATER, exc.message)
         except InvalidInput as exc:
             await _reject(socket, exc.message)
         except WebSocketDisconnect:
             # The reading task notices the disconnect too, and learns its reason.
             raise
         except Exception:
-            socket.connection.fail(CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+            socket.connection.fail(WS_1011_INTERNAL_ERROR, "internal error; see the log of the node")
             raise
 
     async def _stream(self, socket: ApiSocket, dialect: Dialect, subscription: Subscription) -> None:
@@ -144,7 +144,7 @@ def _bookmark(batch: ChangeBatch) -> bytes:
 
 async def _reject(socket: ApiSocket, message: str) -> None:
     await socket.send_frame(text_frame(orjson.dumps({"type": "error", "message": message})))
-    await socket.close(CloseCode.POLICY_VIOLATION)
+    await socket.close(WS_1008_POLICY_VIOLATION)
 
 
 async def _stop(writer: asyncio.Task[None]) -> None:

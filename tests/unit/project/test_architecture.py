@@ -202,7 +202,7 @@ CACHES = {
     "api/config/machine.py:this_machine": "one value",
     "api/config/table.py:_fields": "by class",
     "api/config/table.py:settings": "one value",
-    "api/protocols/dialects/snake.py:camel": "by names in the code",
+    "api/service/text.py:camel": "by names in the code",
     "api/protocols/dialects/snake.py:snake": "by names in the code",
     "api/protocols/dns/access.py:__init__": "4,096 addresses",
     "api/protocols/openapi/schemas.py:response_of": "by class",

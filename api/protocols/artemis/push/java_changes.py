@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import NoReturn
 
+from starlette.status import WS_1013_TRY_AGAIN_LATER
 from starlette.types import Message
-from websockets.frames import CloseCode
 
 from artemis.api.http.dependencies import Dependencies
 from artemis.api.http.sockets import ApiSocket
@@ -98,7 +98,7 @@ class ServiceChangesSocket:
             try:
                 subscription.add((service_id,))
             except LimitReached as reached:  # another node may have room
-                return SessionEnd("subscriptions", CloseCode.TRY_AGAIN_LATER, reached.message)
+                return SessionEnd("subscriptions", WS_1013_TRY_AGAIN_LATER, reached.message)
         if self._settings.reload_on_subscribe:
             reloads.add(service_id, "subscribed")
         return None

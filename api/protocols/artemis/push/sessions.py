@@ -30,9 +30,15 @@ from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 
 from starlette.exceptions import HTTPException
+from starlette.status import (
+    WS_1001_GOING_AWAY,
+    WS_1003_UNSUPPORTED_DATA,
+    WS_1008_POLICY_VIOLATION,
+    WS_1011_INTERNAL_ERROR,
+    WS_1013_TRY_AGAIN_LATER,
+)
 from starlette.types import Message
 from starlette.websockets import WebSocketDisconnect
-from websockets.frames import CloseCode
 
 from artemis.api.config.settings import PushSettings
 from artemis.api.http.sockets import ApiSocket, SocketStalled, text_frame
@@ -98,12 +104,12 @@ class SessionEnd(NamedTuple):
 
 GONE = SessionEnd("gone", None)
 SLOW = SessionEnd("slow", None)
-LIFETIME = SessionEnd("lifetime", CloseCode.GOING_AWAY, "the session has reached its maximum age; reconnect")
-NOT_CURRENT = SessionEnd("not-current", CloseCode.TRY_AGAIN_LATER, "this node may have stale data; try another one")
-BEHIND = SessionEnd("behind", CloseCode.TRY_AGAIN_LATER, "changes were missed; reconnect and read again")
-BINARY = SessionEnd("binary", CloseCode.UNSUPPORTED_DATA, "only text messages are allowed")
-SUBSCRIPTIONS = SessionEnd("subscriptions", CloseCode.POLICY_VIOLATION, "too many subscriptions")
-INTERNAL_ERROR = SessionEnd("fault", CloseCode.INTERNAL_ERROR, "internal error; see the log of the node")
+LIFETIME = SessionEnd("lifetime", WS_1001_GOING_AWAY, "the session has reached its maximum age; reconnect")
+NOT_CURRENT = SessionEnd("not-current", WS_1013_TRY_AGAIN_LATER, "this node may have stale data; try another one")
+BEHIND = SessionEnd("behind", WS_1013_TRY_AGAIN_LATER, "changes were missed; reconnect and read again")
+BINARY = SessionEnd("binary", WS_1003_UNSUPPORTED_DATA, "only text messages are allowed")
+SUBSCRIPTIONS = SessionEnd("subscriptions", WS_1008_POLICY_VIOLATION, "too many subscriptions")
+INTERNAL_ERROR = SessionEnd("fault", WS_1011_INTERNAL_ERROR, "internal error; see the log of the node")
 
 
 class PushSession:

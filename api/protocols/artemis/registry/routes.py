@@ -24,7 +24,6 @@ from artemis.api.protocols.common.warnings import warning_headers
 from artemis.api.protocols.dialects import Dialect, ResponseKind
 from artemis.api.protocols.dialects.bodies import WriteBody
 from artemis.api.protocols.dialects.parsing import DialectRequest, parse_write
-from artemis.api.protocols.dialects.snake import camel
 from artemis.api.service.registration.input_warnings import (
     WARNINGS_MAX,
     InputWarning,
@@ -37,6 +36,7 @@ from artemis.api.service.registration.input_warnings import (
 )
 from artemis.api.service.registration.service import WriteResult
 from artemis.api.service.registration.validation import InstanceSpec, PlacementRule, WritePolicy
+from artemis.api.service.text import camel
 
 NO_INSTANCES = "request.instances is null or empty."
 UNUSUAL_MAX = 200

@@ -15,7 +15,8 @@ from uvicorn.server import ServerState
 from artemis.api.server import slow_clients
 from artemis.api.server.backlog import ITERATION_SECONDS, SHED_SECONDS
 from artemis.api.server.connection_limiter import ALWAYS_SERVED
-from artemis.api.server.http_cycle import COPIED_BYTES_MAX, WHOLE_RESPONSE, RequestCycle
+from artemis.api.server.extensions import WHOLE_RESPONSE
+from artemis.api.server.http_cycle import COPIED_BYTES_MAX, RequestCycle
 from artemis.api.server.http_protocol import (
     CHUNKS_PER_ITERATION,
     HEAD_BYTES_MAX,

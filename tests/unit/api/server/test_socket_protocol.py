@@ -15,8 +15,9 @@ from uvicorn.server import ServerState
 from websockets.server import ServerProtocol
 
 from artemis.api.server import socket_protocol
+from artemis.api.server.extensions import SOCKET
 from artemis.api.server.lifecycle import uvicorn_config
-from artemis.api.server.socket_protocol import SOCKET, SocketProtocol
+from artemis.api.server.socket_protocol import SocketProtocol
 from tests.support import sockets
 from tests.support.cycles import freed_at_once
 from tests.support.sockets import until
