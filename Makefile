@@ -101,11 +101,13 @@ differential: $(INSTALLED)  ## the same generated calls to Artemis and a real se
 lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes nothing
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@# The plain client, then the extras kubernetes, server and dev. Packages of "dev groups" must not be imported.
-	@# DEP002 reports unused packages, so it applies only where all their users are scanned.
-	$(BIN)/deptry artemis client --extend-exclude 'client/(kubernetes|testing|requests|aiohttp)' --optional-dependencies-dev-groups server,kubernetes,requests,aiohttp,dev
-	$(BIN)/deptry client/kubernetes api/mirror --optional-dependencies-dev-groups server,dev --ignore DEP002
-	$(BIN)/deptry artemis consensus api client --extend-exclude client/kubernetes --optional-dependencies-dev-groups kubernetes,dev
+	@# The plain client, then the extras kubernetes, cli, server and dev. Packages of "dev groups" must not be imported.
+	@# DEP002 reports unused packages, so it applies only where all their users are scanned. deptry does not follow
+	@# imports between our own modules: tests/unit/project/test_extras.py does, also for the extra testing.
+	$(BIN)/deptry artemis client --extend-exclude 'client/(kubernetes|testing|requests|aiohttp)' --optional-dependencies-dev-groups server,cli,testing,kubernetes,requests,aiohttp,dev
+	$(BIN)/deptry client/kubernetes api/mirror --optional-dependencies-dev-groups server,cli,testing,requests,aiohttp,dev --ignore DEP002
+	$(BIN)/deptry api/cli api/bridge api/mirror --extend-exclude 'api/cli/(authority|convert/java)' --optional-dependencies-dev-groups server,testing,kubernetes,requests,aiohttp,dev --per-rule-ignores 'DEP002=httpcore|sniffio|orjson'
+	$(BIN)/deptry artemis consensus api client --extend-exclude client/kubernetes --optional-dependencies-dev-groups cli,testing,kubernetes,dev
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002
 	$(BIN)/mypy
 

@@ -1,4 +1,4 @@
-"""An in-memory registry for application tests. It needs the ``server`` extra.
+"""An in-memory registry for application tests. It needs the extra ``testing``.
 
 It runs the real state machine behind the real HTTP API, without ports, files or other nodes. Leases expire only when
 ``advance`` is called, so a slow test loses no instance. Nothing is probed: HTTP, TCP and gRPC checks pass until
@@ -16,7 +16,6 @@ from typing import Any
 
 import httpx
 
-from artemis.api.app import create_app
 from artemis.api.config.addresses import IpNetwork
 from artemis.api.config.settings import CheckSettings, HttpSettings
 from artemis.client import ArtemisClient, AsyncArtemisClient
@@ -36,6 +35,14 @@ from artemis.model import Instance, Member
 from artemis.outcomes import Outcome
 from artemis.part import Command
 from artemis.registry import Registry
+
+try:
+    from artemis.api.app import create_app
+except ModuleNotFoundError as missing:
+    raise ModuleNotFoundError(
+        "artemis.client.testing requires the extra 'testing': pip install 'artemis-registry[testing]'",
+        name=missing.name,
+    ) from missing
 
 NODE_ID = "memory"
 URL = "http://artemis.test"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from artemis.api.cli.api_client import connect, servers
+from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import FILE, CliGroup, combine
 from artemis.api.cli.output import EXIT_USAGE, CommandError, printable, show, table, to_command_error
 from artemis.errors import ArtemisError
@@ -42,6 +43,7 @@ def check(file: Path | None, config_file: Path | None) -> None:
 
     Example: artemis config check /etc/artemis/member.toml
     """
+    require_extra("server", "config check")
     from artemis.api.config.legacy import ACCESS_WARNING
     from artemis.api.config.rules import port_mapping_warning, read_secrets, secret_warnings, weaknesses
     from artemis.api.config.sources import uses_legacy_access, warnings_of

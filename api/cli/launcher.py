@@ -1,7 +1,9 @@
-"""Entry point of ``artemis-node``: protects the process from SIGHUP before the slow imports begin."""
+"""Entry points of ``artemis-node`` and ``artemis``: what must happen before their modules are imported."""
 
 import signal
 import sys
+
+from artemis.api.cli.extras import MissingExtra, require_extra
 
 
 def main() -> int:
@@ -11,6 +13,22 @@ def main() -> int:
         # at shutdown, the signal is ignored again.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    _exit_without("server", "artemis-node")
     from artemis.api.cli import node
 
     return node.main()
+
+
+def run_tools() -> int:
+    """Run ``artemis``."""
+    _exit_without("cli", "artemis")
+    from artemis.api.cli import tools
+
+    return tools.main()
+
+
+def _exit_without(extra: str, program: str) -> None:
+    try:
+        require_extra(extra, program)
+    except MissingExtra as exc:
+        raise SystemExit(str(exc)) from None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, table, time_of
 from artemis.api.cli.snapshots import load_node_config, restore_data_dir
@@ -45,6 +46,7 @@ def recover(confirm: str | None, discard_from: int | None, settings: tuple[str, 
 
     Example: artemis recover --config /etc/artemis/member.toml
     """
+    require_extra("server", "recover")
     from artemis import backup
     from artemis.api.jobs.backups import VERSION, verify, write
     from artemis.errors import ArtemisError, InvalidInput

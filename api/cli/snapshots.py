@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 import click
 
 from artemis.api.cli.api_client import http, servers
+from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import (
     EXIT_FORBIDDEN,
@@ -97,6 +98,7 @@ def restore(file: str, replace: bool, settings: tuple[str, ...]) -> None:
 
     Example: artemis snapshot restore artemis.backup --config /etc/artemis/member.toml
     """
+    require_extra("server", "snapshot restore")
     from artemis.api.config import legacy
 
     config = load_node_config(settings)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliGroup
 from artemis.api.cli.output import EXIT_USAGE, CommandError, show
 from artemis.api.service.endpoints import parse_host
@@ -72,6 +73,7 @@ def init(directory: Path, members: tuple[str, ...], check_networks: tuple[str, .
 
     Example: artemis tls init cluster n1=10.0.0.1:8443 n2=10.0.0.2:8443 n3=10.0.0.3:8443 --check-networks 10.0.0.0/8
     """
+    require_extra("server", "tls init")
     from artemis.api.cli.authority import CertificateAuthority
     from artemis.api.config.addresses import NAME, NAME_RULE, RAFT_PORT_OFFSET, Address
 
@@ -134,6 +136,7 @@ def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int) -> None
 
     Example: artemis tls issue cluster n1 10.0.0.1
     """
+    require_extra("server", "tls issue")
     if wrong := [host for host in hosts if parse_host(host.removeprefix("*.")) is None]:
         raise click.UsageError(f"HOST must be one name or IP address, without a port, not {wrong[0]!r}")
     _issue(directory, name, hosts, days)
@@ -150,6 +153,7 @@ def revoke(directory: Path, name: str) -> None:
 
     Example: artemis tls revoke cluster orders
     """
+    require_extra("server", "tls revoke")
     path = directory / "crl.pem"
     with _load_ca(directory) as authority:
         earlier = path.read_bytes() if path.exists() else None

@@ -14,6 +14,7 @@ from artemis.api.cli.completion import completion
 from artemis.api.cli.config import config
 from artemis.api.cli.convert.command import convert_config
 from artemis.api.cli.debug import debug
+from artemis.api.cli.extras import MissingExtra
 from artemis.api.cli.failover import failover
 from artemis.api.cli.history import history, why
 from artemis.api.cli.kv import kv
@@ -91,6 +92,8 @@ def main(args: Sequence[str] | None = None) -> int:
         return EXIT_USAGE
     except click.ClickException as exc:
         error = CommandError(exc.format_message(), EXIT_USAGE)
+    except MissingExtra as exc:
+        error = CommandError(str(exc), EXIT_USAGE)
     except CommandError as exc:
         error = exc
     except ArtemisError as exc:

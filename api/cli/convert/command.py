@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from artemis.api.cli.extras import require_extra
 from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import show
 
@@ -42,6 +43,7 @@ def convert_config(
 
     Example: artemis convert-config application.properties member.toml --also artemis.properties
     """
+    require_extra("server", "convert-config")
     # Imported here because they load the settings table, which would slow down every other command.
     from artemis.api.cli.convert.draft import ConvertError, Draft
     from artemis.api.cli.convert.java import convert_java, read_properties

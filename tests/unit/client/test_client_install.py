@@ -60,8 +60,7 @@ def test_the_client_installs_and_works_beside(
     assert probed.returncode == 0, probed.stderr
     assert probed.stdout == "no node answers\n"
     if "fastapi" not in beside[0]:
-        node = run(str(environment / "bin" / "artemis-node"), cwd=tmp_path)
-        assert node.returncode == 1
-        assert node.stderr == (
-            "this is the Python client only; the commands need: pip install 'artemis-registry[server]'\n"
-        )
+        for program, extra in (("artemis-node", "server"), ("artemis", "cli")):
+            done = run(str(environment / "bin" / program), cwd=tmp_path)
+            assert done.returncode == 1
+            assert done.stderr == f"{program} requires the extra '{extra}': pip install 'artemis-registry[{extra}]'\n"

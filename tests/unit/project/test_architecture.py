@@ -73,7 +73,7 @@ SYNC_MAY_IMPORT = {
 }
 """What ``artemis-kubernetes`` shares with the server, and why. These modules must work without the server extra."""
 
-ABOVE_ALL = {"client/testing.py": "a registry and its client in one process; needs the server extra"}
+ABOVE_ALL = {"client/testing.py": "a registry and its client in one process; needs the extra testing"}
 """Files that may import everything, and why. Nothing in the product imports them."""
 
 LAYERS = {

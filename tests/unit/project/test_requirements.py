@@ -12,7 +12,11 @@ from tests.support.paths import ROOT
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 RUN = PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["kubernetes"]
-DEV = [each for each in EXTRAS["dev"] + EXTRAS["requests"] + EXTRAS["aiohttp"] if not each.startswith(PROJECT["name"])]
+DEV = [
+    each
+    for each in EXTRAS["dev"] + EXTRAS["requests"] + EXTRAS["aiohttp"] + EXTRAS["testing"]
+    if not each.startswith(PROJECT["name"])
+]
 
 
 def locked(name: str) -> dict[str, str]:
