@@ -5,6 +5,7 @@ import sys
 from benchmarks import (
     bridge,
     checks,
+    client_cost,
     client_soak,
     client_storm,
     commit,
@@ -31,6 +32,7 @@ from benchmarks.locks import command as locks
 NAMED = {
     "bridge": bridge.main,
     "checks": checks.main,
+    "client-cost": client_cost.main,
     "client-soak": client_soak.main,
     "client-storm": client_storm.main,
     "commit": commit.main,
