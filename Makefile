@@ -30,7 +30,7 @@ UV = UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$$($(PIP_INDEX))}" $(BIN)/uv
 INSTALL = $(UV) pip install --quiet --python $(BIN)/python
 COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --no-header --upgrade
 
-.PHONY: help .venv run run-regions demo screenshots test test-slow test-tools test-rest upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
+.PHONY: help .venv run run-regions demo example screenshots test test-slow test-tools test-rest upgrade-test secure-test test-newest sim mutants agreement differential lint verify fix manifests lock bench jepsen clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z.-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -59,6 +59,9 @@ run-regions: $(RUNTIME)  ## two linked regions, eu and us, of three nodes each; 
 
 demo: $(RUNTIME)  ## an automatic demonstration of leader failover, on its own ports
 	@exec $(BIN)/python -m tools.demo
+
+example: $(INSTALLED)  ## three nodes and the shop in examples/: Django, FastAPI and Celery
+	@exec $(BIN)/python -m tools.example
 
 screenshots: $(INSTALLED)  ## pictures of the console in docs/images/, with the Chromium of this machine
 	@$(BIN)/python -m tools.screenshots

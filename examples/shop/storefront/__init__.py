@@ -1,0 +1,1 @@
+"""The storefront: a Django project."""
