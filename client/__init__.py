@@ -11,8 +11,8 @@ A client is composed of these parts (``parts``), each of which uses only those a
 - ``registration``, ``discovery`` and ``coordination``: the features.
 
 ``base`` and ``operations`` have the public methods, and ``sync`` and ``aio`` the two clients. ``transports``, ``asgi``,
-``exits`` and ``testing`` are adapters for applications. So are ``requests`` and ``aiohttp``, which this module does not
-import. They share the rules in ``service_calls`` with ``transports``.
+``exits`` and ``testing`` are adapters for applications. So are ``gunicorn``, ``requests`` and ``aiohttp``, which this
+module does not import. The last two share the rules in ``service_calls`` with ``transports``.
 """
 
 from artemis.client.aio import AsyncArtemisClient

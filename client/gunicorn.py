@@ -20,12 +20,9 @@ from ipaddress import ip_address
 from typing import Any
 
 from artemis.client import ArtemisClient, ArtemisError, Check, Instance, InvalidInput, Registration
-from artemis.client.serving import DRAIN_S, POLL_S, WARN_AFTER_S, ServerOptions, server_options
+from artemis.client.serving import DRAIN_S, POLL_S, WARN_AFTER_S, AcceptProbe, Address, ServerOptions, server_options
 
 logger = logging.getLogger("artemis.client")
-
-Address = tuple[Any, ...] | str
-"""A socket address: host and port, or the path of a Unix socket."""
 
 
 def register(
@@ -76,7 +73,7 @@ class _Hook:
             instance = self._instance(client, address, is_tls=arbiter.cfg.is_ssl)
         except InvalidInput as exc:
             raise RuntimeError(f"artemis: {exc}") from exc  # Gunicorn prints this type as one line
-        _Master(arbiter, self, client, instance, _Probe(address)).install()
+        _Master(arbiter, self, client, instance, AcceptProbe(address)).install()
 
     def _instance(self, client: ArtemisClient, address: Address, *, is_tls: bool) -> Instance:
         fields = {name: value for name, value in self.fields.items() if value is not None}
@@ -117,55 +114,12 @@ def _listening_address(arbiter: Any, port: int | None) -> Address:
     return chosen
 
 
-class _Probe:
-    """Tells when a worker accepts connections. The port itself is open before any worker has loaded the application.
-
-    It connects and shuts down its side. A worker that accepts the connection finds it empty, and closes it.
-    """
-
-    def __init__(self, address: Address) -> None:
-        self._address = address
-        self._connection: socket.socket | None = None
-
-    def was_accepted(self) -> bool:
-        """Wait briefly for a worker. The connection stays queued between calls, until this returns True."""
-        try:
-            if self._connection is None:
-                self._connection = self._connect()
-            self._connection.recv(1)
-            is_accepted = True
-        except TimeoutError:
-            return False
-        except OSError:
-            time.sleep(POLL_S)
-            is_accepted = False
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
-        return is_accepted
-
-    def _connect(self) -> socket.socket:
-        address = self._address
-        if isinstance(address, tuple):
-            family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-            address = ({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address[0], address[0]), *address[1:])
-        else:
-            family = socket.AF_UNIX
-        connection = socket.socket(family)
-        try:
-            connection.settimeout(POLL_S)
-            connection.connect(address)
-            connection.shutdown(socket.SHUT_WR)
-        except OSError:
-            connection.close()
-            raise
-        return connection
-
-
 class _Master:
     """The registration of one Gunicorn master, from its start to its stop."""
 
-    def __init__(self, arbiter: Any, hook: _Hook, client: ArtemisClient, instance: Instance, probe: _Probe) -> None:
+    def __init__(
+        self, arbiter: Any, hook: _Hook, client: ArtemisClient, instance: Instance, probe: AcceptProbe
+    ) -> None:
         self._arbiter = arbiter
         self._hook = hook
         self._latest_arguments = hook.arguments

@@ -1,10 +1,12 @@
-"""The arguments and timings that the adapters for web servers share."""
+"""What the adapters for web servers share: their arguments, and how to tell that a server serves."""
 
 from __future__ import annotations
 
 import math
+import socket
+import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from artemis.client.checks import Check, checked_checks
 from artemis.client.connection.factory import checked_ttl
@@ -16,6 +18,9 @@ POLL_S = 0.05
 """Delay between attempts to connect to the application's port."""
 WARN_AFTER_S = 10.0
 """A warning is logged if the application still does not serve after this many seconds."""
+
+Address = tuple[Any, ...] | str
+"""A socket address: host and port, or the path of a Unix socket."""
 
 
 class ServerOptions(NamedTuple):
@@ -31,3 +36,48 @@ def server_options(drain_s: float, ttl_ms: int | None, checks: Sequence[Check]) 
     if ttl_ms is not None:
         checked_ttl("ttl_ms", ttl_ms)
     return ServerOptions(drain_s, ttl_ms, checked_checks(checks))
+
+
+class AcceptProbe:
+    """Tells when a worker accepts connections. The port itself is open before any worker has loaded the application.
+
+    It connects and shuts down its side. A worker that accepts the connection finds it empty, and closes it.
+    """
+
+    def __init__(self, address: Address) -> None:
+        self._address = address
+        self._connection: socket.socket | None = None
+
+    def was_accepted(self) -> bool:
+        """Wait briefly for a worker. The connection stays queued between calls, until this returns True."""
+        try:
+            if self._connection is None:
+                self._connection = self._connect()
+            self._connection.recv(1)
+            is_accepted = True
+        except TimeoutError:
+            return False
+        except OSError:
+            time.sleep(POLL_S)
+            is_accepted = False
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+        return is_accepted
+
+    def _connect(self) -> socket.socket:
+        address = self._address
+        if isinstance(address, tuple):
+            family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+            address = ({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address[0], address[0]), *address[1:])
+        else:
+            family = socket.AF_UNIX
+        connection = socket.socket(family)
+        try:
+            connection.settimeout(POLL_S)
+            connection.connect(address)
+            connection.shutdown(socket.SHUT_WR)
+        except OSError:
+            connection.close()
+            raise
+        return connection

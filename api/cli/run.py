@@ -6,6 +6,7 @@ passed on. A registry outage neither stops nor delays it, unless it runs as the 
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import socket
@@ -31,6 +32,7 @@ from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
     from artemis.client import ArtemisClient, Check, Instance, Lock, Registration
+    from artemis.client.serving import AcceptProbe
 
 POLL_S = 0.1
 """Interval between attempts to connect to the program's port."""
@@ -87,7 +89,8 @@ def run(
                 code = _Candidate(command, signals, client, Instance(**fields), ttl_ms, checks).run()
             else:
                 child = programs.start(command, signals)
-                code = _RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks).wait()
+                process = _RegisteredProcess(child, signals, client, Instance(**fields), ttl_ms, drain, checks)
+                code = process.wait(_Readiness(Instance(**fields), command))
         return signals.finish(code)
 
 
@@ -106,10 +109,10 @@ class _RegisteredProcess:
     _terminate_at: float | None = None
     """When to forward SIGTERM. None until one has arrived, infinity once it was forwarded."""
 
-    def wait(self) -> int:
+    def wait(self, readiness: _Readiness) -> int:
         """Supervise the process until it exits, and return its exit code in the shell's convention."""
         while (code := self._child.poll()) is None:
-            if self._registration is None and self._terminate_at is None and _is_listening(self._instance):
+            if self._registration is None and self._terminate_at is None and readiness.is_ready():
                 self._registration = self._client.register(
                     self._instance, self._ttl_ms, checks=self._checks, wait=False
                 )
@@ -200,12 +203,13 @@ class _Candidate:
 
         hint(f"artemis: elected with the token {lock.token}")
         registration: Registration | None = None
+        readiness = _Readiness(self._instance, self._command)
         with GuardedProgram(self._command, lock, self._ttl_ms / 1000, self._signals) as program:
             # No drain after SIGTERM: clients have nowhere to go until the successor starts, after this program.
             while program.is_running:
                 program.poll()
                 is_starting = registration is None and program.is_running and signal.SIGTERM not in program.received
-                if is_starting and _is_listening(self._instance):
+                if is_starting and readiness.is_ready():
                     registration = self._register(self._instance.status)
             program.wait_for_leftovers(is_primary=True)
             if (reason := program.lost_reason) is None:
@@ -225,14 +229,35 @@ class _Candidate:
         return self._client.register(instance, self._ttl_ms, checks=self._checks, wait=False)
 
 
-def _is_listening(instance: Instance) -> bool:
-    """Whether the program accepts connections on its port. True if it has no port."""
-    if not instance.port:
-        return True
-    for host in dict.fromkeys(("127.0.0.1", "::1", instance.ip)):
-        try:
-            socket.create_connection((host, instance.port), timeout=1.0).close()
-        except OSError:
-            continue
-        return True
-    return False
+class _Readiness:
+    """Tells when a program is ready for calls: when its port is open, or at once if it has none."""
+
+    def __init__(self, instance: Instance, command: Sequence[str]) -> None:
+        self._instance = instance
+        # Gunicorn opens its port before it imports the application, which may fail. So wait for one of its workers.
+        # Other programs may never close an empty connection, which is how the probe notices a worker.
+        self._is_gunicorn = any(os.path.basename(word) == "gunicorn" for word in command)
+        self._probe: AcceptProbe | None = None
+
+    def is_ready(self) -> bool:
+        from artemis.client.serving import AcceptProbe
+
+        if not self._instance.port:
+            return True
+        if self._probe is None:
+            address = self._open_address()
+            if address is None:
+                return False
+            if not self._is_gunicorn:
+                return True
+            self._probe = AcceptProbe(address)
+        return self._probe.was_accepted()
+
+    def _open_address(self) -> tuple[str | None, int] | None:
+        for host in dict.fromkeys(("127.0.0.1", "::1", self._instance.ip)):
+            try:
+                socket.create_connection((host, self._instance.port), timeout=1.0).close()
+            except OSError:
+                continue
+            return host, self._instance.port
+        return None

@@ -20,6 +20,7 @@ from tests.cluster.calls import checked
 from tests.support.applications import python_module
 from tests.support.paths import ROOT
 from tests.support.waiting import until, until_equal
+from tests.support.wrapped_programs import ARTEMIS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -49,6 +50,7 @@ app = get_wsgi_application()
 FASTAPI_ROUTE = 'app.api_route("/", methods=["GET", "POST"])(lambda: os.getpid())\n'
 FASTAPI = f"{IMPORT}\nfrom fastapi import FastAPI\napp = FastAPI()\n{FASTAPI_ROUTE}"
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
+LAUNCH = "import os, sys; os.execv(sys.argv[1], sys.argv[1:])"
 UVICORN_WORKER = "--worker-class=uvicorn_worker.UvicornWorker"
 
 
@@ -180,6 +182,29 @@ def test_a_release_that_fails_to_import_is_never_listed(site, server):
     assert site.changes_since(revision) == []
 
 
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_artemis_run_lists_gunicorn_only_when_a_worker_serves(site, is_broken):
+    (site.directory / "application.py").write_text(FLASK)
+    (site.directory / "launch.py").write_text(LAUNCH)
+    (site.directory / "hold").touch()
+    revision = site.client.lookup(site.service).revision
+    server = [sys.executable, "-m", "gunicorn", f"--bind=127.0.0.1:{site.port}", "application:app"]
+    command = [str(ARTEMIS), "run", site.service, f"--port={site.port}", "--", *server]
+    with python_module(site.directory, site.variables, "launch", *command) as process:
+        until(site.workers)
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(1)  # time to list it too early
+        assert site.listed() == []
+        if is_broken:
+            (site.directory / "broken").touch()
+        (site.directory / "hold").unlink()
+        if is_broken:
+            assert process.wait(60) != 0
+            assert site.changes_since(revision) == []
+        else:
+            site.until_listed()
+
+
 @pytest.mark.parametrize("options", [[], ["--preload"]])
 def test_django_whose_views_fail_to_import_is_never_listed(site, options):
     (site.directory / "urls.py").write_text("import missing_package")
@@ -224,8 +249,7 @@ def test_gunicorn_stays_listed_through_an_upgrade_with_sigusr2(site):
     (site.directory / "gunicorn.conf.py").write_text(site.recipe("gunicorn.conf.py", "drain_s=0"))
     (site.directory / "application.py").write_text(FLASK)
     # Gunicorn starts itself again from its command line, which has to be that of its script.
-    launch = "import os, sys; os.execv(sys.argv[1], sys.argv[1:])"
-    (site.directory / "launch.py").write_text(launch)
+    (site.directory / "launch.py").write_text(LAUNCH)
     script = os.path.join(os.path.dirname(sys.executable), "gunicorn")
     with python_module(site.directory, site.variables, "launch", script, "--pid=pid", "application:app") as old:
         revision = site.until_listed()
