@@ -182,19 +182,22 @@ async def compare(library: str, direct: Get, by_name: Get, urls: Sequence[str], 
     )
 
 
-def requests_session(stack: AsyncExitStack) -> requests.Session:
-    session = stack.enter_context(requests.Session())
-    # Otherwise each call would search the environment for proxies, and its size would decide the result.
-    session.trust_env = False
-    return session
+def requests_sessions(stack: AsyncExitStack, client: ArtemisClient, *, trust_env: bool) -> tuple[Any, Any]:
+    """Return a plain session and one that calls by name.
+
+    With ``trust_env``, the default of requests, each call searches the environment, whose size then affects its cost.
+    """
+    direct = stack.enter_context(requests.Session())
+    by_name = stack.enter_context(requests.Session())
+    by_name.mount("http://", ServiceAdapter(client))
+    direct.trust_env = by_name.trust_env = trust_env
+    return direct, by_name
 
 
 async def measure_calls(node: str, urls: Sequence[str], rounds: int) -> list[Calls]:
     async with AsyncExitStack() as stack:
         client = stack.enter_context(ArtemisClient([node]))
         async_client = await stack.enter_async_context(AsyncArtemisClient([node]))
-        mounted = requests_session(stack)
-        mounted.mount("http://", ServiceAdapter(client))
         sessions = {
             "httpx": (
                 stack.enter_context(httpx.Client(trust_env=False)),
@@ -204,7 +207,8 @@ async def measure_calls(node: str, urls: Sequence[str], rounds: int) -> list[Cal
                 await stack.enter_async_context(httpx.AsyncClient(trust_env=False)),
                 await stack.enter_async_context(httpx.AsyncClient(transport=AsyncServiceTransport(async_client))),
             ),
-            "requests": (requests_session(stack), mounted),
+            "requests": requests_sessions(stack, client, trust_env=True),
+            "requests, trust_env=False": requests_sessions(stack, client, trust_env=False),
             "aiohttp": (
                 await stack.enter_async_context(aiohttp.ClientSession()),
                 await stack.enter_async_context(service_session(async_client)),
@@ -248,6 +252,8 @@ def register(client: ArtemisClient, urls: Sequence[str]) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the tables.")
 def main(rounds: int, idle: float, as_json: bool) -> None:
     """Measure what calling by name adds to a direct call, and a worker's import time, memory and idle CPU."""
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]  # the direct calls of requests would go there
     try:
         with scratch("client-cost") as directory, Cluster(directory / "node", size=1) as cluster, instances() as urls:
             about = machine(RESULTS, "one call at a time")

@@ -1,12 +1,13 @@
 """An aiohttp session that calls services by name, under the rules of ``service_calls``.
 
-It takes three of aiohttp's extension points. Only a middleware can send a request again, only a connector sees the
-request's timeout, and only a response class can change the ``Location`` that the session follows.
+It needs two of aiohttp's extension points: only a middleware can send a request again, and only a connector sees the
+request's timeout.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, NoReturn
 from urllib.request import getproxies
 
@@ -17,7 +18,7 @@ from yarl import URL
 
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.discovery.balancer import Strategy
-from artemis.client.service_calls import KEEPALIVE_S, Failure, PickOptions, ServiceCall, check_client, service_id_of
+from artemis.client.service_calls import KEEPALIVE_S, Failure, ServiceCall, ServiceRouter, check_client, service_id_of
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.weights import CANARY
 
@@ -45,45 +46,25 @@ def service_session(
     Raises ``InvalidInput``.
     """
     check_client(client, AsyncArtemisClient)
-    options = PickOptions(prefer_zone, strategy, rule)
+    router = ServiceRouter(prefer_zone, strategy, rule)
     if "connector" in session_options:
         raise InvalidInput("connector", "is created by the session; pass its arguments as connector_options")
     connector_options = dict(connector_options or {})
     if not connector_options.get("force_close"):
         connector_options.setdefault("keepalive_timeout", KEEPALIVE_S)
-    connector = _ServiceConnector(client, options, **connector_options)
+    connector = _ServiceConnector(client, router, **connector_options)
     # The application's middlewares come first, so they see the service name, and one call for all attempts.
     middlewares = (*(session_options.pop("middlewares", None) or ()), connector.send_by_name)
-    response_class: type[ClientResponse] = _ServiceResponse
-    if "response_class" in session_options:
-        response_class = type("ServiceResponse", (_ServiceResponse, session_options.pop("response_class")), {})
-    return aiohttp.ClientSession(
-        connector=connector, middlewares=middlewares, response_class=response_class, **session_options
-    )
-
-
-class _ServiceResponse(ClientResponse):
-    """A response whose ``Location`` header can be replaced."""
-
-    _rewritten_headers: CIMultiDictProxy[str] | None = None
-
-    @property
-    def headers(self) -> CIMultiDictProxy[str]:
-        return self._rewritten_headers or super().headers
-
-    def set_location(self, location: str) -> None:
-        headers = self.headers.copy()
-        headers[hdrs.LOCATION] = location
-        self._rewritten_headers = CIMultiDictProxy(headers)
+    return aiohttp.ClientSession(connector=connector, middlewares=middlewares, **session_options)
 
 
 class _ServiceConnector(aiohttp.TCPConnector):
     """The connector of a service session. ``send_by_name`` is the session's middleware."""
 
-    def __init__(self, client: AsyncArtemisClient, options: PickOptions, **connector_options: Any) -> None:
+    def __init__(self, client: AsyncArtemisClient, router: ServiceRouter, **connector_options: Any) -> None:
         super().__init__(**connector_options)
         self._artemis = client
-        self._pick_options = options
+        self._router = router
         self._calls: dict[ClientRequest, ServiceCall] = {}
         """The requests that are in ``send_by_name``."""
 
@@ -94,7 +75,9 @@ class _ServiceConnector(aiohttp.TCPConnector):
         if service_id is None:
             return await handler(request)
         try:
-            call = ServiceCall(await self._artemis.follow(service_id), self._pick_options, url.scheme)
+            call = self._router.begin(service_id, url.scheme)
+            if call is None:
+                call = self._router.begin_first(service_id, url.scheme, await self._artemis.follow(service_id))
         except ArtemisError as exc:
             raise aiohttp.ClientConnectorError(request.connection_key, OSError(None, str(exc))) from exc
         if request.proxy is not None and _has_environment_proxy(request):
@@ -104,9 +87,16 @@ class _ServiceConnector(aiohttp.TCPConnector):
         self._calls[request] = call
         try:
             while True:
-                request.url = URL(call.endpoint.base_url + url.raw_path_qs, encoded=True)
+                endpoint = call.endpoint
+                request.url = URL.build(
+                    scheme=endpoint.scheme,
+                    authority=endpoint.authority,
+                    path=endpoint.base_path + url.raw_path,
+                    query_string=url.raw_query_string,
+                    encoded=True,
+                )
                 if has_default_host:
-                    headers[hdrs.HOST] = call.endpoint.authority
+                    headers[hdrs.HOST] = endpoint.authority
                 try:
                     response = await handler(request)
                     break
@@ -120,19 +110,16 @@ class _ServiceConnector(aiohttp.TCPConnector):
             request.url = url
             if has_default_host:
                 headers[hdrs.HOST] = url.host_port_subcomponent or ""
-        if hdrs.LOCATION in response.headers and isinstance(response, _ServiceResponse):
-            response.set_location(call.rewrite_location(response.headers[hdrs.LOCATION], str(url)))
+        if hdrs.LOCATION in response.headers:
+            _set_location(response, call.rewrite_location(response.headers[hdrs.LOCATION], str(url)))
         return response
 
     async def connect(self, req: ClientRequest, traces: list[Any], timeout: ClientTimeout) -> Any:
         """Connect within the share of ``timeout`` that the current attempt has."""
         call = self._calls.get(req)
         if call is not None:
-            limits = filter(None, (timeout.total, timeout.connect, timeout.sock_connect))
-            call.connect_timeout_s = min(limits, default=None)
-            timeout = ClientTimeout(
-                connect=timeout.connect, sock_connect=call.attempt_connect_s(), ceil_threshold=timeout.ceil_threshold
-            )
+            call.connect_timeout_s = _least(timeout.total, timeout.connect, timeout.sock_connect)
+            timeout = _connect_timeout(timeout.connect, call.attempt_connect_s(), timeout.ceil_threshold)
         elif _service_id_of(req.url) is not None:
             raise InvalidInput("middlewares", "must be given to the session, not to a request to a service")
         return await super().connect(req, traces, timeout)
@@ -140,6 +127,33 @@ class _ServiceConnector(aiohttp.TCPConnector):
 
 def _service_id_of(url: URL) -> str | None:
     return service_id_of(url.scheme, url.raw_host or "", url.explicit_port)
+
+
+@lru_cache(maxsize=64)
+def _least(*timeouts: float | None) -> float | None:
+    return min(filter(None, timeouts), default=None)
+
+
+@lru_cache(maxsize=64)
+def _connect_timeout(connect: float | None, sock_connect: float | None, ceil_threshold: float) -> ClientTimeout:
+    """Cached, because creating one is slow, and most requests have the same."""
+    return ClientTimeout(connect=connect, sock_connect=sock_connect, ceil_threshold=ceil_threshold)
+
+
+def _set_location(response: ClientResponse, location: str) -> None:
+    """Replace the ``Location`` header that the session follows.
+
+    aiohttp's headers are read-only, so the response moves to a subclass. Using that for all responses would be slower.
+    """
+    headers = response.headers.copy()
+    headers[hdrs.LOCATION] = location
+    response.__class__ = _with_writable_headers(type(response))  # type: ignore[arg-type]
+    response.headers = CIMultiDictProxy(headers)
+
+
+@lru_cache(maxsize=16)
+def _with_writable_headers(base: type[ClientResponse]) -> type[ClientResponse]:
+    return type(base.__name__, (base,), {"headers": None})
 
 
 def _has_environment_proxy(request: ClientRequest) -> bool:

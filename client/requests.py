@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from time import monotonic
 from typing import Any, NoReturn
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult
 from urllib.request import getproxies
 
 import requests
@@ -21,7 +22,15 @@ from requests.utils import select_proxy
 from urllib3.connection import HTTPConnection
 
 from artemis.client.discovery.balancer import Strategy
-from artemis.client.service_calls import KEEPALIVE_S, Failure, PickOptions, ServiceCall, check_client, service_id_of
+from artemis.client.service_calls import (
+    KEEPALIVE_S,
+    PARSED_MAX,
+    Failure,
+    ServiceCall,
+    ServiceRouter,
+    check_client,
+    service_id_of,
+)
 from artemis.client.sync import ArtemisClient
 from artemis.errors import ArtemisError, InvalidInput
 from artemis.weights import CANARY
@@ -32,6 +41,9 @@ if not hasattr(HTTPAdapter, "get_connection_with_tls_context") or not hasattr(HT
 POOLS_MAX = 100
 """The default number of addresses whose connections are kept. With the 10 of requests, a rotation through 11 instances
 would never reuse one."""
+
+_URL_PARTS = re.compile(r"([^:]*):?/?/?([^/?#]*)/?([^#]*)")
+"""Scheme, authority, and the path without its first slash but with the query. ``urlsplit`` would add 2 % to a call."""
 
 
 @dataclass(slots=True)
@@ -74,7 +86,7 @@ class ServiceAdapter(HTTPAdapter):
                 "that has failed",
             )
         self._client = client
-        self._options = PickOptions(prefer_zone, strategy, rule)
+        self._router = ServiceRouter(prefer_zone, strategy, rule)
         self._pid = os.getpid()
         self._inherited_pools: list[object] = []
         """Those of the parent process. Closing them, even by garbage collection, takes locks that it may have held."""
@@ -92,19 +104,33 @@ class ServiceAdapter(HTTPAdapter):
     ) -> requests.Response:
         """Send ``request`` to an instance of the service that its URL names."""
         self._replace_inherited_pools()
-        url = urlsplit(request.url or "")
-        service_id = service_id_of(url.scheme, url.hostname or "", url.port)
+        scheme, netloc, path = _URL_PARTS.match(request.url).groups()  # type: ignore[arg-type, union-attr]
+        scheme = scheme.lower()
+        service_id = _service_id_of(scheme, netloc)
         if service_id is None:
             return self._send_attempt(None, request, stream, timeout, verify, cert, proxies)
         try:
-            call = ServiceCall(self._client.follow(service_id), self._options, url.scheme)
+            call = self._router.begin(service_id, scheme)
+            if call is None:
+                call = self._router.begin_first(service_id, scheme, self._client.follow(service_id))
         except ArtemisError as exc:
             raise requests.ConnectionError(str(exc), request=request) from exc
         call.connect_timeout_s = _connect_timeout_s(timeout)
-        proxies = _explicit_proxies(request.url or "", proxies)
+        headers = request.headers
+        if proxies:
+            proxies = _explicit_proxies(request.url or "", proxies)
+            if not proxies and "Proxy-Authorization" in headers:
+                # After a redirect, the session adds the password of the environment's proxy.
+                headers = headers.copy()
+                del headers["Proxy-Authorization"]
         while True:
             attempt = _Attempt(call.attempt_connect_s())
-            rewritten = _rewrite_request(request, call, is_proxied=bool(proxies))
+            # urllib3 derives Host from the URL, unless the header is set.
+            rewritten = requests.PreparedRequest()
+            rewritten.method = request.method
+            rewritten.url = f"{call.endpoint.base_url}/{path}"
+            rewritten.headers = headers
+            rewritten.body = request.body
             try:
                 response = self._send_attempt(attempt, rewritten, stream, timeout, verify, cert, proxies)
             except (requests.ConnectionError, requests.Timeout) as exc:
@@ -188,51 +214,42 @@ def _extend_connection_class(base: type[HTTPConnection]) -> type[HTTPConnection]
     return type(base.__name__, (_Connection, base), {})
 
 
+@lru_cache(maxsize=PARSED_MAX)
+def _service_id_of(scheme: str, netloc: str) -> str | None:
+    url = SplitResult(scheme, netloc, "", "", "")
+    return service_id_of(scheme, url.hostname or "", url.port)
+
+
 def _connect_timeout_s(timeout: object) -> float | None:
     """Return the connect timeout from any form of the ``timeout`` argument. requests rejects the invalid ones."""
     if isinstance(timeout, urllib3.Timeout):
         timeout = timeout.connect_timeout
     elif isinstance(timeout, tuple) and timeout:
         timeout = timeout[0]
-    return timeout if isinstance(timeout, int | float) else None
+    return timeout if isinstance(timeout, (int, float)) else None
 
 
-def _explicit_proxies(url: str, proxies: Mapping[str, str] | None) -> dict[str, str]:
+def _explicit_proxies(url: str, proxies: Mapping[str, str]) -> dict[str, str]:
     """Return the proxy that the application has set for ``url``, without those from the environment.
 
     The session has merged the two, and has compared ``NO_PROXY`` with the service name, not the instance's address.
     """
-    if not proxies or not select_proxy(url, proxies):
+    if not select_proxy(url, proxies):
         return {}
     environment = getproxies()
     proxy = select_proxy(url, {key: value for key, value in proxies.items() if environment.get(key) != value})
     return {"all": proxy} if proxy else {}
 
 
-def _rewrite_request(
-    request: requests.PreparedRequest, call: ServiceCall, *, is_proxied: bool
-) -> requests.PreparedRequest:
-    """Address ``request`` to the call's endpoint. urllib3 derives ``Host`` from the URL, unless the header is set."""
-    rewritten = requests.PreparedRequest()
-    rewritten.method = request.method
-    rewritten.url = call.endpoint.base_url + request.path_url
-    rewritten.body = request.body
-    rewritten.headers = request.headers
-    if not is_proxied and "Proxy-Authorization" in request.headers:
-        # After a redirect, the session adds the password of the environment's proxy.
-        rewritten.headers = request.headers.copy()
-        del rewritten.headers["Proxy-Authorization"]
-    return rewritten
-
-
 def _rewrite_response(response: requests.Response, request: requests.PreparedRequest, call: ServiceCall) -> None:
     """Make ``response`` belong to the service name, which the session uses for cookies, credentials and redirects."""
     response.request = request
     response.url = request.url or ""
-    if "set-cookie" in response.headers:
+    received = response.raw.headers  # much faster to search than response.headers
+    if "set-cookie" in received:
         response.cookies.clear()
         extract_cookies_to_jar(response.cookies, request, response.raw)  # type: ignore[no-untyped-call]
-    if "location" in response.headers:
+    if "location" in received:
         response.headers["Location"] = call.rewrite_location(response.headers["location"], response.url)
 
 

@@ -68,6 +68,8 @@ class Endpoint(NamedTuple):
     scheme: str
     host: str
     port: int
+    explicit_port: int | None
+    """None for the default port of the scheme."""
     authority: str
     """Host and port, as in the ``Host`` header."""
     base_path: str
@@ -76,8 +78,11 @@ class Endpoint(NamedTuple):
     """The URL that a request's path is appended to."""
 
 
-class PickOptions:
-    """An adapter's arguments for ``ServiceView.pick``. Wrong ones raise ``InvalidInput``."""
+class ServiceRouter:
+    """Begins the calls of one adapter, with its arguments for ``ServiceView.pick``. Wrong ones raise ``InvalidInput``.
+
+    It keeps the view of each service, up to ``PARSED_MAX``, because ``follow`` costs more than the rest of a call.
+    """
 
     def __init__(self, prefer_zone: str | None, strategy: Strategy, rule: str | None) -> None:
         check_strategy(strategy)
@@ -87,6 +92,28 @@ class PickOptions:
         self.prefer_zone = prefer_zone
         self.strategy = strategy
         self.rule = rule
+        self._views: dict[str, ServiceView] = {}
+
+    def begin(self, service_id: str, scheme: str) -> ServiceCall | None:
+        """Begin a call, or return None if the service has to be followed first. Raises ``NoInstance``."""
+        service = self._views.get(service_id)
+        if service is None:
+            return None
+        try:
+            return ServiceCall(service, self, scheme)
+        except ClientClosed:
+            return None  # the client may have been opened again, with new views
+
+    def begin_first(self, service_id: str, scheme: str, service: ServiceView) -> ServiceCall:
+        """Begin a call with the result of ``follow``. Raises ``NoInstance`` or ``ClientClosed``."""
+        if len(self._views) >= PARSED_MAX:
+            self.forget_views()
+        self._views[service_id] = service
+        return ServiceCall(service, self, scheme)
+
+    def forget_views(self) -> None:
+        """Have each service followed again. In a new event loop, only that waits for its current instances."""
+        self._views = {}
 
 
 def check_client(client: object, expected: type[ArtemisClient | AsyncArtemisClient]) -> None:
@@ -131,7 +158,7 @@ def _parse_endpoint(instance_url: str | None) -> Endpoint | None:
     authority = url.netloc.decode("ascii")
     base_path = url.raw_path.decode("ascii").partition("?")[0].rstrip("/")
     base_url = f"{url.scheme}://{authority}{base_path}"
-    return Endpoint(url.scheme, url.raw_host.decode("ascii"), port, authority, base_path, base_url)
+    return Endpoint(url.scheme, url.raw_host.decode("ascii"), port, url.port, authority, base_path, base_url)
 
 
 class ServiceCall:
@@ -141,17 +168,19 @@ class ServiceCall:
     """
 
     endpoint: Endpoint
-    connect_timeout_s: float | None
+    attempt = 0
+    """The number of the current attempt, from 1."""
+    connect_timeout_s: float | None = None
     """The request's connect timeout, which all attempts share. The adapter sets it."""
+    _tried: frozenset[Address] = frozenset()
 
-    def __init__(self, service: ServiceView, options: PickOptions, scheme: str) -> None:
+    def __init__(self, service: ServiceView, options: ServiceRouter, scheme: str) -> None:
         self._service = service
         self._options = options
         self._needs_tls = scheme in _TLS_SCHEMES
-        self._tried: frozenset[Address] = frozenset()
-        self._attempt = 0
-        self.connect_timeout_s = None
-        instance = service.pick(prefer_zone=options.prefer_zone, strategy=options.strategy, rule=options.rule)
+        instance = service.pick_untried(options.prefer_zone, options.strategy, (), options.rule)
+        if instance is None:  # ``pick`` raises an error with the reason
+            instance = service.pick(prefer_zone=options.prefer_zone, strategy=options.strategy, rule=options.rule)
         if not self._begin_attempt(instance):
             required = "https" if self._needs_tls else "http"
             raise NoUsableUrl(
@@ -166,7 +195,7 @@ class ServiceCall:
             if endpoint is not None and (endpoint.scheme == "https" or not self._needs_tls):
                 self.endpoint = endpoint
                 self._instance = instance
-                self._attempt += 1
+                self.attempt += 1
                 self._attempt_began = monotonic()
                 return True
             instance = self._pick_other_than(instance)
@@ -187,6 +216,8 @@ class ServiceCall:
         """Return the connect timeout of the current attempt, which leaves time for another one."""
         if self.connect_timeout_s is None:
             return None
+        if self.attempt == 1:
+            return self.connect_timeout_s / 2
         return max(0.001, self.remaining_connect_s() / 2)
 
     def retry(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
@@ -207,7 +238,7 @@ class ServiceCall:
     def describe(self, error: object) -> str:
         """Return the message for the error of the last attempt."""
         service_id = self._service.service_id
-        return f"service {service_id!r}, instance {self._instance.instance_id!r}, attempt {self._attempt}: {error}"
+        return f"service {service_id!r}, instance {self._instance.instance_id!r}, attempt {self.attempt}: {error}"
 
     def rewrite_location(self, location: str, request_url: str) -> str:
         """Return the ``Location`` header as the caller should see it. ``request_url`` has the service name.

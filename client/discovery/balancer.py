@@ -160,8 +160,10 @@ class Balancer:
 
         If all have failed recently, return the one that failed longest ago.
         """
-
-        all_eligible = not failures and not tried
+        all_eligible = not tried and not failures
+        if all_eligible and not zone_id and strategy == "round-robin":  # the usual case, which is part of every call
+            rotation = self._rotation(any_status, "")
+            return rotation.next_item() if rotation.items else None
 
         def is_eligible(instance: Instance) -> bool:
             return all_eligible or (address_of(instance) not in tried and not failures.avoids(instance, now))

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.tools]
 
 def test_a_short_run() -> None:
     report = figures_of("client-cost", "--rounds", "3", "--idle", "0.1", kind=Report)
-    assert [row.library for row in report.calls] == ["httpx", "httpx, asyncio", "requests", "aiohttp"]
+    assert [row.library.partition(",")[0] for row in report.calls] == ["httpx"] * 2 + ["requests"] * 2 + ["aiohttp"]
     for row in report.calls:
         assert row.direct_cpu_us > 0
         assert row.added_cpu_quartiles[0] <= row.added_cpu_percent <= row.added_cpu_quartiles[1]

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import copy
 import io
+import pickle
 import socket
 import ssl
 import subprocess
@@ -15,6 +16,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from operator import attrgetter
 
 import aiohttp
 import httpx
@@ -276,6 +278,24 @@ def test_no_request_fails_when_an_instance_is_drained_and_stopped(shop, new_call
     assert Counter(caller.post().text for _ in range(6)) == {"s2": 3, "n1": 3}
     servers["s1"].stop()
     assert Counter(caller.post().text for _ in range(6)) == {"s2": 3, "n1": 3}
+
+
+def test_in_a_new_event_loop_the_first_call_has_the_current_instances(shop):
+    memory, operator, _, instances = shop
+    client = memory.async_client()
+    http = httpx.AsyncClient(transport=AsyncServiceTransport(client), headers={"Connection": "close"})
+
+    async def call(*, close=False):
+        names = {(await http.get("http://orders/")).text for _ in range(3)}
+        if close:
+            await http.aclose()
+            await client.close()
+        return names
+
+    assert asyncio.run(call()) == {"s1", "s2", "n1"}
+    for name in ("s1", "s2"):
+        operator.pull_out(instances[name], by="ann", reason="deployment")
+    assert asyncio.run(call(close=True)) == {"n1"}
 
 
 # Failures
@@ -657,6 +677,23 @@ def test_default_ports_are_left_out(caller, cluster):
     http = httpx_client(caller, lambda request: httpx.Response(200, text=f"{request.url} {request.headers['host']}"))
     assert {http.get("http://orders/y").text for _ in range(2)} == {"http://a/y a", "https://b/x/y b"}
     assert http.get("http://10.0.0.9/y").text == "http://10.0.0.9/y 10.0.0.9"
+
+
+@only("httpx")
+def test_a_custom_transport_gets_a_complete_url(caller, cluster):
+    register(cluster, "https://[::1]:8443/shop")
+    sent = []
+
+    def record(request):
+        sent.append(request)
+        return httpx.Response(200)
+
+    expected = httpx.URL("https://[::1]:8443/shop/a%20b?x=1")
+    parts = ("raw_scheme", "raw_host", "port", "raw_path", "scheme", "host", "netloc", "path", "params", "fragment")
+    readers = [*map(attrgetter, parts), str, hash, httpx.URL, copy.deepcopy, lambda url: url.copy_with(port=1)]
+    for read in [*readers, lambda url: pickle.loads(pickle.dumps(url)), lambda url: hasattr(url, "missing")]:
+        httpx_client(caller, record).get("http://orders/a%20b?x=1#top")
+        assert read(sent[-1].url) == read(expected)
 
 
 @only("httpx")
