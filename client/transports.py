@@ -196,8 +196,8 @@ def _rewrite_request(request: httpx.Request, call: ServiceCall) -> httpx.Request
         request.method, url, headers=request.headers, stream=request.stream, extensions=extensions
     )
     rewritten.url = _InstanceUrl(call.endpoint, url.raw_path)
-    # httpx has derived the header from the URL, unless the caller has set it.
-    if (b"Host", url.netloc) in request.headers.raw or request.headers.get("host") == url.netloc.decode():
+    # Replace the header only if it is the one that httpx derives from the URL. The first test is a faster shortcut.
+    if (b"Host", url.raw_host) in request.headers.raw or request.headers.get("host") == url.netloc.decode():
         rewritten.headers["Host"] = call.endpoint.authority
     return rewritten
 

@@ -160,10 +160,8 @@ class Balancer:
 
         If all have failed recently, return the one that failed longest ago.
         """
-        all_eligible = not tried and not failures
-        if all_eligible and not zone_id and strategy == "round-robin":  # the usual case, which is part of every call
-            rotation = self._rotation(any_status, "")
-            return rotation.next_item() if rotation.items else None
+
+        all_eligible = not failures and not tried
 
         def is_eligible(instance: Instance) -> bool:
             return all_eligible or (address_of(instance) not in tried and not failures.avoids(instance, now))
@@ -181,6 +179,11 @@ class Balancer:
                 return found
         left = (instance for instance in self._rotation(any_status, "").items if address_of(instance) not in tried)
         return _least_recently_failed(left, failures)
+
+    def next_instance(self, any_status: bool) -> Instance | None:
+        """Pick by round robin, without regard to zones and failures."""
+        rotation = self._rotation(any_status, "")
+        return rotation.next_item() if rotation.items else None
 
     def _rotation(self, any_status: bool, zone: str) -> WeightedRoundRobin[Instance]:
         """Return the rotation for a zone ("" for all), built on first use. Only the service's own zones get here, which

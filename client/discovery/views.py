@@ -106,6 +106,8 @@ class ServiceView:
         """Choose an instance like ``pick``, but none at a ``tried`` address. Return None if none is left."""
         self._follower.before_read()
         service = self._service
+        if strategy == "round-robin" and not (prefer_zone or tried or service.rules or service.failures):
+            return service.balancer.next_instance(self._any_status)  # the usual case, and part of each call by name
         balancer = (service.rules.get(canonical(rule)) if rule else None) or service.balancer
         return balancer.pick(
             strategy, prefer_zone, service.failures, self._clock(), any_status=self._any_status, tried=tried
