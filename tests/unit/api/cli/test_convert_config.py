@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from artemis.api.cli import tools
+from artemis.api.cli import launcher, tools
 from artemis.api.config.addresses import Address
 from artemis.api.config.rate_limits import LIMIT_MAX
 from artemis.api.config.settings import Config
@@ -277,7 +277,7 @@ def test_without_a_command_the_help_is_shown_as_it_is(capsys: pytest.CaptureFixt
 
 def test_the_command_is_installed_under_its_name() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    assert project["project"]["scripts"]["artemis"] == f"{tools.__name__}:{tools.main.__name__}"
+    assert project["project"]["scripts"]["artemis"] == f"{launcher.__name__}:{launcher.run_tools.__name__}"
 
 
 @pytest.mark.parametrize(("text", "value"), [("TRUE", True), ("True", True), ("FALSE", False), ("1", False)])
