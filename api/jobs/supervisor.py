@@ -1,4 +1,4 @@
-"""Runs a node's child processes (workers, DNS server and prober) and restarts them with exponential backoff."""
+"""Runs a node's child processes (workers, DNS, xDS and prober) and restarts them with exponential backoff."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -19,6 +20,10 @@ BACKOFF_SECONDS_MIN = 0.25
 BACKOFF_SECONDS_MAX = 10.0
 STABLE_SECONDS = 5.0
 """Uptime after which the backoff starts again from its minimum."""
+TICK_SECONDS = 1.0
+SILENT_TICKS_MAX = 10
+"""A process is restarted after this silence. It is counted in ticks, so a stalled node does not blame the process."""
+START_TICKS_MAX = 60
 NODE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that only the node handles, although a terminal or a service manager sends them to the whole group."""
 
@@ -48,6 +53,7 @@ class ChildProcess(ChildState):
         self._process: subprocess.Popen[bytes] | None = None
         self._up_since: float | None = None
         self._dropped_before_start = 0
+        self._ticks_left = START_TICKS_MAX
 
     def spawn(
         self, arguments: Sequence[str], pass_fds: Sequence[int], environment: Mapping[str, str] | None = None
@@ -67,6 +73,40 @@ class ChildProcess(ChildState):
         self._dropped_before_start = self.dropped_log_lines
         logger.info("%s started as process %d", self.name, self._process.pid)
         return self._process
+
+    async def converse(
+        self,
+        spawn: Callable[[int], object],
+        talk: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[NoReturn]],
+    ) -> str:
+        """A session for ``supervise``: talk to a new process over a socket until it exits or falls silent.
+
+        ``spawn`` starts the process with the file descriptor of its end. ``talk`` must call ``note_alive`` whenever it
+        hears from the process.
+        """
+        near, far = socket.socketpair()
+        with near, far:
+            spawn(far.fileno())
+            reader, writer = await asyncio.open_unix_connection(sock=near.dup())
+        self._ticks_left = START_TICKS_MAX
+        watchdog = asyncio.create_task(self._abort_when_silent(writer))
+        try:
+            await talk(reader, writer)
+        except (asyncio.IncompleteReadError, ConnectionError):
+            return "it does not respond" if watchdog.done() else "it has exited"
+        finally:
+            watchdog.cancel()
+            writer.close()
+
+    async def _abort_when_silent(self, writer: asyncio.StreamWriter) -> None:
+        while self._ticks_left > 0:
+            await asyncio.sleep(TICK_SECONDS)
+            self._ticks_left -= 1
+        writer.transport.abort()
+
+    def note_alive(self) -> None:
+        """Record a sign of life from the process."""
+        self._ticks_left = SILENT_TICKS_MAX
 
     def mark_up(self) -> None:
         """Record that the process has finished starting and is serving."""

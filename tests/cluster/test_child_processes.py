@@ -18,9 +18,9 @@ pytestmark = pytest.mark.cluster
 NODE = """
 import sys
 from artemis.api.cli.launcher import main
-from artemis.api.protocols.dns import process
+from artemis.api.jobs import supervisor
 sys.executable = sys.argv.pop(1)
-process.TICK_SECONDS = 0.3
+supervisor.TICK_SECONDS = 0.3
 sys.exit(main())
 """
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -19,10 +18,6 @@ from artemis.api.service.checks.results import ProbeResult
 from artemis.api.service.checks.targets import CheckTarget
 from artemis.errors import Unavailable
 
-TICK_SECONDS = 1.0
-SILENT_TICKS_MAX = 10
-"""The process is restarted after this silence. It is counted in ticks, so a stalled node does not blame the process."""
-START_TICKS_MAX = 60
 RESPONSIVE_SECONDS = 2.0
 """After this silence the member stops reporting, so that other members take over its checks."""
 REQUESTS_MAX = 64
@@ -61,7 +56,6 @@ class ProbingProcess:
         self._up = asyncio.Event()
         self._writer: asyncio.StreamWriter | None = None
         self._heard_at = 0.0
-        self._ticks_left = START_TICKS_MAX
         self._request_ids = count()
         self._requests: dict[int, asyncio.Task[ProbeResult | None]] = {}
         self._responses: dict[int, asyncio.Future[ProbeResult | None]] = {}
@@ -120,7 +114,7 @@ class ProbingProcess:
         """Wait for ``start``, then keep a probing process running until cancelled."""
         await self._wanted.wait()
         self._on_first_use(self.child)
-        await self.child.supervise(self._session)
+        await self.child.supervise(lambda: self.child.converse(self._spawn, self._talk))
 
     async def _request(self, request_id: int, target: CheckTarget) -> ProbeResult | None:
         try:
@@ -135,24 +129,18 @@ class ProbingProcess:
             del self._requests[request_id]
             self._responses.pop(request_id, None)
 
-    async def _session(self) -> str:
-        near, far = socket.socketpair()
-        with near, far:
-            self.child.spawn([str(far.fileno())], [far.fileno()])
-            reader, writer = await asyncio.open_unix_connection(sock=near.dup())
+    def _spawn(self, node_fd: int) -> None:
+        self.child.spawn([str(node_fd)], [node_fd])
+
+    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
         self._writer = writer
         self.generation += 1
         self.send([self._settings])
-        watchdog = asyncio.create_task(self._abort_when_silent(writer))
         try:
             while True:
                 self._on_batch(await read_frame(reader, _decoder))
                 await asyncio.sleep(0)  # reading buffered frames does not yield to requests
-        except (asyncio.IncompleteReadError, ConnectionError):
-            return "it does not respond" if watchdog.done() else "it has exited"
         finally:
-            watchdog.cancel()
-            writer.close()
             self._writer, self.delay_ms, self.child.warning = None, 0, None
             self._up.clear()
             while self._responses:
@@ -162,7 +150,9 @@ class ProbingProcess:
         self.child.mark_up()
         self.child.note_dropped_lines(batch.dropped_log_lines)
         self._up.set()
-        self._heard_at, self._ticks_left, self.delay_ms = time.monotonic(), SILENT_TICKS_MAX, batch.delay_ms
+        self.child.note_alive()
+        self._heard_at = time.monotonic()
+        self.delay_ms = batch.delay_ms
         self.skipped += batch.skipped
         has_gaps = batch.skipped > 0 or any(observation.result is None for observation in batch.observations)
         if has_gaps or batch.delay_ms > OVERLOAD_DELAY_MS:
@@ -174,10 +164,3 @@ class ProbingProcess:
         for request_id, result in batch.responses:
             if request_id in self._responses:
                 self._responses.pop(request_id).set_result(result)
-
-    async def _abort_when_silent(self, writer: asyncio.StreamWriter) -> None:
-        self._ticks_left = START_TICKS_MAX
-        while self._ticks_left > 0:
-            await asyncio.sleep(TICK_SECONDS)
-            self._ticks_left -= 1
-        writer.transport.abort()

@@ -18,10 +18,6 @@ from artemis.api.protocols.dns.messages import DnsServerSettings, QueryBatch
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.replicated_registry import ReplicatedRegistry
 
-TICK_SECONDS = 1.0
-SILENT_TICKS_MAX = 10
-"""The DNS process reports every second. Its silence is counted in ticks, so a stalled node does not blame it."""
-START_TICKS_MAX = 60
 SECONDS_PER_LOOKUP = 0.0001
 """Pause per resolved name. It caps a flood of new names at 10,000 a second, a tenth of the node's time."""
 
@@ -66,33 +62,14 @@ class DnsProcess:
         self.child = ChildProcess("dns", "artemis.api.protocols.dns.server", required=True)
         self.report = QueryBatch()
         """The latest message from the DNS process, with its counters."""
-        self._ticks_left = START_TICKS_MAX
 
     async def run(self) -> None:
         """Keep a DNS process running until cancelled."""
-        await self.child.supervise(self._session)
+        await self.child.supervise(lambda: self.child.converse(self._spawn, self.answer))
 
-    async def _session(self) -> str:
-        near, far = socket.socketpair()
-        with near, far:
-            setup = self.setup(far.fileno())
-            self.child.spawn([msgspec.json.encode(setup).decode()], (setup.node_fd, setup.udp_fd, setup.tcp_fd))
-            reader, writer = await asyncio.open_unix_connection(sock=near.dup())
-        watchdog = asyncio.create_task(self._abort_when_silent(writer))
-        try:
-            await self.answer(reader, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
-            return "it does not respond" if watchdog.done() else "it has exited"
-        finally:
-            watchdog.cancel()
-            writer.close()
-
-    async def _abort_when_silent(self, writer: asyncio.StreamWriter) -> None:
-        self._ticks_left = START_TICKS_MAX
-        while self._ticks_left > 0:
-            await asyncio.sleep(TICK_SECONDS)
-            self._ticks_left -= 1
-        writer.transport.abort()
+    def _spawn(self, node_fd: int) -> None:
+        setup = self.setup(node_fd)
+        self.child.spawn([msgspec.json.encode(setup).decode()], (setup.node_fd, setup.udp_fd, setup.tcp_fd))
 
     def setup(self, node_fd: int) -> DnsServerSettings:
         """Return the settings for a DNS process that inherits its connection to the node as ``node_fd``."""
@@ -104,9 +81,9 @@ class DnsProcess:
             self.report = await read_frame(reader, _batch_decoder)
             self.child.mark_up()
             self.child.note_dropped_lines(self.report.dropped_log_lines)
-            self._ticks_left = SILENT_TICKS_MAX
+            self.child.note_alive()
             for lookup in self.report.lookups:
                 writer.write(frame(await self._directory.find(lookup)))
                 await writer.drain()
-                self._ticks_left = SILENT_TICKS_MAX
+                self.child.note_alive()
             await asyncio.sleep(SECONDS_PER_LOOKUP * len(self.report.lookups))

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from artemis.api.jobs import supervisor
 from artemis.api.jobs.checks import process as process_module
 from artemis.api.jobs.checks.messages import Assign, Release
 from artemis.api.jobs.checks.process import ProbingProcess
@@ -95,5 +96,5 @@ async def test_a_process_that_hangs_is_unresponsive_and_then_replaced(monkeypatc
         os.kill(process.child._process.pid, signal.SIGSTOP)
         await until(lambda: not process.is_responsive)
         assert process.generation == 1
-        monkeypatch.setattr(process_module, "TICK_SECONDS", 0.01)
+        monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.01)
         await until(lambda: process.child.problem == "it does not respond")
