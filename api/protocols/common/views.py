@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Set
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
 from typing import NamedTuple
 
 from artemis.api.http.cache import EncodedServices, ServiceEncoder
@@ -23,7 +24,8 @@ from artemis.api.protocols.common.selection import (
     encode_lines,
 )
 from artemis.api.protocols.common.targets import NO_PORT, SkippedInstances, SkipReason
-from artemis.api.service.discovery.routing import Endpoint, RoutingTable
+from artemis.api.service.discovery.routing import Endpoint, RoutingTable, rule_of
+from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
 from artemis.catalog.services import ServiceView
 from artemis.model import Record, canonical
 from artemis.weights import CANARY, Rule
@@ -60,6 +62,8 @@ class Views:
         self.lists = ListCache(deps.layer.catalog, deps.layer.imports, deps.filters)
         self.line_cache = EncodedServices(LINES_BYTES_MAX, deps.filters, deps.layer.router)
         self._discovery = deps.layer.discovery
+        self._catalog = deps.layer.catalog
+        self._imports = deps.layer.imports
         self._router = deps.layer.router
         self._encoders: dict[tuple[View, bool | None], ServiceEncoder] = {}
 
@@ -90,7 +94,36 @@ class Views:
             yield found
         yield [(name, b"") for name in without_lines.values()]
 
-    async def standby_lines(self, view: View, imported: ServiceView, service_id: str, rule: Rule) -> bytes:
+    async def lines_by_priority(
+        self, view: View, names: Sequence[str], rule_name: str = CANARY
+    ) -> dict[str, list[list[bytes]]]:
+        """Encode the instances that get traffic: for each name its tiers, the best first, each as chunks of lines.
+
+        The first tier is what the service lists. The other current regions of its failover policy follow, so that a
+        client can fail over by itself when it cannot reach the first tier. Any tier may be empty.
+        """
+        tiers = {name: self._imports.by_priority(name) for name in names}
+        # A group without a share must not get requests through a lower priority either.
+        standbys: list[tuple[str, str, ServiceView, Rule]] = []
+        for name, (_, *import_ids) in tiers.items():
+            service = self._catalog.service(name)
+            rule = None if service is None else rule_of(service, rule_name)
+            for import_id in import_ids:
+                if rule is not None and (imported := self._catalog.service(import_id)) is not None:
+                    standbys.append((name, import_id, imported.frozen(), rule))
+        service_ids = [service_id for tier in tiers.values() for service_id in tier]
+        lines: defaultdict[str, list[bytes]] = defaultdict(list)
+        async for batch in self.lines(view, Selection(service_ids, None, healthy=True, rule=rule_name)):
+            for service_id, part in batch:
+                lines[canonical(service_id)].append(part)
+        parts = {name: {each: lines[canonical(each)] for each in tier} for name, tier in tiers.items()}
+        slicer = Slicer(MEDIUM_BATCH_SIZE)
+        for name, import_id, imported, rule in standbys:
+            parts[name][import_id] = [await self._standby_lines(view, imported, name, rule)]
+            await slicer.spend(len(imported))
+        return {name: list(by_service.values()) for name, by_service in parts.items()}
+
+    async def _standby_lines(self, view: View, imported: ServiceView, service_id: str, rule: Rule) -> bytes:
         """Encode a frozen import under a route rule of the service that may fail over to it. It is not cached."""
         table = await self._router.table_under(imported, rule, standby_for=service_id)
         records = await self.line_cache.visible_records(imported, None)

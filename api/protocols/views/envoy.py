@@ -1,9 +1,6 @@
 """Envoy's endpoint discovery service (EDS) over REST: ``POST /v3/discovery:endpoints``.
 
 Envoy rejects the whole response if one host is not an IP address, or if a requested service is missing.
-
-What a service lists has priority 0. The other current regions of its failover policy follow with lower priorities, so
-that Envoy can fail over when its own outlier detection has ejected the local endpoints.
 """
 
 from __future__ import annotations
@@ -20,12 +17,11 @@ from artemis.api.http.json_bounds import bounded
 from artemis.api.http.requests import ApiRequest
 from artemis.api.http.responses import ApiResponse
 from artemis.api.protocols.common.responses import read_response
-from artemis.api.protocols.common.selection import Selection, read_rule, view_options, wait_for_read
+from artemis.api.protocols.common.selection import read_rule, view_options, wait_for_read
 from artemis.api.protocols.common.views import View, Views
-from artemis.api.service.discovery.routing import Endpoint, rule_of
+from artemis.api.service.discovery.routing import Endpoint
 from artemis.api.service.json_depth import decode_json
 from artemis.api.service.slicing import MEDIUM_BATCH_SIZE, Slicer
-from artemis.model import canonical
 
 TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 NAMES_MAX = 1_000
@@ -47,7 +43,7 @@ def line(target: Endpoint) -> bytes:
     instance, weight = target.instance, target.weight
     if not weight:
         return b""
-    locality = {"region": target.record.imported_from or instance.region_id or "", "zone": instance.zone_id or ""}
+    locality = {"region": target.region, "zone": instance.zone_id or ""}
     address = {"socket_address": {"address": target.host, "port_value": target.port}}
     endpoint = {"endpoint": {"address": address}, "health_status": "HEALTHY", "load_balancing_weight": weight}
     return b"%d\t%b\t%b\n" % (weight, orjson.dumps(locality), orjson.dumps(endpoint))
@@ -70,30 +66,12 @@ async def serve_envoy(deps: Dependencies, views: Views, request: ApiRequest) -> 
     read = await wait_for_read(deps, options)
     catalog, imports = deps.layer.catalog, deps.layer.imports
     imports.of_services(names, options.max_stale_ms)  # only the regions that the request names are bounded
-    tiers = {name: imports.by_priority(name) for name in names}
-    service_ids = [service_id for tier in tiers.values() for service_id in tier]
+    service_ids = [service_id for name in names for service_id in imports.by_priority(name)]
     read = read.with_imports(imports.of_services(service_ids))
     versions = [service.revision for service in map(catalog.service, service_ids) if service is not None]
-    rule_name = read_rule(request.query)
-    # A group without a share must not get requests through a lower priority either.
-    standbys = [
-        (name, import_id, imported.frozen(), rule)
-        for name, (_, *import_ids) in tiers.items()
-        if import_ids and (service := catalog.service(name)) is not None and (rule := rule_of(service, rule_name))
-        for import_id in import_ids
-        if (imported := catalog.service(import_id)) is not None
-    ]
-    batches = views.lines(VIEW, Selection(service_ids, None, healthy=True, rule=rule_name))
-    lines: defaultdict[str, list[bytes]] = defaultdict(list)
-    async for batch in batches:
-        for name, part in batch:
-            lines[canonical(name)].append(part)
+    tiers = await views.lines_by_priority(VIEW, names, read_rule(request.query))
     slicer = Slicer(MEDIUM_BATCH_SIZE)
-    parts = {name: {each: lines[canonical(each)] for each in tier} for name, tier in tiers.items()}
-    for name, import_id, imported, rule in standbys:
-        parts[name][import_id] = [await views.standby_lines(VIEW, imported, name, rule)]
-        await slicer.spend(len(imported))
-    resources = [await _assignment(name, parts[name].values(), slicer) for name in names]
+    resources = [await _assignment(name, tiers[name], slicer) for name in names]
     body = orjson.dumps({"version_info": str(max(versions, default=0)), "type_url": TYPE, "resources": resources})
     return read_response(read, body)
 

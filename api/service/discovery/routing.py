@@ -109,6 +109,11 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
         return own_weight(self.instance) if self.share is None else self.share.weight
 
     @property
+    def region(self) -> str:
+        """The region that the instance is imported from, or else the one that it has registered with."""
+        return self.record.imported_from or self.instance.region_id or ""
+
+    @property
     def address(self) -> str:
         """``host:port``, with IPv6 in brackets."""
         return address_of(self.host, self.port)
