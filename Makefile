@@ -104,12 +104,12 @@ differential: $(INSTALLED)  ## the same generated calls to Artemis and a real se
 lint: $(INSTALLED)  ## style, format, types and declared dependencies; changes nothing
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@# The plain client, then the extras kubernetes, cli, server and dev. Packages of "dev groups" must not be imported.
+	@# The plain client, then the extras kubernetes, cli, server with xds, and dev. Packages of "dev groups" must not be imported.
 	@# DEP002 reports unused packages, so it applies only where all their users are scanned. deptry does not follow
 	@# imports between our own modules: tests/unit/project/test_extras.py does, also for the extra testing.
-	$(BIN)/deptry artemis client --extend-exclude 'client/(kubernetes|testing|requests|aiohttp)' --optional-dependencies-dev-groups server,cli,testing,kubernetes,requests,aiohttp,dev
-	$(BIN)/deptry client/kubernetes api/mirror --optional-dependencies-dev-groups server,cli,testing,requests,aiohttp,dev --ignore DEP002
-	$(BIN)/deptry api/cli api/bridge api/mirror --extend-exclude 'api/cli/(authority|convert/java)' --optional-dependencies-dev-groups server,testing,kubernetes,requests,aiohttp,dev --per-rule-ignores 'DEP002=httpcore|sniffio|orjson'
+	$(BIN)/deptry artemis client --extend-exclude 'client/(kubernetes|testing|requests|aiohttp)' --optional-dependencies-dev-groups server,xds,cli,testing,kubernetes,requests,aiohttp,dev
+	$(BIN)/deptry client/kubernetes api/mirror --optional-dependencies-dev-groups server,xds,cli,testing,requests,aiohttp,dev --ignore DEP002
+	$(BIN)/deptry api/cli api/bridge api/mirror --extend-exclude 'api/cli/(authority|convert/java)' --optional-dependencies-dev-groups server,xds,testing,kubernetes,requests,aiohttp,dev --per-rule-ignores 'DEP002=httpcore|sniffio|orjson'
 	$(BIN)/deptry artemis consensus api client --extend-exclude client/kubernetes --optional-dependencies-dev-groups cli,testing,kubernetes,dev
 	$(BIN)/deptry tests tools benchmarks jepsen-lite --ignore DEP002
 	$(BIN)/mypy
@@ -126,7 +126,7 @@ manifests: $(INSTALLED)  ## generate configs/kubernetes from the Helm chart (nee
 
 lock: $(INSTALLED)  ## update requirements/ with the newest versions that pyproject.toml allows
 	@$(COMPILE) --extra dev --output-file requirements/dev.txt pyproject.toml
-	@$(COMPILE) --extra server --extra kubernetes --constraint requirements/dev.txt --output-file requirements/run.txt pyproject.toml
+	@$(COMPILE) --extra server --extra kubernetes --extra xds --constraint requirements/dev.txt --output-file requirements/run.txt pyproject.toml
 
 bench: $(INSTALLED)  ## compare with etcd and Consul, where they are installed (needs wrk); ARGS="NAME …" measures something else
 	$(BIN)/python -m benchmarks $(or $(ARGS),peers)

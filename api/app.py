@@ -108,7 +108,9 @@ def create_app(
         origins=OriginPolicy(settings, lambda: (member.url for member in node.registry.members.values())),
         resources=deps.resources,
     )
-    app.state.deps, app.state.repeater = deps, repeater
+    app.state.deps = deps
+    app.state.repeater = repeater
+    app.state.views = components.views
     app.on_reload.append(deps.layer.use)
     app.on_drain.append(deps.layer.feed.drain)
     app.on_drain.append(deps.layer.wakeups.drain)

@@ -34,6 +34,7 @@ from artemis.api.protocols.artemis.push.sessions import KINDS, PushSessions
 from artemis.api.protocols.common.deployment import Deployment
 from artemis.api.protocols.common.views import Views
 from artemis.api.protocols.dns.process import DnsProcess
+from artemis.api.protocols.xds.process import XdsProcess
 from artemis.api.server import stderr
 from artemis.api.server.stalls import THRESHOLD_S
 from artemis.api.service.access.audit import AuditLog
@@ -219,6 +220,18 @@ def dns_metrics(process: DnsProcess) -> Iterator[Metric]:
         ("artemis_dns_connections", "Open TCP connections for DNS.", report.connections),
         ("artemis_dns_cache_bytes", "Size of the caches of the DNS process.", report.cache_bytes),
     )
+
+
+def xds_metrics(process: XdsProcess) -> Iterator[Metric]:
+    """The counters that the xDS process last reported, at most a second ago. They reset when it restarts."""
+    report = process.report
+    yield from _gauges(("artemis_xds_streams", "Open xDS streams.", report.streams))
+    yield from _counters(
+        ("artemis_xds_responses", "xDS responses that were sent.", report.responses),
+        ("artemis_xds_rejections", "xDS responses that a client has rejected.", report.rejections),
+    )
+    text = "xDS streams that this node refused or closed, by gRPC status code."
+    yield _labelled(CounterMetricFamily("artemis_xds_refused", text, labels=("code",)), report.refused.items())
 
 
 def worker_metrics(workers: Sequence[ChildState], resources: ResourceLimits) -> Iterator[Metric]:

@@ -49,10 +49,12 @@ from artemis.api.metrics import (
     log_metrics,
     stderr_metrics,
     worker_metrics,
+    xds_metrics,
 )
 from artemis.api.protocols.admin.probes import summary
 from artemis.api.protocols.common.targets import SkippedInstances
 from artemis.api.protocols.dns.process import DnsProcess, DnsSockets
+from artemis.api.protocols.xds.process import XdsProcess
 from artemis.api.reload import Reloader, cluster_settings, member_info, record_legacy_access
 from artemis.api.server import logs, stderr, systemd
 from artemis.api.server.interpreter import GrowthCollector, tune_interpreter
@@ -60,6 +62,7 @@ from artemis.api.server.lifecycle import EXIT_FATAL, EXIT_REMOVED, ListeningSock
 from artemis.api.service.access.audit import AuditLog
 from artemis.api.service.access.auth import OWN_FILE, Authorizer, own_token
 from artemis.api.service.discovery.filters import DiscoveryFilters, Filter, installed
+from artemis.api.service.endpoints import address_of
 from artemis.api.service.limits import ResourceLimits
 from artemis.api.service.reports.health import HealthFinding
 from artemis.api.workers.pool import WorkerPool
@@ -104,6 +107,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
         listeners.append(ListeningSocket(bind(config.http.probe_listen, "probe_listen")))
     raft_socket = None if config.raft_listen is None else bind(config.raft_listen, "raft_listen")
     dns_sockets = None if config.dns.listen is None else _bind_dns(config.dns.listen)
+    xds_address = None if config.xds_listen is None else _check_xds_address(config.xds_listen)
     _create_data_dir(config.data_dir)
     logs.configure(config.log_level, config.log_format)
     if warning := port_mapping_warning(config):
@@ -122,7 +126,7 @@ def run_node(live: LiveSettings, *, rejoin: bool = False) -> int:
     audit = _open_audit_log(config)
     reloader = Reloader(live, certificates, audit)
     node_config = _node_config(config, live.secrets, reloader.link_tls, raft_socket, rejoin=rejoin)
-    parts = _parts(config, listeners, node_config, dns_sockets, audit, reloader)
+    parts = _parts(config, listeners, node_config, dns_sockets, xds_address, audit, reloader)
     tune_interpreter()
     faulthandler.enable()  # logs a traceback when systemd's watchdog aborts a hung process
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -146,6 +150,12 @@ def _bind_dns(address: Address) -> DnsSockets:
     except OSError as exc:
         raise StartError(f"dns_listen = {address}: cannot listen there: {exc.strerror}") from exc
     return sockets
+
+
+def _check_xds_address(address: Address) -> str:
+    """Resolve ``xds_listen``, and check that the xDS process will be able to bind it. Raises ``StartError``."""
+    with bind(address, "xds_listen") as bound:
+        return address_of(bound.getsockname()[0], address.port)
 
 
 def _node_config(
@@ -243,6 +253,7 @@ def _parts(
     listeners: Sequence[ListeningSocket],
     node_config: NodeConfig,
     dns_sockets: DnsSockets | None,
+    xds_address: str | None,
     audit: AuditLog | None,
     reloader: Reloader,
 ) -> Parts[Node]:
@@ -282,6 +293,11 @@ def _parts(
             processes=workers,
         )
         metrics.register(CallbackCollector(worker_metrics, workers.children if workers else (), app.resources))
+        if xds_address is not None:
+            xds = XdsProcess(app.state.deps, app.state.views, xds_address, listeners[0].certificates)
+            reloader.deployment.children.append(xds.child)
+            metrics.register(CallbackCollector(xds_metrics, xds))
+            tasks.append(asyncio.ensure_future(xds.run()))
         tasks.append(_start_capacity_job(node, app.resources, reloader, metrics))
         if workers is not None:
             workers.start(node, token, skipped)

@@ -34,6 +34,7 @@ from artemis.api.cli.tls import tls
 from artemis.api.cli.token import token
 from artemis.api.cli.traffic import bring_back, pull_out, traffic
 from artemis.api.cli.watch import watch
+from artemis.api.cli.xds import xds_bootstrap
 from artemis.errors import ArtemisError
 
 PROGRAM = "artemis"
@@ -49,7 +50,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Manage the cluster": (member, leader, snapshot, recover, token, tls, debug),
     "Regions": (region, failover),
     "Migrate": (bridge,),
-    "Configure": (config, convert_config, completion),
+    "Configure": (config, convert_config, xds_bootstrap, completion),
 }
 """All commands, grouped and ordered as in the help."""
 

@@ -8,6 +8,7 @@ import re
 import stat
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 
 from artemis.api.config.addresses import Address
@@ -23,7 +24,7 @@ Rule = tuple[str, bool, str]
 
 def check(config: Config, given: Mapping[str, ExplicitValue]) -> None:
     """Raise ``ConfigError`` for the first violated rule, naming the setting, its source and its value."""
-    for rules in (_membership_rules, _address_rules, _range_rules, _dns_rules):
+    for rules in (_membership_rules, _address_rules, _range_rules, _dns_rules, _xds_rules):
         for key, satisfied, rule in rules(config, given):
             if satisfied:
                 continue
@@ -99,6 +100,12 @@ def weaknesses(config: Config) -> list[str]:
         found.append(f"anyone who can reach this node can change the registry (access = {config.http.access.mode})")
     if plain_is_open or (is_open and tls.cert_file is None):
         found.append("requests and tokens can be read on the network (no TLS for clients)")
+    if config.xds_listen is not None and not config.xds_listen.is_loopback and not is_open:
+        # If listen is open too, the warnings above cover xDS.
+        if config.http.access.mode != "enforce" and tls.client_certificates == "ignored":
+            found.append(f"anyone who can reach xds_listen can read all services (access = {config.http.access.mode})")
+        if tls.cert_file is None:
+            found.append("xDS streams and their tokens can be read on the network (no TLS for clients)")
     if raft is not None and not raft.is_loopback:
         if tls.members != "require" and not config.secret_file:
             found.append("anyone who can reach raft_listen can impersonate a member (no secret_file, no tls_members)")
@@ -148,6 +155,23 @@ def _dns_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[
     region = config.http.region_id
     rule = "must be up to 63 letters, digits, '-' and '_' with dns_listen, because names contain it"
     yield "region", re.fullmatch("[A-Za-z0-9_-]{0,63}", region) is not None, rule
+
+
+def _xds_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[Rule]:
+    own = config.xds_listen
+    if own is None:
+        return
+    values = flatten(config)
+    for key in ("listen", "raft_listen", "plain_listen", "probe_listen", "dns_listen"):
+        other = values[key]
+        if isinstance(other, Address):
+            yield "xds_listen", not _overlap(own, other), f"must differ from {key} ({other})"
+    is_protected = config.http.access.mode != "off" or config.tls.client_certificates == "required"
+    rule = "requires access = warn or enforce, because other machines can connect; insecure allows it"
+    yield "xds_listen", own.is_loopback or is_protected or config.insecure, rule
+    # Top-level packages of grpcio and xds-protos. Finding them does not import them.
+    is_installed = all(find_spec(package) is not None for package in ("grpc", "envoy", "udpa"))
+    yield "xds_listen", is_installed, "requires the extra xds: pip install 'artemis-registry[server,xds]'"
 
 
 def read_secrets(config: Config) -> tuple[bytes, ...]:

@@ -388,6 +388,11 @@ class Config(Struct, frozen=True, kw_only=True):
     coordination_quota: CoordinationQuota = CoordinationQuota()
     operation_log: LogBounds = LogBounds()
     dns: DnsSettings = DnsSettings()
+    xds_listen: Annotated[
+        HostPort | None,
+        "Address on which this node serves xDS to gRPC applications and Envoy, with the TLS and access rules of listen."
+        " Requires the extra xds. If unset, xDS is disabled.",
+    ] = None
     audit: AuditSettings = AuditSettings()
     backup: BackupSettings = BackupSettings()
     imports: ImportSettings = ImportSettings()

@@ -32,6 +32,7 @@ GROUPS = {
     "quota_instances": "Quota",
     "operation_log_rows": "Operation log",
     "dns_listen": "DNS",
+    "xds_listen": "xDS",
     "audit_file": "Audit log",
     "backup_dir": "Backups",
     "import_cert_file": "Regions",
@@ -42,7 +43,10 @@ GROUPS = {
 
 COMMON = {
     "Starting a cluster": ("node_id", "peers", "listen", "raft_listen", "advertise", "data_dir", "secret_file"),
-    "Features": ("check_networks", "dns_listen", "dns_allowed", "consul", "consul_trusted_proxies", "region"),
+    "Features": (
+        *("check_networks", "dns_listen", "dns_allowed", "xds_listen"),
+        *("consul", "consul_trusted_proxies", "region"),
+    ),
     "Security": (
         *("access", "anonymous_read", "anonymous_register", "allowed_hosts"),
         *("tls_cert_file", "tls_key_file", "tls_ca_file", "tls_crl_file", "tls_members", "plain_listen"),

@@ -101,6 +101,7 @@ LIST_DISCOVERY_NODES = Operation(name="nodes", permission="read", rate_limit="up
 PROMETHEUS = Operation(name="prometheus", permission="read")
 TRAEFIK = Operation(name="traefik", permission="read")
 ENVOY = Operation(name="envoy", permission="read")
+XDS = Operation(name="xds", permission="read", waits=True)
 
 # Health checks
 

@@ -238,32 +238,44 @@ def _issuers_not_after(certificate: x509.Certificate, cas: list[bytes]) -> float
     return max(expiries, default=math.inf)
 
 
-def _crl_checker(lists: bytes) -> type[ssl.SSLObject]:
-    """Return an ``SSLObject`` class that rejects revoked certificates. Raises ``InvalidInput``.
+class RevocationLists:
+    """The certificates that the lists in ``tls_crl_file`` revoke.
 
     OpenSSL's own check rejects every certificate when a list is out of date or a CA has none, so a stale file would
     stop the cluster. Here a list stays valid until it is replaced.
     """
-    from cryptography import x509
 
-    revoked: defaultdict[x509.Name, set[int]] = defaultdict(set)
-    try:
-        for part in lists.split(_CRL_HEADER)[1:]:
-            found = x509.load_pem_x509_crl(_CRL_HEADER + part)
-            revoked[found.issuer].update(entry.serial_number for entry in found)
-    except ValueError:
-        revoked.clear()
-    if not revoked:
-        raise InvalidInput("tls_crl_file", "has no PEM revocation lists")
+    def __init__(self, lists: bytes) -> None:
+        """``lists``: the content of the file. Raises ``InvalidInput``."""
+        from cryptography import x509
+
+        self._serials: defaultdict[x509.Name, set[int]] = defaultdict(set)
+        try:
+            for part in lists.split(_CRL_HEADER)[1:]:
+                found = x509.load_pem_x509_crl(_CRL_HEADER + part)
+                self._serials[found.issuer].update(entry.serial_number for entry in found)
+        except ValueError:
+            self._serials.clear()
+        if not self._serials:
+            raise InvalidInput("tls_crl_file", "has no PEM revocation lists")
+
+    def covers(self, der: bytes) -> bool:
+        """Whether a certificate is revoked."""
+        from cryptography import x509
+
+        certificate = x509.load_der_x509_certificate(der)
+        return certificate.serial_number in self._serials.get(certificate.issuer, ())
+
+
+def _crl_checker(lists: bytes) -> type[ssl.SSLObject]:
+    """Return an ``SSLObject`` class that rejects revoked certificates. Raises ``InvalidInput``."""
+    revoked = RevocationLists(lists)
 
     class CrlCheckingObject(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
             der = self.getpeercert(binary_form=True)
-            if der is None:
-                return
-            certificate = x509.load_der_x509_certificate(der)
-            if certificate.serial_number in revoked.get(certificate.issuer, ()):
+            if der is not None and revoked.covers(der):
                 error = ssl.SSLCertVerificationError(1, text := "certificate revoked")
                 error.verify_message = text
                 raise error

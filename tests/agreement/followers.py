@@ -10,11 +10,17 @@ from collections import Counter
 
 import httpx
 import orjson
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryResponse
 
+from artemis.api.protocols.xds.publisher import Publisher
+from artemis.api.protocols.xds.resources import ENDPOINTS
+from artemis.api.protocols.xds.streams import Stream, Topics
+from artemis.api.service.limits import ResourceLimits
 from artemis.client import AsyncArtemisClient
 from artemis.client.runtime.base import Environment
 from tests.agreement import expected, views
 from tests.agreement.expected import Shares
+from tests.support import xds
 
 WAIT_S = 60
 POLL_S = 2
@@ -350,6 +356,58 @@ class PythonClient(Follower):
         return Shares(Counter(f"{each.ip}:{each.port}" for each in picked), tolerance=0.03)
 
 
+# xDS
+
+
+class XdsGrpc(Follower):
+    """A stream of the xDS process, which is joined to the node's publisher without sockets."""
+
+    agent = "gRPC Python"
+
+    def __init__(self, site, names):
+        super().__init__(site, [*names, *(f"primary.{name}" for name in names)])
+        self._copies = {}
+
+    async def run(self):
+        async def send_update(update):
+            topics.apply(update)
+
+        def send_to_node(message):
+            publisher.watch(message.name)
+
+        state = self.site.region.app.state
+        publisher = Publisher(state.deps.layer, state.views, None, send_update)
+        topics = Topics(ResourceLimits(), send_to_node)
+        stream = Stream(topics, None)
+        stream.on_request(xds.request(ENDPOINTS, self.names, self.agent))
+        await asyncio.gather(self._receive(stream), *publisher.jobs())
+
+    async def _receive(self, stream):
+        while True:
+            await stream.wakeup.wait()
+            stream.wakeup.clear()
+            while response := stream.next_response():
+                stream.mark_sent(response)
+                self.updates += 1
+                for name, assignment in xds.resources_of(DiscoveryResponse.FromString(response.encoded)).items():
+                    self._copies[name] = xds.weights_of(assignment, as_envoy=self.agent == "envoy")
+                    if name.startswith("primary.") and sum(map(len, self._copies[name])) > 1:
+                        self.faults.append(f"{name} shows two primaries")
+
+    async def read(self, name):
+        return [Shares(tier) for tier in self._copies[name]]
+
+    def expected(self, region, name):
+        if not name.startswith("primary."):
+            return views.envoy_priorities(region, name)
+        rows = region.table(name.removeprefix("primary."))
+        return [Shares({row.address: 1}) for row in rows if row.is_primary and row.share]
+
+
+class XdsEnvoy(XdsGrpc):
+    agent = "envoy"
+
+
 def followers_of(site, services):
     imported = [f"{service}@{site.other}" for service in services]
     either = (ConsulQueries, TraefikOnConsul, PrometheusOnConsul, WatchSocket, JavaDelta)
@@ -357,7 +415,7 @@ def followers_of(site, services):
         *(follower(site, names) for follower in either for names in (services, imported)),
         *(
             follower(site, [*services, *imported])
-            for follower in (WatchPoll, WatchStream, RustPush, JavaPush, PythonClient)
+            for follower in (WatchPoll, WatchStream, RustPush, JavaPush, PythonClient, XdsGrpc, XdsEnvoy)
         ),
         *(follower(site, services) for follower in (EurekaDelta, EurekaDeltaWithRegions, JavaPushOfAll)),
     ]

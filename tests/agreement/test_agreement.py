@@ -43,6 +43,7 @@ PACKAGES = {
     "openapi",
     "views",
     "watch",
+    "xds",
 }
 """The protocols that this test knows. A new one may have no HTTP routes, like DNS."""
 

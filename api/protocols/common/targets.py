@@ -25,8 +25,9 @@ logger = logging.getLogger(__name__)
 REGION = "dc1"
 """The datacenter name in DNS and Consul if this node has no region."""
 
-SkipReason = Literal["no-host", "no-port", "host-name"]
-"""Why a view skips an instance: it has no usable host or port, or a host name where an IP address is required."""
+SkipReason = Literal["no-host", "no-port", "host-name", "service-id"]
+"""Why a view skips an instance: it has no usable host or port, a host name where an IP address is required, or a
+service id that the view cannot express."""
 NO_PORT: frozenset[SkipReason] = frozenset(("no-port",))
 
 

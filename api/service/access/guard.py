@@ -164,6 +164,15 @@ class Guard:
         if self._monitored and self.authorizer.policy_version() != self._swept_policy:
             self._sweep_by(0)
 
+    async def wait_for_sweep(self) -> None:
+        """Return once all grants are verified against the current tokens and settings.
+
+        It is for a transport that sends one message to many callers, and so cannot verify each grant first.
+        """
+        while self._monitored and (self._unverified or self.authorizer.policy_version() != self._swept_policy):
+            self.check_policy()
+            await asyncio.sleep(0)
+
     def _sweep_by(self, at_ms: float) -> None:
         """Make sure that a sweep begins no later than the wall clock time ``at_ms``."""
         now_ms = self.authorizer.now_ms()

@@ -81,6 +81,11 @@ class ReadConsistency:
     def __init__(self, node: ReplicatedRegistry) -> None:
         self._node = node
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node serves stale reads."""
+        return self._node.serving_status().ready
+
     async def wait(self, options: ReadOptions) -> ReadResult:
         """Wait until the read may be served. Raises ``Unavailable``.
 

@@ -134,7 +134,7 @@ LAYERS = {
     ),
     PROTOCOLS: (
         "openapi",
-        "admin artemis consul coordination dns eureka views watch",
+        "admin artemis consul coordination dns eureka views watch xds",
         "components",
         "common",
         "dialects",

@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS = PROJECT["optional-dependencies"]
-RUN = PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["kubernetes"]
+RUN = PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["kubernetes"] + EXTRAS["xds"]
 DEV = [
     each
     for each in EXTRAS["dev"] + EXTRAS["requests"] + EXTRAS["aiohttp"] + EXTRAS["testing"]

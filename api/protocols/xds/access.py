@@ -1,0 +1,52 @@
+"""Authorizes xDS streams by the rules of HTTP. It runs in the node, which has the tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from artemis.api.http.auth import credentials_of
+from artemis.api.protocols.xds.messages import Admit, Deny, Opened, StatusName
+from artemis.api.server.request_age import CERTIFICATE
+from artemis.api.service.access.guard import DENIALS, Grant, Guard
+from artemis.api.service.errors import PermissionDenied, Unauthenticated
+from artemis.api.service.operations import XDS
+from artemis.errors import ArtemisError
+
+
+class StreamGrants:
+    """The grants of the open streams of one xDS process."""
+
+    def __init__(self, guard: Guard, send: Callable[[Admit | Deny], None]) -> None:
+        self._guard = guard
+        self._send = send
+        self._grants: dict[int, Grant] = {}
+
+    def open(self, stream: Opened) -> None:
+        """Admit or deny a stream. An admitted one is denied as soon as it loses its permission."""
+        scope = {"headers": stream.headers, "client": (stream.address, 0), CERTIFICATE: stream.certificate_names}
+        credentials = credentials_of(scope)
+        try:
+            principal = self._guard.authorize(XDS, credentials, XDS.name)
+        except DENIALS as denial:
+            self._deny(stream.stream_id, denial)
+            return
+        grant = self._grants[stream.stream_id] = Grant(self._guard.authorizer, XDS, credentials, XDS.name, principal)
+        self._guard.monitor(grant, partial(self._deny, stream.stream_id))
+        self._send(Admit(stream.stream_id))
+
+    def close(self, stream_id: int) -> None:
+        if (grant := self._grants.pop(stream_id, None)) is not None:
+            self._guard.release(grant)
+
+    def close_all(self) -> None:
+        for stream_id in list(self._grants):
+            self.close(stream_id)
+
+    def _deny(self, stream_id: int, denial: ArtemisError) -> None:
+        status: StatusName = "UNAVAILABLE"
+        if isinstance(denial, Unauthenticated):
+            status = "UNAUTHENTICATED"
+        elif isinstance(denial, PermissionDenied):
+            status = "PERMISSION_DENIED"
+        self._send(Deny(stream_id, status, denial.message))

@@ -1,0 +1,143 @@
+"""The node's side of the xDS process: supervises it, authorizes its streams, and sends it the routing tables."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import NoReturn
+
+import msgspec
+
+from artemis.api.http.dependencies import Dependencies
+from artemis.api.jobs.frames import frame, read_frame
+from artemis.api.jobs.supervisor import ChildProcess
+from artemis.api.protocols.common.views import Views
+from artemis.api.protocols.xds.access import StreamGrants
+from artemis.api.protocols.xds.messages import (
+    TICK_SECONDS,
+    Closed,
+    FromNode,
+    NodeState,
+    Opened,
+    Report,
+    TlsSettings,
+    ToNode,
+    Unwatch,
+    Update,
+    Watch,
+    XdsServerSettings,
+)
+from artemis.api.protocols.xds.publisher import Publisher
+from artemis.api.service.discovery.consistency import is_current
+from artemis.consensus.tls.certificates import Certificates
+
+logger = logging.getLogger(__name__)
+
+BATCH_SIZE = 100
+BATCH_PAUSE_SECONDS = 0.01
+"""The pause after each batch of messages caps a flood of new streams or names at 10,000 a second."""
+
+_decoder = msgspec.msgpack.Decoder[ToNode](ToNode)
+
+
+class XdsProcess:
+    """Manages the xDS child process of a node."""
+
+    def __init__(self, deps: Dependencies, views: Views, listen: str, certificates: Certificates | None) -> None:
+        """``listen``: an IP address and a port. The process binds it, because grpcio cannot adopt a socket."""
+        self._deps = deps
+        self._views = views
+        self._listen = listen
+        self._certificates = certificates
+        self.child = ChildProcess("xds", "artemis.api.protocols.xds.server", required=True)
+        self.report = Report()
+        """The latest counters of the xDS process."""
+
+    async def run(self) -> None:
+        """Keep an xDS process running until cancelled."""
+        await self.child.supervise(lambda: self.child.converse(self._spawn, self.talk))
+
+    def _spawn(self, node_fd: int) -> None:
+        self.child.spawn([msgspec.json.encode(self.setup(node_fd)).decode()], [node_fd])
+
+    def setup(self, node_fd: int) -> XdsServerSettings:
+        """Return the settings for an xDS process that inherits its connection to the node as ``node_fd``."""
+        settings = self._deps.settings
+        return XdsServerSettings(
+            node_fd=node_fd,
+            listen=self._listen,
+            client_percent=settings.client_percent_max,
+            exempt=tuple(map(str, settings.client_percent_exempt)),
+        )
+
+    async def talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NoReturn:
+        """Serve one xDS process until it disconnects, which raises ``IncompleteReadError`` or ``ConnectionError``."""
+        layer = self._deps.layer
+
+        def send(message: FromNode) -> None:
+            if not writer.is_closing():
+                writer.write(frame(message))
+
+        async def send_update(update: Update) -> None:
+            await layer.guard.wait_for_sweep()  # so that a stream whose token is gone gets its ``Deny`` first
+            send(update)
+            await writer.drain()
+
+        grants = StreamGrants(layer.guard, send)
+        publisher = Publisher(layer, self._views, self._deps.filters, send_update)
+        jobs = (self._receive(reader, grants, publisher), self._send_states(send), *publisher.jobs())
+        tasks = [asyncio.ensure_future(job) for job in jobs]
+        try:
+            await asyncio.gather(*tasks)
+            raise AssertionError("the jobs end only with an exception")
+        finally:
+            for task in tasks:
+                task.cancel()
+            grants.close_all()
+            self.report = Report()
+
+    async def _receive(self, reader: asyncio.StreamReader, grants: StreamGrants, publisher: Publisher) -> NoReturn:
+        while True:
+            for _ in range(BATCH_SIZE):
+                message = await read_frame(reader, _decoder)
+                self.child.note_alive()
+                match message:
+                    case Opened():
+                        grants.open(message)
+                    case Closed():
+                        grants.close(message.stream_id)
+                    case Watch():
+                        publisher.watch(message.name)
+                    case Unwatch():
+                        publisher.unwatch(message.name)
+                    case Report():
+                        self._on_report(message)
+            await asyncio.sleep(BATCH_PAUSE_SECONDS)
+
+    def _on_report(self, report: Report) -> None:
+        if report.is_listening:
+            self.child.mark_up()
+        self.child.note_dropped_lines(report.dropped_log_lines)
+        if report.last_rejection != self.report.last_rejection:
+            logger.warning("an xDS client has rejected a response: %s", report.last_rejection)
+        self.report = report
+
+    async def _send_states(self, send: Callable[[FromNode], None]) -> NoReturn:
+        sent_tls = None
+        while True:
+            if (tls := self._tls()) is not None and tls != sent_tls:
+                send(tls)
+                sent_tls = tls
+            status = self._deps.node.serving_status()
+            layer = self._deps.layer
+            send(NodeState(status.ready and not layer.feed.draining, is_current(status), layer.catalog.revision))
+            await asyncio.sleep(TICK_SECONDS)
+
+    def _tls(self) -> TlsSettings | None:
+        if self._certificates is None:
+            return None
+        certificate, key, cas, revocation_lists = self._certificates.contents
+        # grpcio cannot ask for a client certificate without insisting on it, so ``accepted`` acts like ``required``.
+        client_cas = None if self._certificates.policy.clients == "ignored" else cas
+        return TlsSettings(certificate, key, client_cas, revocation_lists)

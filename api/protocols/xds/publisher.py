@@ -1,0 +1,185 @@
+"""Follows the routing tables of the names that xDS streams subscribe to. It runs in the node.
+
+| name | stands for |
+|---|---|
+| ``orders``, ``orders@eu`` | the instances of a local or an imported service that get traffic |
+| ``primary.orders`` | those of ``orders`` with the tag ``primary``, unless a service has this very id, as in DNS |
+| ``*`` | the ids of all local services |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import NoReturn
+
+import msgspec
+
+from artemis.api.protocols.common.views import View, Views
+from artemis.api.protocols.xds.messages import ALL_SERVICES, NAMES_MAX, Target, Update, is_resource_name
+from artemis.api.service.discovery.feed import Behind
+from artemis.api.service.discovery.filters import DiscoveryFilters
+from artemis.api.service.discovery.routing import Endpoint
+from artemis.api.service.layer import ServiceLayer
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, joined, slices
+from artemis.catalog.roles import PRIMARY_TAG
+from artemis.changes import ALL_SOURCES
+from artemis.model import canonical
+from artemis.region_ids import plain_id
+
+PRIMARY_PREFIX = f"{PRIMARY_TAG}."
+LOCALITY_CHARACTERS_MAX = 64
+"""Regions and zones are truncated to this, so that a few instances cannot make a response too large."""
+SWEEP_SECONDS = 1.0
+"""Interval of the comparison of all names. The feed does not report a new failover policy or a stale region."""
+PAUSE_FACTOR = 3
+PAUSE_SECONDS_MAX = 1.0
+"""After each pass the publisher pauses for a multiple of its duration, which leaves the node most of its time."""
+LINGER_SECONDS = 600.0
+"""How long a service stays in the list of all services after its last instance, so that Envoy keeps its cluster."""
+
+
+def _line(endpoint: Endpoint) -> bytes:
+    if not endpoint.weight:
+        return b""  # clients reject a weight of 0
+    region = endpoint.region[:LOCALITY_CHARACTERS_MAX]
+    zone = (endpoint.instance.zone_id or "")[:LOCALITY_CHARACTERS_MAX]
+    return msgspec.json.encode(Target(endpoint.host, endpoint.port, endpoint.weight, region, zone)) + b"\n"
+
+
+def _primary_line(endpoint: Endpoint) -> bytes:
+    return _line(endpoint) if PRIMARY_TAG in map(canonical, endpoint.tags) else b""
+
+
+VIEW = View("xds", _line, skip_if=frozenset(("no-port", "host-name")))
+PRIMARY_VIEW = VIEW._replace(line=_primary_line)
+
+
+class Publisher:
+    """Sends an ``Update`` whenever the content of a watched name may have changed."""
+
+    def __init__(
+        self,
+        layer: ServiceLayer,
+        views: Views,
+        filters: DiscoveryFilters | None,
+        send: Callable[[Update], Awaitable[None]],
+    ) -> None:
+        self._layer = layer
+        self._views = views
+        self._filters = filters
+        self._send = send
+        self._versions: dict[str, Hashable] = {}
+        """The watched names, each with the version that was last sent, or None."""
+        self._due: dict[str, None] = {}
+        """The names to compare in the next pass."""
+        self._has_due = asyncio.Event()
+        self._last_seen: dict[str, float] = {}
+        """The list of all services: when each last existed, by canonical id."""
+
+    def watch(self, name: str) -> None:
+        """Send the content of a canonical name soon, and then its changes."""
+        self._versions[name] = None
+        self._mark_due(name)
+
+    def unwatch(self, name: str) -> None:
+        del self._versions[name]
+        self._due.pop(name, None)
+
+    def jobs(self) -> list[Awaitable[NoReturn]]:
+        """Return the coroutines that must run for as long as updates are wanted."""
+        return [self._follow_changes(), self._sweep(), self._publish()]
+
+    def _mark_due(self, name: str) -> None:
+        if name in self._versions:
+            self._due[name] = None
+            self._has_due.set()
+
+    async def _follow_changes(self) -> NoReturn:
+        feed = self._layer.feed
+        with feed.subscribe(sources=ALL_SOURCES) as subscription:
+            while True:
+                batch = await subscription.next()
+                if isinstance(batch, Behind):
+                    subscription.seek(feed.revision)  # the next sweep finds what was missed
+                    continue
+                for service_id in {change.service_id for change in batch.changes}:
+                    self._mark_due(service_id)
+                    self._mark_due(PRIMARY_PREFIX + service_id)
+                    if "@" in service_id:
+                        self._mark_due(plain_id(service_id))  # an import may be a lower priority of this service
+                    elif service_id not in self._last_seen:
+                        self._mark_due(ALL_SERVICES)
+                await asyncio.sleep(0)  # ``next`` does not yield while there is a backlog
+
+    async def _sweep(self) -> NoReturn:
+        while True:
+            await asyncio.sleep(SWEEP_SECONDS)
+            async for names in slices(list(self._versions), HEAVY_BATCH_SIZE):
+                for name in names:
+                    if name == ALL_SERVICES or self._version_of(name) != self._versions.get(name):
+                        self._mark_due(name)
+
+    async def _publish(self) -> NoReturn:
+        clock = asyncio.get_running_loop().time
+        while True:
+            await self._has_due.wait()
+            self._has_due.clear()
+            began = clock()
+            for name in list(self._due):
+                self._due.pop(name, None)
+                if name in self._versions:
+                    await self._publish_if_changed(name)
+                await asyncio.sleep(0)
+            await asyncio.sleep(min(PAUSE_FACTOR * (clock() - began), PAUSE_SECONDS_MAX))
+
+    async def _publish_if_changed(self, name: str) -> None:
+        if not self._layer.consistency.is_ready:
+            return  # its state may be empty or wrong; the sweep tries again
+        revision = self._layer.catalog.revision
+        version = self._service_ids() if name == ALL_SERVICES else self._version_of(name)
+        if version == self._versions[name]:
+            return
+        self._versions[name] = version
+        if name == ALL_SERVICES:
+            content = [service_id.encode() for service_id in self._last_seen]
+        else:
+            content = await self._priorities(name)
+        await self._send(Update(name, revision, content))
+
+    def _primary_of(self, name: str) -> str | None:
+        """Return the id of the service whose primary ``name`` stands for, or None for an ordinary name."""
+        if name.startswith(PRIMARY_PREFIX) and self._layer.catalog.whole_service(name) is None:
+            return name.removeprefix(PRIMARY_PREFIX)
+        return None
+
+    def _version_of(self, name: str) -> Hashable:
+        """Return a value that differs whenever the content of a service's or a primary's name does."""
+        service_ids = self._layer.imports.by_priority(self._primary_of(name) or name)
+        services = map(self._layer.catalog.service, service_ids)
+        revisions = [None if service is None else service.revision for service in services]
+        return *service_ids, *revisions, self._filters and self._filters.generation
+
+    async def _priorities(self, name: str) -> list[bytes]:
+        service_id = self._primary_of(name)
+        if service_id is None:
+            tiers = (await self._views.lines_by_priority(VIEW, [name]))[name]
+        else:
+            # No lower priorities: a caller that cannot reach the primary must not write to that of another region.
+            tiers = (await self._views.lines_by_priority(PRIMARY_VIEW, [service_id]))[service_id][:1]
+        return [await joined(tier) for tier in tiers]
+
+    def _service_ids(self) -> frozenset[str]:
+        """Update the list of all services, and return it."""
+        catalog = self._layer.catalog
+        now = asyncio.get_running_loop().time()
+        present: dict[str, float] = {}
+        for service_id in catalog.service_ids(None):
+            if service_id in self._last_seen or is_resource_name(service_id):
+                present[service_id] = now
+            elif (service := catalog.service(service_id)) is not None:
+                instances = (record.instance for record in service.records[:HEAVY_BATCH_SIZE])
+                self._views.skipped.add(VIEW.name, "service-id", instances)
+        listed = {each: seen for each, seen in self._last_seen.items() if now - seen < LINGER_SECONDS} | present
+        self._last_seen = listed if len(listed) <= NAMES_MAX else present
+        return frozenset(self._last_seen)

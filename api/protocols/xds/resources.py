@@ -1,0 +1,108 @@
+"""Encodes xDS resources: the smallest that gRPC and Envoy accept.
+
+Concatenating two encoded protobuf messages merges them. So each resource is encoded as a ``DiscoveryResponse`` with
+nothing else in it, and the endpoints of a service are encoded once for all streams and spellings of its name.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+import msgspec
+from envoy.config.cluster.v3.cluster_pb2 import Cluster
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.extensions.filters.http.router.v3.router_pb2 import Router
+from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
+    HttpConnectionManager,
+)
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryResponse
+
+from artemis.api.protocols.xds.messages import Target
+
+LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
+CLUSTER = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
+ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+
+_target_decoder = msgspec.json.Decoder(Target)
+
+
+def response(type_url: str, revision: int, nonce: int, resources: Iterable[bytes]) -> bytes:
+    """Encode a response from results of ``listener``, ``cluster`` or ``assignment``."""
+    head = DiscoveryResponse(type_url=type_url, version_info=str(revision), nonce=str(nonce))
+    return b"".join([head.SerializeToString(), *resources])
+
+
+def listener(name: str) -> bytes:
+    """Encode the listener of the target ``xds:///name``, which routes every call to the cluster of that name."""
+    route = {"match": {"prefix": ""}, "route": {"cluster": name}}
+    manager = HttpConnectionManager(route_config={"virtual_hosts": [{"domains": ["*"], "routes": [route]}]})
+    manager.http_filters.add(name="router").typed_config.Pack(Router())
+    message = Listener(name=name)
+    message.api_listener.api_listener.Pack(manager)
+    return _resource(LISTENER, message.SerializeToString())
+
+
+def cluster(name: str) -> bytes:
+    """Encode a cluster whose endpoints come over the same stream."""
+    source = {"ads": {}, "resource_api_version": "V3"}
+    message = Cluster(name=name, type="EDS", eds_cluster_config={"eds_config": source})
+    return _resource(CLUSTER, message.SerializeToString())
+
+
+def assignment(name: str, encoded_localities: bytes) -> bytes:
+    """Encode the endpoints of the cluster ``name`` from a result of ``localities``."""
+    return _resource(ENDPOINTS, ClusterLoadAssignment(cluster_name=name).SerializeToString() + encoded_localities)
+
+
+def localities(tiers: Iterable[bytes], *, for_envoy: bool) -> bytes:
+    """Encode the content of an ``Update`` as an assignment without a name."""
+    message = ClusterLoadAssignment()
+    for priority, targets in enumerate(_distinct(tiers)):
+        groups: defaultdict[tuple[str, str, str], list[Target]] = defaultdict(list)
+        for target in targets:
+            # gRPC follows the weights of localities and ignores those of endpoints, so each weight gets a locality.
+            sub_zone = "" if for_envoy else str(target.weight)
+            groups[target.region, target.zone, sub_zone].append(target)
+        for (region, zone, sub_zone), members in groups.items():
+            group = message.endpoints.add(
+                priority=priority,
+                locality={"region": region, "zone": zone, "sub_zone": sub_zone},
+                load_balancing_weight={"value": sum(target.weight for target in members)},
+            )
+            for target in members:
+                endpoint = group.lb_endpoints.add(health_status="HEALTHY")
+                endpoint.load_balancing_weight.value = target.weight
+                address = endpoint.endpoint.address.socket_address
+                address.address = target.host
+                address.port_value = target.port
+    encoded: bytes = message.SerializeToString()
+    return encoded
+
+
+def _distinct(tiers: Iterable[bytes]) -> list[list[Target]]:
+    """Decode the tiers, without the repeated addresses and the gaps between priorities that gRPC rejects.
+
+    Instances that share an address get the sum of their weights, in the best tier that has it.
+    """
+    found: list[list[Target]] = []
+    taken: set[tuple[str, int]] = set()
+    for lines in tiers:
+        targets: dict[tuple[str, int], Target] = {}
+        for target in _target_decoder.decode_lines(lines):
+            address = target.host, target.port
+            if address in targets:
+                first = targets[address]
+                targets[address] = msgspec.structs.replace(first, weight=first.weight + target.weight)
+            elif address not in taken:
+                targets[address] = target
+        taken.update(targets)
+        if targets:
+            found.append(list(targets.values()))
+    return found
+
+
+def _resource(type_url: str, value: bytes) -> bytes:
+    encoded: bytes = DiscoveryResponse(resources=[{"type_url": type_url, "value": value}]).SerializeToString()
+    return encoded

@@ -1,0 +1,338 @@
+"""The xDS protocol, message by message. ``tests/cluster/test_xds_clients.py`` has the real clients."""
+
+import asyncio
+import contextlib
+
+import grpc
+import httpx
+import pytest
+
+from artemis.api.config.settings import AccessSettings, HttpSettings
+from artemis.api.protocols.xds import process, publisher, server, service, streams
+from artemis.api.protocols.xds.messages import NAMES_MAX
+from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
+from tests.support.http import ADMIN, Api, snake_instance, snake_key
+from tests.support.loopback import LoopbackCluster
+from tests.support.xds import AdsStream, eventually, resources_of, weights_of, xds_server
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(autouse=True)
+def quick_ticks(monkeypatch):
+    monkeypatch.setattr(process, "TICK_SECONDS", 0.02)
+    monkeypatch.setattr(publisher, "SWEEP_SECONDS", 0.02)
+
+
+def instance(number, service_id="orders", weight=None, **fields):
+    fields = {"ip": f"10.0.0.{number}", "port": 80, "url": "", **fields}
+    fields["url"] = fields["url"] or f"grpc://{fields['ip']}"
+    metadata = {} if weight is None else {"weight": str(weight)}
+    return snake_instance(service_id, f"i{number}", **{"metadata": metadata, **fields})
+
+
+class Site:
+    """A node with its xDS server."""
+
+    def __init__(self, stack):
+        self._stack = stack
+        self.cluster = LoopbackCluster("n1", "n2")
+        self.node = self.cluster["n1"]
+
+    async def start(self, host="127.0.0.1", **settings):
+        self.app = Api(self.node, HttpSettings(**settings)).app
+        client = httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://node.test", headers=ADMIN)
+        self._http = await self._stack.enter_async_context(client)
+        self.process, self.port = await self._stack.enter_async_context(xds_server(self.app, host))
+        if self.node.ready:
+            await self.listening()
+
+    async def listening(self):
+        await eventually(lambda: self.process.report.is_listening)
+
+    async def stream(self, agent="gRPC Python", token=None, host="127.0.0.1", **options):
+        """A stream on a connection of its own."""
+        options = [("grpc.use_local_subchannel_pool", 1), *options.items()]
+        channel = await self._stack.enter_async_context(grpc.aio.insecure_channel(f"{host}:{self.port}", options))
+        return AdsStream(channel, agent, None if token is None else [("authorization", f"Bearer {token}")])
+
+    async def post(self, path, **body):
+        response = await self._http.post(f"/api/{path}", json=body)
+        assert response.status_code == 200, response.text
+        assert not response.json().get("failed_instances"), response.text
+        return response.json()
+
+    async def register(self, *instances):
+        await self.post("registry/register", instances=instances)
+
+    async def unregister(self, *instances):
+        await self.post("registry/unregister", instance_keys=[snake_key(each) for each in instances])
+
+
+@pytest.fixture
+async def unstarted():
+    async with contextlib.AsyncExitStack() as stack:
+        yield Site(stack)
+
+
+@pytest.fixture
+async def site(unstarted):
+    await unstarted.start()
+    return unstarted
+
+
+async def test_a_service_may_appear_after_its_callers_and_in_another_case(site):
+    stream = await site.stream()
+    assert list(await stream.ask(LISTENER, ["ORDERS"])) == ["ORDERS"]
+    assert list(await stream.ask(CLUSTER, ["ORDERS"])) == ["ORDERS"]
+    assert weights_of((await stream.ask(ENDPOINTS, ["ORDERS"]))["ORDERS"]) == []
+    await site.register(instance(1, "Orders"))
+    response = await stream.receive()
+    assert response.version_info == str(site.node.registry.revision)
+    assert weights_of(resources_of(response)["ORDERS"]) == [{"10.0.0.1:80": 1}]
+    await site.unregister(instance(1, "Orders"))
+    assert await stream.weights() == []
+
+
+async def test_only_new_names_and_changed_endpoints_are_sent(site, caplog):
+    await site.register(instance(1), instance(2, "stock"))
+    stream = await site.stream()
+    await stream.follow("orders")
+    await stream.send(ENDPOINTS, ["orders"], version_info="1", response_nonce="1")
+    await stream.send(ENDPOINTS, ["orders"], response_nonce="1", error_detail={"message": "no\nthanks"})
+    await site.register(instance(1, metadata={"color": "red"}))
+    await eventually(lambda: site.process.report.rejections == 1)
+    assert "'tester' at 127.0.0.1: 'no\\nthanks'" in caplog.text
+    assert list(await stream.ask(ENDPOINTS, ["orders", "stock"])) == ["stock"]
+    await stream.send(ENDPOINTS, ["stock"])
+    assert list(await stream.ask(LISTENER, ["a"])) == ["a"]
+    await site.register(instance(3))
+    assert sorted(await stream.ask(LISTENER, ["a", "b"])) == ["a", "b"]
+    await site.register(instance(4, "stock"))
+    assert await stream.weights() == [{"10.0.0.2:80": 1, "10.0.0.4:80": 1}]
+
+
+@pytest.mark.parametrize("agent", ["gRPC Go", "envoy"])
+async def test_unusable_instances_are_left_out_and_counted(site, agent):
+    await site.register(
+        instance(1, weight=9),
+        instance(2),
+        instance(3, ip="10.0.0.2", weight=2, zone_id="elsewhere"),
+        instance(4, ip="orders.example"),
+        instance(5, port=0),
+        instance(6, weight=0),
+        instance(7, ip="fd00:0:0::7", url="grpc://[fd00::7]", zone_id="z" * 200),
+        instance(8, status="down"),
+    )
+    stream = await site.stream(agent)
+    assert await stream.follow("orders") == [{"10.0.0.1:80": 9, "10.0.0.2:80": 3, "fd00::7:80": 1}]
+    assert site.app.state.views.skipped.counts == {("xds", "host-name"): 1, ("xds", "no-port"): 1}
+
+
+async def test_the_primary_has_a_name_unless_a_service_has_taken_it(site):
+    await site.register(instance(1), instance(2, metadata={"tags": "blue,Primary"}))
+    stream = await site.stream()
+    assert await stream.follow("primary.orders") == [{"10.0.0.2:80": 1}]
+    await site.register(instance(3, "primary.orders"))
+    assert await stream.weights() == [{"10.0.0.3:80": 1}]
+
+
+async def test_envoy_learns_all_clusters_and_keeps_one_for_a_while(site, monkeypatch):
+    await site.register(instance(1), instance(2, "xdstp://a/b"), instance(3, "*"))
+    stream = await site.stream("envoy")
+    assert list(await stream.ask(CLUSTER, [])) == ["orders"]
+    assert site.app.state.views.skipped.counts == {("xds", "service-id"): 2}
+    await site.unregister(instance(1))
+    await site.register(instance(4, "Stock"))
+    assert sorted(resources_of(await stream.receive())) == ["orders", "stock"]
+    assert sorted(await stream.ask(CLUSTER, ["*", "stock", "stock@eu"])) == ["orders", "stock", "stock@eu"]
+    monkeypatch.setattr(publisher, "LINGER_SECONDS", 0)
+    assert sorted(resources_of(await stream.receive())) == ["stock", "stock@eu"]
+
+
+async def test_no_names_mean_no_clusters_after_some_were_named(site):
+    await site.register(instance(1))
+    stream = await site.stream()
+    await stream.ask(CLUSTER, ["orders"])
+    assert await stream.ask(CLUSTER, []) == {}
+
+
+async def test_a_snapshot_reaches_open_streams(site):
+    await site.register(instance(1))
+    stream = await site.stream()
+    await stream.follow("orders")
+    site.node.follows = False
+    other = Api(site.cluster["n2"])
+    await asyncio.to_thread(other.post, "/api/registry/register", {"instances": [instance(2)]})
+    site.node.install_snapshot(site.cluster["n2"])
+    assert await stream.weights() == [{"10.0.0.1:80": 1, "10.0.0.2:80": 1}]
+
+
+# Readiness
+
+
+async def test_a_node_that_is_not_ready_closes_its_port_and_sends_nothing(unstarted):
+    site = unstarted
+    site.node.ready = False
+    await site.start()
+    assert (await (await site.stream()).status())[0] == "UNAVAILABLE"
+    site.node.ready = True
+    await site.listening()
+    await site.register(instance(1))
+    stream = await site.stream()
+    await stream.follow("orders")
+    site.node.follows = False
+    await asyncio.to_thread(Api(site.cluster["n2"]).post, "/api/registry/register", {"instances": [instance(2)]})
+    site.node.ready = False
+    site.node.catch_up()
+    assert await stream.status() == ("UNAVAILABLE", "this node is not ready")
+
+
+async def test_a_stalled_node_loses_its_streams(site, monkeypatch):
+    stream = await site.stream()
+    await stream.follow("orders")
+    monkeypatch.setattr(server, "TICK_SECONDS", 0.01)
+    monkeypatch.setattr(process, "TICK_SECONDS", 3600)
+    assert await stream.status() == ("UNAVAILABLE", "this node does not respond")
+
+
+@pytest.mark.parametrize("is_current", [True, False])
+async def test_only_a_current_node_replaces_a_newer_version(unstarted, is_current):
+    """After a restore, clients have higher versions than the cluster."""
+    site = unstarted
+    site.node.apply_lag_ms = 0 if is_current else 60_000
+    await site.start()
+    await site.register(instance(1))
+    assert await (await site.stream()).follow("orders") == [{"10.0.0.1:80": 1}]
+    stream = await site.stream()
+    await stream.send(ENDPOINTS, ["orders"], version_info="1000")
+    if is_current:
+        assert await stream.weights() == [{"10.0.0.1:80": 1}]
+    else:
+        assert await stream.status() == ("UNAVAILABLE", "this node may be out of date, and the client has a newer state")
+
+
+# Access
+
+
+async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstarted):
+    site = unstarted
+    await site.start(access=AccessSettings(mode="enforce"))
+    reader = (await site.post("tokens/create", id="reader", right="read"))["token"]
+    locker = (await site.post("tokens/create", id="locker", right="none", locks=["a"]))["token"]
+    for token, code in ((None, "UNAUTHENTICATED"), ("wrong", "UNAUTHENTICATED"), (locker, "PERMISSION_DENIED")):
+        stream = await site.stream(token=token)
+        await stream.send(LISTENER, ["orders"])
+        assert (await stream.status())[0] == code
+    stream = await site.stream(token=reader)
+    assert await stream.follow("orders") == []
+    await site.post("tokens/delete", id="reader")
+    await site.register(instance(1))
+    assert (await stream.status())[0] == "UNAUTHENTICATED"
+    await eventually(lambda: site.process.report.refused == {"UNAUTHENTICATED": 3, "PERMISSION_DENIED": 1})
+
+
+async def test_anonymous_read_follows_a_reload(unstarted):
+    site = unstarted
+    await site.start("[::1]", access=AccessSettings(mode="enforce", anonymous_read=("::1/128",)))
+    stream = await site.stream(host="[::1]")
+    assert await stream.follow("orders") == []
+    site.app.use(HttpSettings(access=AccessSettings(mode="enforce")))
+    assert (await stream.status())[0] == "UNAUTHENTICATED"
+
+
+async def test_the_wildcard_of_ipv4_serves_no_client_of_ipv6(unstarted):
+    await unstarted.start("0.0.0.0")
+    assert await (await unstarted.stream()).follow("orders") == []
+    assert (await (await unstarted.stream(host="[::1]")).status())[0] == "UNAVAILABLE"
+
+
+# Limits
+
+
+async def test_bad_requests_are_refused_with_the_reason(site):
+    route = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
+    for type_url, names, code, reason in (
+        (route, ["orders"], "INVALID_ARGUMENT", "is not served"),
+        (LISTENER, [""], "INVALID_ARGUMENT", "must have 1 to 255 bytes"),
+        (CLUSTER, ["é" * 128], "INVALID_ARGUMENT", "must have 1 to 255 bytes"),
+        (ENDPOINTS, ["*"], "INVALID_ARGUMENT", "neither be *"),
+        (ENDPOINTS, list(map(str, range(NAMES_MAX + 1))), "RESOURCE_EXHAUSTED", "may have 10000 resource names"),
+        (ENDPOINTS, ["x" * server.REQUEST_BYTES_MAX], "RESOURCE_EXHAUSTED", "larger than max"),
+    ):
+        stream = await site.stream()
+        await stream.send(type_url, names)
+        status = await stream.status()
+        assert (status[0], reason in status[1]) == (code, True), status
+    stream = await site.stream()
+    await stream.send_bytes(b"\xff\xff")
+    assert await stream.status() == ("INVALID_ARGUMENT", "the message is not a DiscoveryRequest")
+    await eventually(lambda: site.process.report.streams == 0)
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "title"),
+    [
+        (service, "STREAMS_MAX", "xDS streams"),
+        (streams, "SUBSCRIPTIONS_MAX", "xDS subscriptions"),
+        (streams, "TOPICS_MAX", "distinct xDS names"),
+    ],
+)
+async def test_a_client_gets_its_share_of_each_limit_and_gives_it_back(unstarted, monkeypatch, module, limit, title):
+    site = unstarted
+    monkeypatch.setattr(module, limit, 4)
+    await site.start()
+    first, second = await site.stream(), await site.stream()
+    await first.follow("a")
+    await second.follow("b")
+    third = await site.stream()
+    await third.send(ENDPOINTS, ["c"])
+    message = f"this client has reached its limit: 2 of {title} = 4; see client_percent_max"
+    assert await third.status() == ("RESOURCE_EXHAUSTED", message)
+    await eventually(lambda: site.process.report.refused)
+    first.call.cancel()
+    await eventually(lambda: site.process.report.streams == 1)
+    assert await (await site.stream()).follow("c") == []
+
+
+async def test_responses_are_split_and_an_oversized_one_is_refused(site, monkeypatch):
+    monkeypatch.setattr(streams, "RESPONSE_BYTES_MAX", 1_000)
+    names = [f"service-{number}" for number in range(30)]
+    await site.register(*(instance(1, name) for name in names), *(instance(number) for number in range(100)))
+    stream = await site.stream()
+    received = list(await stream.ask(ENDPOINTS, names))
+    while len(received) < len(names):
+        received += resources_of(await stream.receive())
+    assert sorted(received) == sorted(names)
+    await stream.send(ENDPOINTS, ["orders"])
+    assert await stream.status() == ("RESOURCE_EXHAUSTED", "the response for 'orders' exceeds 1000 bytes")
+
+
+async def test_a_slow_reader_delays_nobody_and_skips_to_the_newest_state(site):
+    await site.register(*(instance(number, port=1 + number, ip="10.1.0.1") for number in range(1_000, 2_000)))
+    slow, fast = await site.stream(**{"grpc.http2.bdp_probe": 0}), await site.stream()
+    await slow.follow("orders")
+    await fast.follow("orders")
+    changes = 10
+    for number in range(1, changes + 1):
+        await site.register(instance(number))
+        assert f"10.0.0.{number}:80" in (await fast.weights())[0]
+    responses = 1
+    while f"10.0.0.{changes}:80" not in (await slow.weights())[0]:
+        responses += 1
+    assert responses < changes
+
+
+async def test_responses_wait_for_room_instead_of_being_dropped(unstarted, monkeypatch):
+    monkeypatch.setattr(service, "UNREAD_BYTES_MAX", 100)
+    await unstarted.start()
+    followers = [await unstarted.stream() for _ in range(3)]
+    for stream in followers:
+        await stream.follow("orders")
+    await unstarted.register(instance(1))
+    assert [await stream.weights() for stream in followers] == [[{"10.0.0.1:80": 1}]] * 3

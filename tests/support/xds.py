@@ -1,0 +1,127 @@
+"""An xDS server for an in-process application, and a client that speaks the protocol itself."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections import defaultdict
+
+import grpc
+from envoy.config.cluster.v3.cluster_pb2 import Cluster
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+
+from artemis.api.protocols.xds.process import XdsProcess
+from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
+from artemis.api.protocols.xds.server import serve
+from jepsen_lite.cluster import free_ports
+
+METHOD = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
+TYPES = {LISTENER: Listener, CLUSTER: Cluster, ENDPOINTS: ClusterLoadAssignment}
+WAIT_S = 30
+
+
+def request(type_url, names, agent="gRPC Python", **fields):
+    node = {"id": "tester", "user_agent_name": agent}
+    return DiscoveryRequest(node=node, type_url=type_url, resource_names=names, **fields)
+
+
+def resources_of(response):
+    """The decoded resources of a response, by name."""
+    found = [TYPES[each.type_url].FromString(each.value) for each in response.resources]
+    named = {getattr(each, "name", None) or each.cluster_name: each for each in found}
+    assert len(named) == len(found), "a response repeats a resource"
+    return named
+
+
+def weights_of(assignment, *, as_envoy=False):
+    """For each priority, the weight with which a client chooses each address. It asserts what gRPC insists on.
+
+    Both choose a locality by its weight. Within it, Envoy follows the weights of the endpoints, and gRPC rotates.
+    """
+    tiers, addresses, localities = defaultdict(dict), [], []
+    for group in assignment.endpoints:
+        assert group.HasField("locality")
+        localities.append((group.priority, group.locality.SerializeToString()))
+        weights = [each.load_balancing_weight.value for each in group.lb_endpoints]
+        assert min(weights) > 0
+        for each, weight in zip(group.lb_endpoints, weights, strict=True):
+            at = each.endpoint.address.socket_address
+            addresses.append(f"{at.address}:{at.port_value}")
+            part = weight / sum(weights) if as_envoy else 1 / len(weights)
+            tiers[group.priority][addresses[-1]] = round(group.load_balancing_weight.value * part, 6)
+    assert len(set(addresses)) == len(addresses)
+    assert len(set(localities)) == len(localities)
+    assert sorted(tiers) == list(range(len(tiers)))
+    return [tiers[priority] for priority in sorted(tiers)]
+
+
+class AdsStream:
+    """One stream on a channel of ``grpc.aio``."""
+
+    def __init__(self, channel, agent="gRPC Python", metadata=None):
+        self.call = channel.stream_stream(METHOD)(metadata=metadata)
+        self._agent = agent
+
+    async def send(self, type_url, names, **fields):
+        await self.send_bytes(request(type_url, names, self._agent, **fields).SerializeToString())
+
+    async def send_bytes(self, encoded):
+        # If the server has closed the stream, the next read says why.
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+            await self.call.write(encoded)
+
+    async def receive(self):
+        return DiscoveryResponse.FromString(await asyncio.wait_for(self.call.read(), WAIT_S))
+
+    async def ask(self, type_url, names, **fields):
+        """Send a request, and return the resources of the next response, which must have the same type."""
+        await self.send(type_url, names, **fields)
+        response = await self.receive()
+        assert response.type_url == type_url
+        return resources_of(response)
+
+    async def weights(self):
+        """The next response, which must have the endpoints of one name, as ``weights_of`` returns them."""
+        (assignment,) = resources_of(await self.receive()).values()
+        return weights_of(assignment, as_envoy=self._agent == "envoy")
+
+    async def follow(self, name):
+        """Subscribe to the endpoints of one name, and return them."""
+        await self.send(ENDPOINTS, [name])
+        return await self.weights()
+
+    async def status(self):
+        """The code and message with which the server closes the stream. No response may come before."""
+        try:
+            response = await asyncio.wait_for(self.call.read(), WAIT_S)
+        except grpc.RpcError as error:
+            return error.code().name, error.details()
+        raise AssertionError(f"the stream is open, and has received {response!r}")
+
+
+async def eventually(condition):
+    """Return when ``condition()`` is true."""
+    async with asyncio.timeout(WAIT_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@contextlib.asynccontextmanager
+async def xds_server(app, host="127.0.0.1"):
+    """Both sides in this process. Yields the ``XdsProcess`` and its port at once, while the port may be closed."""
+    (port,) = free_ports(1)
+    process = XdsProcess(app.state.deps, app.state.views, f"{host}:{port}", None)
+    near, far = socket.socketpair()
+    server = asyncio.ensure_future(serve(process.setup(far.detach())))
+    reader, writer = await asyncio.open_unix_connection(sock=near)
+    node_side = asyncio.ensure_future(process.talk(reader, writer))
+    try:
+        yield process, port
+    finally:
+        node_side.cancel()
+        await asyncio.gather(node_side, return_exceptions=True)
+        writer.close()
+        await server
