@@ -214,7 +214,8 @@ async def test_only_a_current_node_replaces_a_newer_version(unstarted, is_curren
     if is_current:
         assert await stream.weights() == [{"10.0.0.1:80": 1}]
     else:
-        assert await stream.status() == ("UNAVAILABLE", "this node may be out of date, and the client has a newer state")
+        message = "this node may be out of date, and the client has a newer state"
+        assert await stream.status() == ("UNAVAILABLE", message)
 
 
 # Access

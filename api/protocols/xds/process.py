@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -59,7 +60,9 @@ class XdsProcess:
         await self.child.supervise(lambda: self.child.converse(self._spawn, self.talk))
 
     def _spawn(self, node_fd: int) -> None:
-        self.child.spawn([msgspec.json.encode(self.setup(node_fd)).decode()], [node_fd])
+        # By default, grpcio writes a line to stderr for each failed handshake, so anybody could flood the log.
+        environment = {"GRPC_VERBOSITY": os.environ.get("GRPC_VERBOSITY", "ERROR")}
+        self.child.spawn([msgspec.json.encode(self.setup(node_fd)).decode()], [node_fd], environment)
 
     def setup(self, node_fd: int) -> XdsServerSettings:
         """Return the settings for an xDS process that inherits its connection to the node as ``node_fd``."""
