@@ -171,7 +171,7 @@ def _xds_rules(config: Config, _given: Mapping[str, ExplicitValue]) -> Iterator[
     yield "xds_listen", own.is_loopback or is_protected or config.insecure, rule
     # Top-level packages of grpcio and xds-protos. Finding them does not import them.
     is_installed = all(find_spec(package) is not None for package in ("grpc", "envoy", "udpa"))
-    yield "xds_listen", is_installed, "requires the extra xds: pip install 'artemis-registry[server,xds]'"
+    yield "xds_listen", is_installed, 'requires the extra xds: pip install ".[server,xds]"'
 
 
 def read_secrets(config: Config) -> tuple[bytes, ...]:

@@ -16,6 +16,7 @@ from jepsen_lite.cluster import Cluster
 from tests.releases import reads
 from tests.releases.installation import Installation
 from tests.releases.writes import Writer, instance, wait_for
+from tests.support import xds
 from tests.support.sample_programs import JAVA_PROPERTIES, TWO_WORKERS
 from tools.local_cluster import free_ports
 from tools.releases import ROOT, uv
@@ -25,10 +26,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 PYPROJECT = ROOT / "pyproject.toml"
 
 
-def install_lowest(directory, extra):
+def install_lowest(directory, *extras):
     uv("venv", "--python", sys.executable, directory)
     install = ("pip", "install", "--python", directory)
-    uv(*install, "--resolution=lowest-direct", f"--extra={extra}", "--requirement", PYPROJECT)
+    uv(*install, "--resolution=lowest-direct", *(f"--extra={extra}" for extra in extras), "--requirement", PYPROJECT)
     uv(*install, "--no-deps", ROOT)
     return Installation(directory / "bin")
 
@@ -69,6 +70,20 @@ def test_the_kubernetes_sync_loads_with_only_its_extra(tmp_path):
     """It imports a few modules of the server, which deptry checks only against the server's extra."""
     done = install_lowest(tmp_path, "kubernetes").run("artemis-kubernetes", "--help")
     assert done.returncode == 0, done.stderr
+
+
+def test_xds_listen_names_its_extra(lowest):
+    done = lowest.run("artemis-node", "--xds-listen=127.0.0.1:8502")
+    assert (done.returncode, 'requires the extra xds: pip install ".[server,xds]"' in done.stderr) == (2, True)
+
+
+def test_xds_works(tmp_path):
+    installation = install_lowest(tmp_path / "environment", "server", "xds")
+    (port,) = free_ports(1)
+    with installation.node(tmp_path / "node", free_ports(2), f"--xds-listen=127.0.0.1:{port}") as node:
+        Writer(node).register(instance("orders", "only"))
+        assert len(xds.first_weights(f"127.0.0.1:{port}", "orders")) == 1
+    assert "Traceback" not in node.log_path.read_text()
 
 
 def test_every_read_works(node):

@@ -102,6 +102,14 @@ class AdsStream:
         raise AssertionError(f"the stream is open, and has received {response!r}")
 
 
+def first_weights(address, name):
+    """The endpoints of a name as a new stream gets them, in the form of ``weights_of``."""
+    with grpc.insecure_channel(address) as channel:
+        requests = iter([request(ENDPOINTS, [name]).SerializeToString()])
+        responses = channel.stream_stream(METHOD)(requests, timeout=WAIT_S, wait_for_ready=True)
+        return weights_of(resources_of(DiscoveryResponse.FromString(next(responses)))[name])
+
+
 async def eventually(condition):
     """Return when ``condition()`` is true."""
     async with asyncio.timeout(WAIT_S):

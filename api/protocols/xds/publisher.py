@@ -21,7 +21,7 @@ from artemis.api.service.discovery.feed import Behind
 from artemis.api.service.discovery.filters import DiscoveryFilters
 from artemis.api.service.discovery.routing import Endpoint
 from artemis.api.service.layer import ServiceLayer
-from artemis.api.service.slicing import HEAVY_BATCH_SIZE, joined, slices
+from artemis.api.service.slicing import HEAVY_BATCH_SIZE, Slicer, joined, slices
 from artemis.catalog.roles import PRIMARY_TAG
 from artemis.changes import ALL_SOURCES
 from artemis.model import canonical
@@ -31,7 +31,11 @@ PRIMARY_PREFIX = f"{PRIMARY_TAG}."
 LOCALITY_CHARACTERS_MAX = 64
 """Regions and zones are truncated to this, so that a few instances cannot make a response too large."""
 SWEEP_SECONDS = 1.0
-"""Interval of the comparison of all names. The feed does not report a new failover policy or a stale region."""
+SWEEP_NAMES = 2_000
+"""All names are compared every second, or this many per second if there are more. The feed does not report a new
+failover policy or a stale region."""
+NAME_WORK = 5
+"""Publishing a name takes about as long as encoding this many instances."""
 PAUSE_FACTOR = 3
 PAUSE_SECONDS_MAX = 1.0
 """After each pass the publisher pauses for a multiple of its duration, which leaves the node most of its time."""
@@ -101,7 +105,9 @@ class Publisher:
             while True:
                 batch = await subscription.next()
                 if isinstance(batch, Behind):
-                    subscription.seek(feed.revision)  # the next sweep finds what was missed
+                    subscription.seek(feed.revision)
+                    for name in self._versions:
+                        self._mark_due(name)
                     continue
                 for service_id in {change.service_id for change in batch.changes}:
                     self._mark_due(service_id)
@@ -114,7 +120,7 @@ class Publisher:
 
     async def _sweep(self) -> NoReturn:
         while True:
-            await asyncio.sleep(SWEEP_SECONDS)
+            await asyncio.sleep(SWEEP_SECONDS * max(1, len(self._versions) / SWEEP_NAMES))
             async for names in slices(list(self._versions), HEAVY_BATCH_SIZE):
                 for name in names:
                     if name == ALL_SERVICES or self._version_of(name) != self._versions.get(name):
@@ -126,26 +132,29 @@ class Publisher:
             await self._has_due.wait()
             self._has_due.clear()
             began = clock()
+            slicer = Slicer(HEAVY_BATCH_SIZE)
             for name in list(self._due):
                 self._due.pop(name, None)
-                if name in self._versions:
-                    await self._publish_if_changed(name)
-                await asyncio.sleep(0)
+                work = NAME_WORK
+                if (update := await self._update_of(name)) is not None:
+                    await self._send(update)
+                    work += sum(part.count(b"\n") for part in update.content)
+                await slicer.spend(work)
             await asyncio.sleep(min(PAUSE_FACTOR * (clock() - began), PAUSE_SECONDS_MAX))
 
-    async def _publish_if_changed(self, name: str) -> None:
-        if not self._layer.consistency.is_ready:
-            return  # its state may be empty or wrong; the sweep tries again
+    async def _update_of(self, name: str) -> Update | None:
+        """Return the content of a name, or None if there is nothing to send."""
+        # The state of a node that is not ready may be empty or wrong. The sweep tries again.
+        if name not in self._versions or not self._layer.consistency.is_ready:
+            return None
         revision = self._layer.catalog.revision
         version = self._service_ids() if name == ALL_SERVICES else self._version_of(name)
         if version == self._versions[name]:
-            return
+            return None
         self._versions[name] = version
         if name == ALL_SERVICES:
-            content = [service_id.encode() for service_id in self._last_seen]
-        else:
-            content = await self._priorities(name)
-        await self._send(Update(name, revision, content))
+            return Update(name, revision, [service_id.encode() for service_id in self._last_seen])
+        return Update(name, revision, await self._priorities(name))
 
     def _primary_of(self, name: str) -> str | None:
         """Return the id of the service whose primary ``name`` stands for, or None for an ordinary name."""

@@ -33,10 +33,15 @@ OPTIONS = {
     "grpc.so_reuseport": 0,  # or a second node could bind the same address
     "grpc.max_receive_message_length": REQUEST_BYTES_MAX,
     "grpc.max_allowed_incoming_connections": STREAMS_MAX + 1_000,  # room to tell further clients why they are refused
+    # When a member dies, all its clients arrive at once. By default, grpcio cancels some once 1,000 are waiting.
+    "grpc.server.max_pending_requests": STREAMS_MAX,
+    "grpc.server.max_pending_requests_hard_limit": STREAMS_MAX + 1_000,
     "grpc.max_concurrent_streams": 100,
     "grpc.server_handshake_timeout_ms": 10_000,
     "grpc.max_connection_idle_ms": 10_000,
     "grpc.keepalive_time_ms": 60_000,
+    "grpc.http2.bdp_probe": 0,  # it would add a ping to each acknowledgement
+    "grpc.enable_channelz": 0,
     "grpc.http2.max_pings_without_data": 0,
     "grpc.http2.min_ping_interval_without_data_ms": 5_000,  # the default of five minutes would drop Envoy's keepalives
 }

@@ -295,7 +295,7 @@ def test_every_metric_that_documents_alerts_and_dashboard_name_is_exported(start
     named = {name for page in pages for name in re.findall(r"(?<!_)artemis_[a-z_]+", page.read_text(encoding="utf-8"))}
     named = {name for name in named if not name.startswith(("artemis_kubernetes_", "artemis_bridge"))}  # other programs
     assert "artemis_node_ready" in named
-    node = start(None, f"--dns-listen=127.0.0.1:{free_ports(1)[0]}")
+    node = start(None, *(f"--{name}-listen=127.0.0.1:{free_ports(1)[0]}" for name in ("dns", "xds")))
     assert node.http.post("/api/registry/register.json", json={"instances": [INSTANCE]}).status_code == 200
     exported = node.http.get("/metrics").text
     assert {name for name in named if name.rstrip("_") not in exported} == set()

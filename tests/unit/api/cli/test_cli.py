@@ -138,6 +138,7 @@ def test_every_setting_has_a_flag_that_reaches_the_node(started: list[Config], t
         "dns_domain": "consul.",
         "dns_allowed": "10.0.0.0/8",
         "dns_ttl_s": "1",
+        "xds_listen": "127.0.0.1:8502",
         "consul": True,
         "console": False,
         "heartbeat_ms": "50",

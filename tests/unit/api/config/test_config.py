@@ -181,6 +181,8 @@ def test_a_node_with_a_certificate_announces_https() -> None:
         ({"any_region": False}, ["--any-region = false", "region"]),
         ({"dns_listen": "0.0.0.0:53"}, ["--dns-listen = 0.0.0.0:53", "dns_allowed"]),
         ({"dns_listen": "127.0.0.1:53", "region": "a b"}, ["--region = a b", "with dns_listen"]),
+        ({"xds_listen": "0.0.0.0:8502"}, ["--xds-listen = 0.0.0.0:8502", "requires access = warn or enforce"]),
+        ({"xds_listen": "127.0.0.1:8080"}, ["--xds-listen = 127.0.0.1:8080", "must differ from listen"]),
         ({"contexts": "service/"}, ["--contexts = service/", "/artemis-service"]),
         ({"allowed_origins": "http://a/b"}, ["--allowed-origins = http://a/b", "without a path"]),
         ({"allowed_hosts": "a:80"}, ["--allowed-hosts = a:80", "without ports"]),
@@ -194,6 +196,13 @@ def test_a_wrong_flag_is_one_line_with_key_value_and_what_is_allowed(
     message = refused(flags)
     for part in parts:
         assert part in message
+
+
+def test_an_open_xds_port_is_a_weakness_although_listen_is_on_loopback() -> None:
+    assert weaknesses(read({"xds_listen": "0.0.0.0:8502", "access": "warn"})) == [
+        "anyone who can reach xds_listen can read all services (access = warn)",
+        "xDS streams and their tokens can be read on the network (no TLS for clients)",
+    ]
 
 
 def test_a_wrong_environment_variable_is_named() -> None:
