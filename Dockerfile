@@ -4,7 +4,8 @@
 #     docker run -p 8080:8080 -e ARTEMIS_ADVERTISE=http://localhost:8080 -v artemis:/data artemis
 #
 # ARTEMIS_ADVERTISE is the URL that clients are told. configs/compose.yml starts three members. docs/kubernetes.md
-# describes the Helm chart, and artemis-kubernetes, which this image includes.
+# describes the Helm chart, and artemis-kubernetes, which this image includes. For gRPC applications, add
+# -p 8502:8502 -e ARTEMIS_XDS_LISTEN=0.0.0.0:8502.
 # To use another registry or a digest: --build-arg BASE=registry.example/python:3.15-slim-trixie@sha256:…
 
 # Not bookworm: orjson's wheel for this Python needs a newer glibc.

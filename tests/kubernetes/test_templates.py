@@ -62,6 +62,13 @@ def test_the_chart_works_as_a_dependency(tmp_path):
     assert rendered({"artemis": {"enabled": False}}, chart=tmp_path) == {}
 
 
+def test_the_service_for_clients_reaches_xds():
+    objects = rendered({"xds": {"enabled": True}})
+    assert {"name": "xds", "port": 8502, "targetPort": "xds"} in objects["Service", "artemis"]["spec"]["ports"]
+    (member,) = pod_of(objects, MEMBERS)["containers"]
+    assert {"name": "xds", "containerPort": config_of(objects, "10.0.0.1").xds_listen.port} in member["ports"]
+
+
 def test_services_can_preserve_the_addresses_of_clients():
     service = {"type": "NodePort", "externalTrafficPolicy": "Local"}
     objects = rendered({"service": service, "dns": {"enabled": True, "allowed": ["10.0.0.0/8"], "service": service}})
@@ -82,9 +89,9 @@ def test_the_uid_can_be_chosen_or_left_to_the_platform(run_as, ids):
 
 def test_with_ipv6_nothing_is_left_on_ipv4():
     values = {"ipFamily": "IPv6", "advertise": "http://$(POD_IP):8080", "sync": SYNC}
-    objects = rendered({**values, "dns": {"enabled": True, "allowed": ["fd00::/8"]}})
+    objects = rendered({**values, "dns": {"enabled": True, "allowed": ["fd00::/8"]}, "xds": {"enabled": True}})
     config = config_of(objects, "fd00::1")
-    listeners = (config.listen, config.http.probe_listen, config.raft_listen, config.dns.listen)
+    listeners = (config.listen, config.http.probe_listen, config.raft_listen, config.dns.listen, config.xds_listen)
     assert {each.host for each in listeners} == {"::"}
     assert config.advertise == "http://[fd00::1]:8080"
     assert {"--address-family=IPv6", "--probe-listen=[::]:8081"} <= {

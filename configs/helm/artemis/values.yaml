@@ -95,6 +95,10 @@ dns:
     externalTrafficPolicy: ""
     annotations: {}
 
+# Serves xDS to gRPC applications and Envoy, on port 8502 of the Service for clients.
+xds:
+  enabled: false
+
 # Further settings of docs/reference/settings.md, such as {region: eu, consul: true}.
 settings: {}
 

@@ -93,6 +93,9 @@ spec:
           {{- $_ := set $settings "dns_domain" .Values.dns.domain }}
           {{- $_ := set $settings "dns_allowed" .Values.dns.allowed }}
         {{- end }}
+        {{- if .Values.xds.enabled }}
+          {{- $_ := set $settings "xds_listen" (printf "%s:8502" $host) }}
+        {{- end }}
         {{- range $key, $value := $settings }}
         - {name: ARTEMIS_{{ upper $key }}, value: {{ include "artemis.literal" $value }}}
         {{- end }}
@@ -103,6 +106,9 @@ spec:
         {{- if .Values.dns.enabled }}
         - {name: dns, containerPort: 8600, protocol: UDP}
         - {name: dns-tcp, containerPort: 8600, protocol: TCP}
+        {{- end }}
+        {{- if .Values.xds.enabled }}
+        - {name: xds, containerPort: 8502}
         {{- end }}
       {{- if not .Values.maintenance }}
       lifecycle:

@@ -8,7 +8,7 @@
   "listen" "service" "raft_listen" "service" "probe_listen" "service" "auto_rejoin" "storage" "read_replica" "replicas"
   "access" "tokens.access" "anonymous_read" "tokens.anonymousRead" "anonymous_register" "tokens.anonymousRegister"
   "tls_cert_file" "tls" "tls_key_file" "tls" "tls_ca_file" "tls" "tls_members" "tls" "tls_client_certificates" "tls"
-  "dns_listen" "dns" "dns_domain" "dns" "dns_allowed" "dns" -}}
+  "dns_listen" "dns" "dns_domain" "dns" "dns_allowed" "dns" "xds_listen" "xds" -}}
 {{- range $key, $_ := .Values.settings -}}
   {{- if hasKey $owners $key -}}
     {{- fail (printf "settings.%s: the chart manages this setting; see the value %s" $key (get $owners $key)) -}}

@@ -21,6 +21,9 @@ spec:
   selector: {app.kubernetes.io/name: {{ $name }}}
   ports:
     - {name: http, port: 8080, targetPort: http}
+    {{- if .Values.xds.enabled }}
+    - {name: xds, port: 8502, targetPort: xds}
+    {{- end }}
 ---
 # Gives each member a DNS name, by which the members find each other before any of them is ready.
 apiVersion: v1
