@@ -68,7 +68,7 @@ def subject_of(write):
 def test_every_declared_operation_has_a_route_and_every_write_a_sample(node):
     bound = {route.operation for _, route in walk(node.app.routes)}
     declared = [each for module in (operations, coordination) for each in vars(module).values()]
-    assert {each for each in declared if isinstance(each, Operation)} <= bound
+    assert {each for each in declared if isinstance(each, Operation)} - bound == {operations.XDS}  # not HTTP
     without_sample = {each for each in bound if each.writes} - set(map(node.operation_of, ALL_WRITES))
     assert without_sample == {operations.JAVA_HEARTBEAT, operations.CONSUL_UNSUPPORTED_WRITE}
 

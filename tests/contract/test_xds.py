@@ -55,11 +55,13 @@ class Site:
     async def listening(self):
         await eventually(lambda: self.process.report.is_listening)
 
-    async def stream(self, agent="gRPC Python", token=None, host="127.0.0.1", **options):
+    def stream(self, agent="gRPC Python", token=None, host="127.0.0.1", **options):
         """A stream on a connection of its own."""
         options = [("grpc.use_local_subchannel_pool", 1), *options.items()]
-        channel = await self._stack.enter_async_context(grpc.aio.insecure_channel(f"{host}:{self.port}", options))
-        return AdsStream(channel, agent, None if token is None else [("authorization", f"Bearer {token}")])
+        channel = self._stack.enter_context(grpc.insecure_channel(f"{host}:{self.port}", options))
+        stream = AdsStream(channel, agent, None if token is None else [("authorization", f"Bearer {token}")])
+        self._stack.callback(stream.close)
+        return stream
 
     async def post(self, path, **body):
         response = await self._http.post(f"/api/{path}", json=body)
@@ -87,7 +89,7 @@ async def site(unstarted):
 
 
 async def test_a_service_may_appear_after_its_callers_and_in_another_case(site):
-    stream = await site.stream()
+    stream = site.stream()
     assert list(await stream.ask(LISTENER, ["ORDERS"])) == ["ORDERS"]
     assert list(await stream.ask(CLUSTER, ["ORDERS"])) == ["ORDERS"]
     assert weights_of((await stream.ask(ENDPOINTS, ["ORDERS"]))["ORDERS"]) == []
@@ -101,15 +103,15 @@ async def test_a_service_may_appear_after_its_callers_and_in_another_case(site):
 
 async def test_only_new_names_and_changed_endpoints_are_sent(site, caplog):
     await site.register(instance(1), instance(2, "stock"))
-    stream = await site.stream()
+    stream = site.stream()
     await stream.follow("orders")
-    await stream.send(ENDPOINTS, ["orders"], version_info="1", response_nonce="1")
-    await stream.send(ENDPOINTS, ["orders"], response_nonce="1", error_detail={"message": "no\nthanks"})
+    stream.send(ENDPOINTS, ["orders"], version_info="1", response_nonce="1")
+    stream.send(ENDPOINTS, ["orders"], response_nonce="1", error_detail={"message": "no\nthanks"})
     await site.register(instance(1, metadata={"color": "red"}))
     await eventually(lambda: site.process.report.rejections == 1)
     assert "'tester' at 127.0.0.1: 'no\\nthanks'" in caplog.text
     assert list(await stream.ask(ENDPOINTS, ["orders", "stock"])) == ["stock"]
-    await stream.send(ENDPOINTS, ["stock"])
+    stream.send(ENDPOINTS, ["stock"])
     assert list(await stream.ask(LISTENER, ["a"])) == ["a"]
     await site.register(instance(3))
     assert sorted(await stream.ask(LISTENER, ["a", "b"])) == ["a", "b"]
@@ -129,14 +131,14 @@ async def test_unusable_instances_are_left_out_and_counted(site, agent):
         instance(7, ip="fd00:0:0::7", url="grpc://[fd00::7]", zone_id="z" * 200),
         instance(8, status="down"),
     )
-    stream = await site.stream(agent)
+    stream = site.stream(agent)
     assert await stream.follow("orders") == [{"10.0.0.1:80": 9, "10.0.0.2:80": 3, "fd00::7:80": 1}]
     assert site.app.state.views.skipped.counts == {("xds", "host-name"): 1, ("xds", "no-port"): 1}
 
 
 async def test_the_primary_has_a_name_unless_a_service_has_taken_it(site):
     await site.register(instance(1), instance(2, metadata={"tags": "blue,Primary"}))
-    stream = await site.stream()
+    stream = site.stream()
     assert await stream.follow("primary.orders") == [{"10.0.0.2:80": 1}]
     await site.register(instance(3, "primary.orders"))
     assert await stream.weights() == [{"10.0.0.3:80": 1}]
@@ -144,7 +146,7 @@ async def test_the_primary_has_a_name_unless_a_service_has_taken_it(site):
 
 async def test_envoy_learns_all_clusters_and_keeps_one_for_a_while(site, monkeypatch):
     await site.register(instance(1), instance(2, "xdstp://a/b"), instance(3, "*"))
-    stream = await site.stream("envoy")
+    stream = site.stream("envoy")
     assert list(await stream.ask(CLUSTER, [])) == ["orders"]
     assert site.app.state.views.skipped.counts == {("xds", "service-id"): 2}
     await site.unregister(instance(1))
@@ -157,14 +159,14 @@ async def test_envoy_learns_all_clusters_and_keeps_one_for_a_while(site, monkeyp
 
 async def test_no_names_mean_no_clusters_after_some_were_named(site):
     await site.register(instance(1))
-    stream = await site.stream()
+    stream = site.stream()
     await stream.ask(CLUSTER, ["orders"])
     assert await stream.ask(CLUSTER, []) == {}
 
 
 async def test_a_snapshot_reaches_open_streams(site):
     await site.register(instance(1))
-    stream = await site.stream()
+    stream = site.stream()
     await stream.follow("orders")
     site.node.follows = False
     other = Api(site.cluster["n2"])
@@ -180,11 +182,11 @@ async def test_a_node_that_is_not_ready_closes_its_port_and_sends_nothing(unstar
     site = unstarted
     site.node.ready = False
     await site.start()
-    assert (await (await site.stream()).status())[0] == "UNAVAILABLE"
+    assert (await site.stream().status())[0] == "UNAVAILABLE"
     site.node.ready = True
     await site.listening()
     await site.register(instance(1))
-    stream = await site.stream()
+    stream = site.stream()
     await stream.follow("orders")
     site.node.follows = False
     await asyncio.to_thread(Api(site.cluster["n2"]).post, "/api/registry/register", {"instances": [instance(2)]})
@@ -194,7 +196,7 @@ async def test_a_node_that_is_not_ready_closes_its_port_and_sends_nothing(unstar
 
 
 async def test_a_stalled_node_loses_its_streams(site, monkeypatch):
-    stream = await site.stream()
+    stream = site.stream()
     await stream.follow("orders")
     monkeypatch.setattr(server, "TICK_SECONDS", 0.01)
     monkeypatch.setattr(process, "TICK_SECONDS", 3600)
@@ -208,9 +210,9 @@ async def test_only_a_current_node_replaces_a_newer_version(unstarted, is_curren
     site.node.apply_lag_ms = 0 if is_current else 60_000
     await site.start()
     await site.register(instance(1))
-    assert await (await site.stream()).follow("orders") == [{"10.0.0.1:80": 1}]
-    stream = await site.stream()
-    await stream.send(ENDPOINTS, ["orders"], version_info="1000")
+    assert await site.stream().follow("orders") == [{"10.0.0.1:80": 1}]
+    stream = site.stream()
+    stream.send(ENDPOINTS, ["orders"], version_info="1000")
     if is_current:
         assert await stream.weights() == [{"10.0.0.1:80": 1}]
     else:
@@ -227,10 +229,10 @@ async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstar
     reader = (await site.post("tokens/create", id="reader", right="read"))["token"]
     locker = (await site.post("tokens/create", id="locker", right="none", locks=["a"]))["token"]
     for token, code in ((None, "UNAUTHENTICATED"), ("wrong", "UNAUTHENTICATED"), (locker, "PERMISSION_DENIED")):
-        stream = await site.stream(token=token)
-        await stream.send(LISTENER, ["orders"])
+        stream = site.stream(token=token)
+        stream.send(LISTENER, ["orders"])
         assert (await stream.status())[0] == code
-    stream = await site.stream(token=reader)
+    stream = site.stream(token=reader)
     assert await stream.follow("orders") == []
     await site.post("tokens/delete", id="reader")
     await site.register(instance(1))
@@ -241,7 +243,7 @@ async def test_a_stream_needs_the_read_permission_for_as_long_as_it_lasts(unstar
 async def test_anonymous_read_follows_a_reload(unstarted):
     site = unstarted
     await site.start("[::1]", access=AccessSettings(mode="enforce", anonymous_read=("::1/128",)))
-    stream = await site.stream(host="[::1]")
+    stream = site.stream(host="[::1]")
     assert await stream.follow("orders") == []
     site.app.use(HttpSettings(access=AccessSettings(mode="enforce")))
     assert (await stream.status())[0] == "UNAUTHENTICATED"
@@ -249,8 +251,8 @@ async def test_anonymous_read_follows_a_reload(unstarted):
 
 async def test_the_wildcard_of_ipv4_serves_no_client_of_ipv6(unstarted):
     await unstarted.start("0.0.0.0")
-    assert await (await unstarted.stream()).follow("orders") == []
-    assert (await (await unstarted.stream(host="[::1]")).status())[0] == "UNAVAILABLE"
+    assert await unstarted.stream().follow("orders") == []
+    assert (await unstarted.stream(host="[::1]").status())[0] == "UNAVAILABLE"
 
 
 # Limits
@@ -266,12 +268,12 @@ async def test_bad_requests_are_refused_with_the_reason(site):
         (ENDPOINTS, list(map(str, range(NAMES_MAX + 1))), "RESOURCE_EXHAUSTED", "may have 10000 resource names"),
         (ENDPOINTS, ["x" * server.REQUEST_BYTES_MAX], "RESOURCE_EXHAUSTED", "larger than max"),
     ):
-        stream = await site.stream()
-        await stream.send(type_url, names)
+        stream = site.stream()
+        stream.send(type_url, names)
         status = await stream.status()
         assert (status[0], reason in status[1]) == (code, True), status
-    stream = await site.stream()
-    await stream.send_bytes(b"\xff\xff")
+    stream = site.stream()
+    stream.send_bytes(b"\xff\xff")
     assert await stream.status() == ("INVALID_ARGUMENT", "the message is not a DiscoveryRequest")
     await eventually(lambda: site.process.report.streams == 0)
 
@@ -288,35 +290,35 @@ async def test_a_client_gets_its_share_of_each_limit_and_gives_it_back(unstarted
     site = unstarted
     monkeypatch.setattr(module, limit, 4)
     await site.start()
-    first, second = await site.stream(), await site.stream()
+    first, second = site.stream(), site.stream()
     await first.follow("a")
     await second.follow("b")
-    third = await site.stream()
-    await third.send(ENDPOINTS, ["c"])
+    third = site.stream()
+    third.send(ENDPOINTS, ["c"])
     message = f"this client has reached its limit: 2 of {title} = 4; see client_percent_max"
     assert await third.status() == ("RESOURCE_EXHAUSTED", message)
     await eventually(lambda: site.process.report.refused)
-    first.call.cancel()
+    first.close()
     await eventually(lambda: site.process.report.streams == 1)
-    assert await (await site.stream()).follow("c") == []
+    assert await site.stream().follow("c") == []
 
 
 async def test_responses_are_split_and_an_oversized_one_is_refused(site, monkeypatch):
     monkeypatch.setattr(streams, "RESPONSE_BYTES_MAX", 1_000)
     names = [f"service-{number}" for number in range(30)]
     await site.register(*(instance(1, name) for name in names), *(instance(number) for number in range(100)))
-    stream = await site.stream()
+    stream = site.stream()
     received = list(await stream.ask(ENDPOINTS, names))
     while len(received) < len(names):
         received += resources_of(await stream.receive())
     assert sorted(received) == sorted(names)
-    await stream.send(ENDPOINTS, ["orders"])
+    stream.send(ENDPOINTS, ["orders"])
     assert await stream.status() == ("RESOURCE_EXHAUSTED", "the response for 'orders' exceeds 1000 bytes")
 
 
 async def test_a_slow_reader_delays_nobody_and_skips_to_the_newest_state(site):
     await site.register(*(instance(number, port=1 + number, ip="10.1.0.1") for number in range(1_000, 2_000)))
-    slow, fast = await site.stream(**{"grpc.http2.bdp_probe": 0}), await site.stream()
+    slow, fast = site.stream(**{"grpc.http2.bdp_probe": 0}), site.stream()
     await slow.follow("orders")
     await fast.follow("orders")
     changes = 10
@@ -332,7 +334,7 @@ async def test_a_slow_reader_delays_nobody_and_skips_to_the_newest_state(site):
 async def test_responses_wait_for_room_instead_of_being_dropped(unstarted, monkeypatch):
     monkeypatch.setattr(service, "UNREAD_BYTES_MAX", 100)
     await unstarted.start()
-    followers = [await unstarted.stream() for _ in range(3)]
+    followers = [unstarted.stream() for _ in range(3)]
     for stream in followers:
         await stream.follow("orders")
     await unstarted.register(instance(1))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import queue
 import socket
 from collections import defaultdict
 
@@ -59,26 +60,29 @@ def weights_of(assignment, *, as_envoy=False):
 
 
 class AdsStream:
-    """One stream on a channel of ``grpc.aio``."""
+    """One stream. It uses the blocking API, because ``grpc.aio`` hides the server's status if a write fails."""
 
     def __init__(self, channel, agent="gRPC Python", metadata=None):
-        self.call = channel.stream_stream(METHOD)(metadata=metadata)
+        self._requests = queue.SimpleQueue()
+        self.call = channel.stream_stream(METHOD)(iter(self._requests.get, None), metadata=metadata)
         self._agent = agent
 
-    async def send(self, type_url, names, **fields):
-        await self.send_bytes(request(type_url, names, self._agent, **fields).SerializeToString())
+    def close(self):
+        self.call.cancel()
+        self._requests.put(None)
 
-    async def send_bytes(self, encoded):
-        # If the server has closed the stream, the next read says why.
-        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
-            await self.call.write(encoded)
+    def send(self, type_url, names, **fields):
+        self.send_bytes(request(type_url, names, self._agent, **fields).SerializeToString())
+
+    def send_bytes(self, encoded):
+        self._requests.put(encoded)
 
     async def receive(self):
-        return DiscoveryResponse.FromString(await asyncio.wait_for(self.call.read(), WAIT_S))
+        return DiscoveryResponse.FromString(await asyncio.wait_for(asyncio.to_thread(next, self.call, None), WAIT_S))
 
     async def ask(self, type_url, names, **fields):
         """Send a request, and return the resources of the next response, which must have the same type."""
-        await self.send(type_url, names, **fields)
+        self.send(type_url, names, **fields)
         response = await self.receive()
         assert response.type_url == type_url
         return resources_of(response)
@@ -90,13 +94,13 @@ class AdsStream:
 
     async def follow(self, name):
         """Subscribe to the endpoints of one name, and return them."""
-        await self.send(ENDPOINTS, [name])
+        self.send(ENDPOINTS, [name])
         return await self.weights()
 
     async def status(self):
         """The code and message with which the server closes the stream. No response may come before."""
         try:
-            response = await asyncio.wait_for(self.call.read(), WAIT_S)
+            response = await self.receive()
         except grpc.RpcError as error:
             return error.code().name, error.details()
         raise AssertionError(f"the stream is open, and has received {response!r}")
