@@ -72,8 +72,8 @@ def set_canary(service: str, group: str, percent: float, name: str, stage: bool,
     This creates the route rule if necessary. Use 100 to finish a rollout. The share stays when instances or zones come
     and go.
 
-    The Python client, Traefik, Envoy, SRV records and Consul's weights follow the share. DNS A records, Eureka, and the
-    Java SDK without its RPC library have no weights: they only leave out a group whose share is 0.
+    The Python client, Traefik, Envoy, xDS, SRV records and Consul's weights follow the share. DNS A records, Eureka,
+    and the Java SDK without its RPC library have no weights: they only leave out a group whose share is 0.
 
     Example: artemis canary set orders next 10 --reason "version 2"
     """
