@@ -25,6 +25,7 @@ from benchmarks import (
     slow_disk,
     state,
     watchers,
+    xds,
 )
 from benchmarks.fleet import command as fleet
 from benchmarks.locks import command as locks
@@ -54,6 +55,7 @@ NAMED = {
     "slow-disk": slow_disk.main,
     "state": state.main,
     "watchers": watchers.main,
+    "xds": xds.main,
 }
 
 if sys.argv[1:2] and sys.argv[1] in NAMED:
