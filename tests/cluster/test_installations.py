@@ -77,6 +77,7 @@ SCRIPT = """
 0 token delete orders
 0 debug debug.tar.gz
 0 config print
+1 xds-bootstrap
 0 config reload
 0 region export us --service orders > us.invitation
 0 region list

@@ -28,6 +28,7 @@ import pytest
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
 from jepsen_lite.process import NodeProcess
+from jepsen_lite.proxy import ProxiedCluster
 from jepsen_lite.reaper import Reaper
 from jepsen_lite.regions import link
 from jepsen_lite.registry import REGION
@@ -95,6 +96,10 @@ class XdsCluster(Cluster):
 
     def command_of(self, node):
         return [*super().command_of(node), f"--xds-listen={HOSTS[node]}:{self.xds_port}"]
+
+
+class SeverableXdsCluster(XdsCluster, ProxiedCluster):
+    pass
 
 
 class MemberNames(socketserver.BaseRequestHandler):
@@ -224,8 +229,8 @@ def scenario(tmp_path, go_caller, capsys):
         assert "has rejected a response" not in log.read_text()
 
 
-def start_cluster(scenario, monkeypatch, **options):
-    cluster = scenario.stack.enter_context(checked(XdsCluster(scenario.directory / "here", **options)))
+def start_cluster(scenario, monkeypatch, kind=XdsCluster, **options):
+    cluster = scenario.stack.enter_context(checked(kind(scenario.directory / "here", **options)))
     monkeypatch.setenv("ARTEMIS_SERVERS", ",".join(address.url for address in cluster.addresses.values()))
     return cluster
 
@@ -342,6 +347,23 @@ def test_no_call_fails_when_members_die_or_lose_their_quorum(scenario, monkeypat
     cluster.heal()
     scenario.artemis("pull-out orders b --reason test --by ann --timeout 30s")
     scenario.expect(a=1)
+    assert scenario.failures() == []
+
+
+def test_callers_leave_a_member_that_is_cut_off(scenario, monkeypatch):
+    cluster = start_cluster(scenario, monkeypatch, SeverableXdsCluster)
+    scenario.deploy("a")
+    scenario.deploy("b")
+    cluster.kill("n2", "n3")  # so that all callers choose n1
+    scenario.start_all_callers(cluster)
+    scenario.expect(a=1, b=1)
+    cluster.heal()
+    until_equal(lambda: metric(cluster, "n1", "artemis_xds_streams"), 3)
+
+    cluster.links.isolate("n1")
+    scenario.artemis(f"pull-out orders a --reason test --by ann --timeout 30s --server {cluster.addresses['n2'].url}")
+    until_equal(lambda: metric(cluster, "n1", "artemis_xds_streams"), 0, seconds=150)
+    scenario.expect(b=1)
     assert scenario.failures() == []
 
 

@@ -27,6 +27,11 @@ SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 REQUEST_BYTES_MAX = 1024 * 1024
 SILENT_TICKS_MAX = 10
 """A node that has sent nothing for this long is stalled, and its clients are sent to other members."""
+OUTDATED_TICKS_MAX = 60
+"""A node that may have been out of date for this long closes its port briefly, and again after as long. It cannot tell
+whether it is cut off or the cluster has no quorum: in the first case its clients move, and in the second they return."""
+MOVE_SECONDS = 2.0
+"""How long the port then stays closed. Clients reconnect after about a second."""
 STOP_SECONDS = 0.5
 """Time for the streams to deliver their status before their connections are closed."""
 OPTIONS = {
@@ -46,6 +51,7 @@ OPTIONS = {
     "grpc.http2.min_ping_interval_without_data_ms": 5_000,  # the default of five minutes would drop Envoy's keepalives
 }
 
+_OUTDATED = "this node may be out of date; try another member"
 _decoder = msgspec.msgpack.Decoder[FromNode](FromNode)
 
 
@@ -58,6 +64,7 @@ class XdsServer:
         self._discovery = AggregatedDiscovery(setup, writer)
         self._tls: TlsSettings | None = None
         self._silent_ticks = 0
+        self._outdated_ticks = 0
         self._has_state = asyncio.Event()
 
     async def receive(self) -> None:
@@ -71,6 +78,9 @@ class XdsServer:
                     case NodeState():
                         discovery.state = message
                         discovery.topics.revision = message.revision
+                        # Without streams, closing the port would only turn new clients away.
+                        is_outdated = not message.is_current and bool(discovery.streams)
+                        self._outdated_ticks = self._outdated_ticks + 1 if is_outdated else 0
                         self._has_state.set()
                     case TlsSettings():
                         self._tls = message
@@ -96,6 +106,9 @@ class XdsServer:
             finally:
                 self._discovery.report.is_listening = False
                 await server.stop(STOP_SECONDS)
+            if problem == _OUTDATED:
+                await asyncio.sleep(MOVE_SECONDS)
+                self._outdated_ticks = 0
 
     def _problem(self, tls: TlsSettings | None) -> str | None:
         """Return why a server with these TLS settings must not run, or None."""
@@ -103,6 +116,8 @@ class XdsServer:
             return "this node is not ready"
         if self._silent_ticks >= SILENT_TICKS_MAX:
             return "this node does not respond"
+        if self._outdated_ticks >= OUTDATED_TICKS_MAX:
+            return _OUTDATED
         if tls is not self._tls:
             return "the TLS settings of this node have changed"
         return None
