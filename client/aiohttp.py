@@ -102,7 +102,7 @@ class _ServiceConnector(aiohttp.TCPConnector):
                     break
                 except (aiohttp.ClientError, OSError) as exc:
                     failure = _classify(exc, call)
-                    if not call.retry(failure, request.method, can_replay_body=_can_replay_body(request)):
+                    if not await call.retry(failure, request.method, can_replay_body=_can_replay_body(request)):
                         _raise_described(exc, failure, call)
         finally:
             # An outer middleware may send the request again.

@@ -22,6 +22,7 @@ from requests.utils import select_proxy
 from urllib3.connection import HTTPConnection
 
 from artemis.client.discovery.balancer import Strategy
+from artemis.client.runtime.blocking import run_sync
 from artemis.client.service_calls import (
     KEEPALIVE_S,
     PARSED_MAX,
@@ -135,7 +136,8 @@ class ServiceAdapter(HTTPAdapter):
                 response = self._send_attempt(attempt, rewritten, stream, timeout, verify, cert, proxies)
             except (requests.ConnectionError, requests.Timeout) as exc:
                 can_replay_body = isinstance(request.body, bytes | str | None)
-                if not call.retry(_classify(exc, attempt), request.method or "", can_replay_body=can_replay_body):
+                failure = _classify(exc, attempt)
+                if not run_sync(call.retry(failure, request.method or "", can_replay_body=can_replay_body)):
                     raise type(exc)(call.describe(exc), request=request) from exc
             else:
                 _rewrite_response(response, request, call)

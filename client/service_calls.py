@@ -5,11 +5,12 @@
 - A URL with a port or an IP address is not a service name, and is called directly.
 - A request that cannot connect is retried at other addresses, once each. So is a GET, HEAD or OPTIONS whose connection
   breaks before the response. No other request is sent twice.
+- If all known addresses fail, the service is looked up again, and new ones are tried.
 - Each connection attempt may use half of the remaining connect timeout.
 - ``Host`` is the instance's address, unless the caller has set another.
 - Redirects to the same instance are rewritten to the service name.
 
-This module does no IO. The adapters ``transports`` (httpx), ``requests`` and ``aiohttp`` send the requests, and
+The adapters ``transports`` (httpx), ``requests`` and ``aiohttp`` send the requests, and
 translate the errors of their library to a ``Failure``.
 """
 
@@ -220,7 +221,7 @@ class ServiceCall:
             return self.connect_timeout_s / 2
         return max(0.001, self.remaining_connect_s() / 2)
 
-    def retry(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
+    async def retry(self, failure: Failure, method: str, *, can_replay_body: bool) -> bool:
         """Record that the current attempt has failed. Return True if the request is to go to the new ``endpoint``."""
         if failure is Failure.LOCAL:
             return False
@@ -231,7 +232,10 @@ class ServiceCall:
         if self.remaining_connect_s() <= 0:
             return False
         try:
-            return self._begin_attempt(self._pick_other_than(self._instance))
+            if self._begin_attempt(self._pick_other_than(self._instance)):
+                return True
+            await self._service.recheck()  # the instances may have been replaced without the client hearing of it
+            return self.remaining_connect_s() > 0 and self._begin_attempt(self._pick_other_than(self._instance))
         except ClientClosed:
             return False
 

@@ -10,6 +10,7 @@ import httpx
 from artemis.client.aio import AsyncArtemisClient
 from artemis.client.connection.options import is_of_httpx2
 from artemis.client.discovery.balancer import Strategy
+from artemis.client.runtime.blocking import run_sync
 from artemis.client.service_calls import (
     KEEPALIVE_S,
     Endpoint,
@@ -80,7 +81,7 @@ class ServiceTransport(httpx.BaseTransport):
             try:
                 response = self._transport().handle_request(_rewrite_request(request, call))
             except httpx.TransportError as exc:
-                _retry_or_raise(request, call, exc)
+                run_sync(_retry_or_raise(request, call, exc))
             else:
                 return _rewrite_response(response, request, call)
 
@@ -131,7 +132,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
             try:
                 response = await self._transport.handle_async_request(_rewrite_request(request, call))
             except httpx.TransportError as exc:
-                _retry_or_raise(request, call, exc)
+                await _retry_or_raise(request, call, exc)
             else:
                 return _rewrite_response(response, request, call)
 
@@ -208,9 +209,9 @@ def _rewrite_response(response: httpx.Response, request: httpx.Request, call: Se
     return response
 
 
-def _retry_or_raise(request: httpx.Request, call: ServiceCall, error: httpx.TransportError) -> None:
+async def _retry_or_raise(request: httpx.Request, call: ServiceCall, error: httpx.TransportError) -> None:
     can_replay_body = isinstance(request.stream, httpx.ByteStream)
-    if not call.retry(_classify(error), request.method, can_replay_body=can_replay_body):
+    if not await call.retry(_classify(error), request.method, can_replay_body=can_replay_body):
         raise type(error)(call.describe(error)) from error
 
 

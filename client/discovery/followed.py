@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from artemis.client.connection.connection import Connection
-from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN
+from artemis.client.connection.cursor import REQUEST_INTERVAL_S_MIN, WAIT_S
 from artemis.client.connection.follower import Follower
 from artemis.client.connection.streams import StreamSuspension
 from artemis.client.connection.watch import Watch
@@ -16,6 +16,9 @@ from artemis.client.discovery.service_cache import FIRST_WAIT_S, CachedService, 
 from artemis.client.discovery.streamed_watch import StreamedWatch
 from artemis.client.discovery.views import ServiceView
 from artemis.client.runtime.signals import raised_by_signal_handler
+
+FRESH_S = 1.0
+"""A service that a node has confirmed this recently is not read again when its instances fail."""
 
 
 class FollowedServices:
@@ -55,7 +58,21 @@ class FollowedServices:
                     self._cache.postpone(now, REQUEST_INTERVAL_S_MIN)
                 self._follower.refresh_request(may_wait=self._cache.poll_deadline <= now + FIRST_WAIT_S)
         await self._follower.catch_up()
-        return ServiceView(cached, self._cache, self._follower, any_status=any_status, clock=runtime.clock)
+        recheck = partial(self._recheck, cached)
+        return ServiceView(cached, self._cache, self._follower, recheck, any_status=any_status, clock=runtime.clock)
+
+    async def _recheck(self, cached: CachedService) -> None:
+        """Read a service again, unless the cache is fresh or a read has recently been tried.
+
+        A watch notices a frozen node only after ``WAIT_S``, which is time enough to replace every instance.
+        """
+        with self._runtime.lock:
+            now = self._runtime.clock()
+            is_due = now > cached.confirmed_at + FRESH_S and now > cached.rechecked_at + WAIT_S
+            if is_due and self._cache.last_error is None:
+                cached.rechecked_at = now
+                cached.is_initialized = False
+        await self.follow(cached.service_id, any_status=False)
 
     async def _initialize(self, cached: CachedService) -> None:
         """Read a newly followed service, or wait for the caller that is already reading it: a thousand concurrent
@@ -69,7 +86,7 @@ class FollowedServices:
             return
         cached.first_read = first_read = runtime.new_event()
         try:
-            if self._disk_cache is not None:
+            if self._disk_cache is not None and cached.revision is None:
                 await runtime.run_file_io(partial(self._disk_cache.load, cached, runtime.clock()))
             if self._cache.last_error is None:
                 await self._read(self._cache.read_request([cached]))

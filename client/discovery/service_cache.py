@@ -58,6 +58,8 @@ class CachedService:
         """When a node last confirmed the instances."""
         self.read_at = -math.inf
         """When the next full read is due."""
+        self.rechecked_at = -math.inf
+        """When it was last read because calls to all its instances had failed."""
         self.failures = FailureTracker()
         self.is_initialized = False
         """True after the first attempt to read the service, even if it failed."""

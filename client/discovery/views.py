@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from artemis.client.connection.follower import Follower
@@ -26,6 +26,7 @@ class ServiceView:
         service: CachedService,
         services: ServiceCache,
         follower: Follower[Any],
+        recheck: Callable[[], Awaitable[None]],
         *,
         any_status: bool,
         clock: Callable[[], float],
@@ -33,6 +34,8 @@ class ServiceView:
         self._service = service
         self._cache = services
         self._follower = follower
+        self.recheck = recheck
+        """For the adapters: updates the view from a node, after all known instances have failed."""
         self._any_status = any_status
         self._clock = clock
 
