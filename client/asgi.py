@@ -22,8 +22,8 @@ from urllib.parse import urlsplit
 from artemis.client import ArtemisError, AsyncArtemisClient, Check, Instance, InvalidInput
 from artemis.client.checks import checked_checks
 from artemis.client.listings import Listing, Port, SharedListing, WorkerListing
-from artemis.client.serving import DRAIN_S, ServerOptions, server_options
-from artemis.client.supervisor import Supervisor
+from artemis.client.serving import DRAIN_S, POLL_S, ServerOptions, server_options
+from artemis.client.supervisor import Supervisor, uvicorn_server
 from artemis.worker_ids import worker_instance
 
 logger = logging.getLogger("artemis.client")
@@ -69,11 +69,7 @@ def register(
         # A server that listens only on loopback, as uvicorn does by default, must not be listed at another address.
         own_port = Port([instance.ip], own_port.number)
 
-    def new_listing(supervisor: Supervisor | None) -> Listing:
-        listing_type = Listing if supervisor is None else SharedListing
-        return listing_type(own_client, instance, options)
-
-    return _lifespan(own_client, new_listing, own_port, drain_s)
+    return _lifespan(own_client, lambda: SharedListing(own_client, instance, options), own_port, drain_s)
 
 
 def lifespan(
@@ -102,7 +98,7 @@ def lifespan(
     own_port = _port_of(instance, port)
     options = ServerOptions(drain_s, ttl_ms, checked_checks(checks))
 
-    def new_listing(_supervisor: Supervisor | None) -> Listing:
+    def new_listing() -> Listing:
         return WorkerListing(client, worker_instance(instance, os.getpid()), options)
 
     return _lifespan(client, new_listing, own_port, drain_s)
@@ -115,16 +111,17 @@ def _port_of(instance: Instance, port: int | None) -> Port:
     return Port(["127.0.0.1", "::1", url.hostname], port or url.port or (443 if url.scheme == "https" else 80))
 
 
-def _lifespan(
-    client: AsyncArtemisClient, new_listing: Callable[[Supervisor | None], Listing], port: Port, drain_s: float
-) -> Lifespan:
+def _lifespan(client: AsyncArtemisClient, new_listing: Callable[[], Listing], port: Port, drain_s: float) -> Lifespan:
     @asynccontextmanager
     async def run(app: object) -> AsyncIterator[None]:
         async with client:
-            supervisor = Supervisor.detect(signal.getsignal(signal.SIGTERM))
-            listing = new_listing(supervisor)
-            registering = asyncio.create_task(listing.run(port, supervisor))
+            handler = signal.getsignal(signal.SIGTERM)
+            supervisor = Supervisor.detect(handler)
+            server = uvicorn_server(handler)
+            listing = new_listing()
+            registering = asyncio.create_task(_list_when_started(listing, port, supervisor, server))
             signals = _StopSignals(listing, registering, supervisor, drain_s)
+            signals.is_stop = getattr(server, "should_exit", False)  # a signal has arrived during the import
             try:
                 with signals.installed():
                     yield
@@ -135,6 +132,15 @@ def _lifespan(
             await listing.end(is_replaced=may_be_replaced and await port.accepts())
 
     return run
+
+
+async def _list_when_started(listing: Listing, port: Port, supervisor: Supervisor | None, server: Any) -> None:
+    """Register once uvicorn serves. Until then an open port is another process's, and this one may fail to bind it."""
+    await listing.join(is_supervised=supervisor is not None)
+    while not getattr(server, "started", True):  # noqa: ASYNC110 - uvicorn has no event for this
+        await asyncio.sleep(POLL_S)
+    if not getattr(server, "should_exit", False):
+        await listing.run(port, supervisor)
 
 
 class _StopSignals:

@@ -139,7 +139,10 @@ class BaseClient(ABC, Generic[TransportT, RegistrationT, LockT, CampaignT, KeysT
 
         Raises ``InvalidInput``.
         """
-        return local_instance(self._configured_urls, service_id, {**fields, "port": port})
+        instance = local_instance(self._configured_urls, service_id, {**fields, "port": port})
+        if "://" not in (instance.url or ""):
+            raise InvalidInput("url", f"must have a scheme such as http://, not {instance.url!r}")
+        return instance
 
     @staticmethod
     @abstractmethod

@@ -16,8 +16,8 @@ import tempfile
 import time
 from collections.abc import Sequence
 
-from artemis.client import ArtemisError, AsyncArtemisClient, AsyncRegistration, Instance, Refused, Unavailable
-from artemis.client.serving import POLL_S, WARN_AFTER_S, ServerOptions
+from artemis.client import ArtemisError, AsyncArtemisClient, AsyncRegistration, Instance, Unavailable
+from artemis.client.serving import POLL_S, WARN_AFTER_S, ServerOptions, remove_address, remove_instances
 from artemis.client.supervisor import Supervisor
 from artemis.worker_ids import WORKER_OF
 
@@ -54,7 +54,7 @@ class Port:
 
 
 class Listing:
-    """The instance of a server that has one process."""
+    """The registration of one process, from the start of its server to its end."""
 
     is_shared = False
 
@@ -63,6 +63,9 @@ class Listing:
         self._instance = instance
         self._options = options
         self.registration: AsyncRegistration | None = None
+
+    async def join(self, *, is_supervised: bool) -> None:
+        """Tell the other processes at the address that this one is about to serve."""
 
     async def run(self, port: Port, supervisor: Supervisor | None) -> None:
         """Register the instance as soon as ``port`` accepts connections."""
@@ -91,30 +94,23 @@ class Listing:
     async def end(self, *, is_replaced: bool) -> None:
         """Prepare for the end of this process, which then closes the client."""
 
-    async def _remove(self, instances: Sequence[Instance]) -> None:
-        """Unregister instances that this client does not own. Raises ``ArtemisError``."""
-        # The route of applications, which needs no more permission than registering does.
-        body = {"instances": [instance.to_dict() for instance in instances]}
-        reply = await self._client.request("/api/registry/unregister.json", body=body)
-        for failed in reply.content.get("failed_instances") or ():
-            raise Refused(failed["error_code"], failed.get("error_message", ""))
-
 
 class SharedListing(Listing):
-    """The one instance of a server with several workers. All of them renew it, and the last to stop unregisters it.
+    """The one instance of a server. All its workers renew it, and the last to stop unregisters it.
 
     uvicorn sends the same SIGTERM for a reload and for a stop. So each worker that serves holds a shared lock on a
     file, and the last one is the one that can then lock it exclusively.
     """
 
     is_shared = True
+    _is_supervised = False
     _lock_file: int | None = None
 
-    async def run(self, port: Port, supervisor: Supervisor | None) -> None:
+    async def join(self, *, is_supervised: bool) -> None:
+        self._is_supervised = is_supervised
         self._lock_file = self._open_lock_file()
         while not self._try_lock(is_exclusive=False):  # noqa: ASYNC110 - a predecessor is just unregistering
             await asyncio.sleep(POLL_S)
-        await super().run(port, supervisor)
 
     async def unregister(self) -> None:
         if self.registration is not None:
@@ -122,11 +118,13 @@ class SharedListing(Listing):
                 return
             await self.registration.wait(CONNECT_S)  # a first registration that is in flight must not arrive last
             await self.registration.unregister()  # for a shared one, this only stops the heartbeats
+        elif not self._is_supervised:
+            return  # it has never served, so a listed instance is that of the server which has the port
         try:
             self._close_lock_file()
             self._lock_file = self._open_lock_file()
             if self._try_lock(is_exclusive=True):
-                await self._remove([self._instance])
+                await remove_address(self._client.request, self._instance)
         finally:
             self._close_lock_file()
 
@@ -148,7 +146,7 @@ class SharedListing(Listing):
             path = os.path.join(tempfile.gettempdir(), f"artemis-{digest[:16]}.lock")
             return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         except OSError as exc:
-            logger.warning("without a temporary file, a reload unlists %r briefly: %s", self._instance.instance_id, exc)
+            self._warn_of_missing_lock(exc)
             return None
 
     def _try_lock(self, *, is_exclusive: bool) -> bool:
@@ -160,8 +158,13 @@ class SharedListing(Listing):
             except (BlockingIOError, PermissionError):
                 return False
             except OSError as exc:
-                logger.warning("without file locks, a reload unlists %r briefly: %s", self._instance.instance_id, exc)
+                self._warn_of_missing_lock(exc)
         return True
+
+    def _warn_of_missing_lock(self, error: OSError) -> None:
+        if self._is_supervised:
+            name = self._instance.instance_id
+            logger.warning("without a lock on a temporary file, a reload unlists %r briefly: %s", name, error)
 
     def _close_lock_file(self) -> None:
         if self._lock_file is not None:
@@ -223,7 +226,8 @@ class WorkerListing(Listing):
             serving = [each for each in workers if each["in_traffic"]]
             if serving and all(each in exited for each in serving) and not is_stop:
                 return False
-            await self._remove([own.replace(instance_id=each["instance_id"]) for each in exited])
+            instances = [own.replace(instance_id=each["instance_id"]) for each in exited]
+            await remove_instances(self._client.request, instances)
         except Unavailable:
             return False
         except ArtemisError as exc:

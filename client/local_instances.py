@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
@@ -35,8 +37,10 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
     if (":" in ip or "/" in ip) and not _is_ip(ip):
         raise InvalidInput("ip", f"must be an address without scheme or port, not {given['ip']!r}")
     if not ip and url is None:
-        ip = _local_address(nodes)
-    elif not ip and _is_ip(parts.hostname or ""):
+        ip = local_address(nodes) or ""
+        if not ip and has_address:
+            raise InvalidInput("ip", "is required, because neither a node's name nor this machine's resolves to one")
+    elif not ip and re.fullmatch(r"[\d.]+|.*:.*", parts.hostname or ""):
         ip = parts.hostname
 
     host = f"[{ip}]" if ":" in ip else ip
@@ -44,7 +48,9 @@ def local_instance(nodes: Sequence[str], service_id: str, fields: Mapping[str, A
         "region_id": os.environ.get("ARTEMIS_REGION"),
         "zone_id": os.environ.get("ARTEMIS_ZONE"),
         "instance_id": f"{host_name}-{port}" if has_address else host_name,
-        "url": f"{given.get('protocol', 'http')}://{host}:{port}/" if has_address else f"process://{host}/",
+        "url": f"{given.get('protocol', 'http')}://{host}:{port}/"
+        if has_address
+        else f"process://{host or host_name}/",
         "status": "up",
     }
     instance = Instance(**{**defaults, **given, "ip": ip, "port": port})
@@ -79,16 +85,19 @@ def _is_ip(text: str) -> bool:
     return True
 
 
-def _local_address(nodes: Sequence[str]) -> str:
-    """Return the local IP address on the route to the cluster. Connecting a UDP socket sends nothing."""
-    error = None
+def local_address(nodes: Sequence[str]) -> str | None:
+    """Return the local IP address on the route to the cluster, or None. Connecting a UDP socket sends nothing."""
     for node in nodes:
-        try:
+        with suppress(OSError, ValueError):  # the name of a node that is down may not resolve
             parts = urlsplit(node)
             family, _, _, _, address = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect(address)
                 return str(probe.getsockname()[0])
-        except (OSError, ValueError) as exc:  # the name of a node that is down may not resolve
-            error = exc
-    raise InvalidInput("ip", f"is required, because the address of this machine cannot be found: {error}")
+    # In containers, where the names vanish with the nodes, the host name resolves to the container's address.
+    with suppress(OSError, ValueError):
+        for *_, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_DGRAM):
+            found = ip_address(address[0])
+            if not (found.is_loopback or found.is_link_local):
+                return str(found)
+    return None

@@ -1,24 +1,31 @@
-"""What the adapters for web servers share: their arguments, and how to tell that a server serves."""
+"""What the adapters for web servers share: their arguments, and how they list and unlist an address."""
 
 from __future__ import annotations
 
 import math
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from artemis.client.checks import Check, checked_checks
 from artemis.client.connection.factory import checked_ttl
+from artemis.client.errors import Refused
+from artemis.client.results import Reply
 from artemis.errors import InvalidInput
+from artemis.model import Instance
 
 DRAIN_S = 3.0
 """The default of ``artemis run --drain``."""
+TTL_MS_MIN = 1_000
+"""The shortest TTL that nodes accept by default. A lower value was most likely meant as seconds."""
 POLL_S = 0.05
 """Delay between attempts to connect to the application's port."""
 WARN_AFTER_S = 10.0
 """A warning is logged if the application still does not serve after this many seconds."""
 
+Request = Callable[..., Awaitable[Reply]]
+"""The ``request`` method of a client."""
 Address = tuple[Any, ...] | str
 """A socket address: host and port, or the path of a Unix socket."""
 
@@ -33,9 +40,25 @@ def server_options(drain_s: float, ttl_ms: int | None, checks: Sequence[Check]) 
     """Validate the arguments at start, because they are used only later. Raises ``InvalidInput``."""
     if isinstance(drain_s, bool) or not isinstance(drain_s, int | float) or not 0 <= drain_s < math.inf:
         raise InvalidInput("drain_s", f"must be a number of seconds, 0 or higher, not {drain_s!r}")
-    if ttl_ms is not None:
-        checked_ttl("ttl_ms", ttl_ms)
+    if ttl_ms is not None and checked_ttl("ttl_ms", ttl_ms) < TTL_MS_MIN:
+        raise InvalidInput("ttl_ms", f"must be at least {TTL_MS_MIN} milliseconds, not {ttl_ms}")
     return ServerOptions(drain_s, ttl_ms, checked_checks(checks))
+
+
+async def remove_instances(request: Request, instances: Sequence[Instance]) -> None:
+    """Unregister instances that the client does not own. Raises ``ArtemisError``."""
+    # The route of applications, which needs no more permission than registering does.
+    body = {"instances": [instance.to_dict() for instance in instances]}
+    reply = await request("/api/registry/unregister.json", body=body)
+    for failed in reply.content.get("failed_instances") or ():
+        raise Refused(failed["error_code"], failed.get("error_message", ""))
+
+
+async def remove_address(request: Request, instance: Instance) -> None:
+    """Unregister ``instance`` whichever process has registered it, unless it has moved. Raises ``ArtemisError``."""
+    reply = await request("/api/instances", {"service": instance.service_id, "instance": instance.instance_id})
+    if any(row.get("url") == instance.url for row in reply.content["instances"]):
+        await remove_instances(request, [instance])
 
 
 class AcceptProbe:

@@ -10,12 +10,14 @@ from __future__ import annotations
 import math
 import multiprocessing
 import os
+import re
 import socket
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 NEW_WORKER_S = 1.0
 """A worker counts as just started for this long."""
@@ -35,8 +37,7 @@ class Supervisor:
         """Return the parent if it is Gunicorn or uvicorn. Other servers stop their workers without a signal."""
         if "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
             return cls(is_gunicorn=True)
-        server = getattr(sigterm_handler, "__self__", None)
-        if type(server).__module__.startswith("uvicorn") and multiprocessing.parent_process() is not None:
+        if uvicorn_server(sigterm_handler) is not None and multiprocessing.parent_process() is not None:
             return cls(is_gunicorn=False)
         return None
 
@@ -60,24 +61,38 @@ class Supervisor:
     def is_reloading(self) -> bool:
         """Whether the SIGTERM that this worker has just received is part of a reload.
 
-        uvicorn stops a worker only after its successor serves, so the worker need not know.
+        Since version 0.51, uvicorn stops a worker only after its successor serves, so the worker need not know. Earlier
+        ones stop each worker right after they have started the successor of the previous one.
         """
         if not self.is_gunicorn:
-            return False
+            version = tuple(map(int, re.findall(r"\d+", sys.modules["uvicorn"].__version__)))
+            if version >= (0, 51):
+                return False
+            return _age_s("self") >= NEW_WORKER_S and any(age_s < NEW_WORKER_S for age_s in self._worker_ages_s())
         has_stopped = self.has_stopped_listening()
         if has_stopped is None:
             return self._has_doubled_its_workers()
         return not has_stopped
 
     def _has_doubled_its_workers(self) -> bool:
+        ages_s = self._worker_ages_s()
+        new_count = sum(age_s < NEW_WORKER_S for age_s in ages_s)
+        old_count = sum(NEW_WORKER_S <= age_s < math.inf for age_s in ages_s)
+        return _age_s("self") >= NEW_WORKER_S and new_count >= max(1, old_count)
+
+    def _worker_ages_s(self) -> list[float]:
+        """Return the ages of the parent's children, or none if they are hidden."""
         try:
             siblings = Path(f"/proc/{self._pid}/task/{self._pid}/children").read_text().split()
         except OSError:
-            return False
-        ages_s = [_age_s(pid) for pid in siblings]
-        new_count = sum(age_s < NEW_WORKER_S for age_s in ages_s)
-        old_count = sum(NEW_WORKER_S <= age_s < math.inf for age_s in ages_s)
-        return _age_s("self") >= NEW_WORKER_S and new_count >= old_count
+            return []
+        return [_age_s(pid) for pid in siblings]
+
+
+def uvicorn_server(sigterm_handler: object) -> Any:
+    """Return the ``uvicorn.Server`` that handles SIGTERM in this process, or None under another server."""
+    server = getattr(sigterm_handler, "__self__", None)
+    return server if type(server).__module__.startswith("uvicorn") else None
 
 
 def _sockets(pid: str) -> Iterator[tuple[int, str]]:

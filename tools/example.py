@@ -102,6 +102,7 @@ def _describe(shop: Shop, node_url: str, port: int) -> None:
         print(f"  {name:17} pid {process.pid}")
     print(f"\nSee it in a browser: {node_url}/ui/\nTry in another terminal:\n")
     print(f'export PATH="{PROGRAMS}:$PATH" ARTEMIS_SERVERS={shop.environment["ARTEMIS_SERVERS"]}')
+    print(f'export SHOP_DATA="{shop.directory}"')
     print(f"curl -d item=tea -d count=3 http://{HOST}:{port}/orders")
     print("artemis services\nartemis kv put shop/limit 2\nartemis primary move scheduler")
     print("\nCtrl-C stops everything.\n", flush=True)

@@ -43,7 +43,7 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["shop.example"], SECRET_KEY="test")
 urlpatterns = [path("", lambda request: HttpResponse(str(os.getpid())))]
 app = get_wsgi_application()
 """
@@ -81,8 +81,8 @@ class Site:
         (self.directory / "application.py").write_text(application)
         return python_module(self.directory, self.variables, "gunicorn", *options, "application:app")
 
-    def asgi(self, server, *options, arguments=""):
-        source = IMPORT + self.recipe("application.py", arguments) + FASTAPI_ROUTE
+    def asgi(self, server, *options, arguments="", extra=""):
+        source = IMPORT + extra + self.recipe("application.py", arguments) + FASTAPI_ROUTE
         (self.directory / "application.py").write_text(source)
         if server == "gunicorn":
             address = [f"--bind=127.0.0.1:{self.port}", UVICORN_WORKER]
@@ -131,6 +131,11 @@ class Site:
 def site(tmp_path, node, service):
     with ArtemisClient([node]) as client:
         yield Site(tmp_path, node, client, service)
+
+
+def accepts(port):
+    with socket.socket() as connection:
+        return connection.connect_ex(("127.0.0.1", port)) == 0
 
 
 def check_drain(site, server, send=os.kill):
@@ -261,7 +266,8 @@ def test_gunicorn_stays_listed_through_an_upgrade_with_sigusr2(site):
         assert site.serving_worker().isdigit()
         assert set(site.changes_since(revision)) == {"change"}
         os.kill(new_pid, signal.SIGTERM)
-        until_equal(site.listed, [])
+        until(lambda: not accepts(site.port))
+        assert site.listed() == []
 
 
 def test_gunicorn_with_tls_has_an_https_url(site):
@@ -276,14 +282,57 @@ def test_gunicorn_with_tls_has_an_https_url(site):
 
 
 def test_gunicorn_behind_a_unix_socket_lists_the_port_of_its_proxy(site):
-    with site.gunicorn(FLASK, "--bind=unix:socket", arguments=f"port={site.port}") as master:
+    with site.gunicorn(FLASK, "--bind=unix:socket", arguments=f"port={site.port}"):
         site.until_listed()
-        site.gunicorn(FLASK, arguments="port=1")  # only writes the files
+
+
+def test_a_reload_applies_changed_arguments_and_a_changed_address(site):
+    def reload(arguments):
+        (site.directory / "gunicorn.conf.py").write_text(site.recipe("gunicorn.conf.py", arguments))
         master.send_signal(signal.SIGHUP)
-        until(lambda: "a reload does not apply changed arguments" in site.log)
+
+    with site.gunicorn(FLASK, arguments="ttl_ms=600_000") as master:
+        revision = site.until_listed()
+        reload("ttl_ms=600_000, group_id='next'")
+        until_equal(lambda: site.changes_since(revision), ["change"])
+        assert site.client.lookup(site.service).instances[0].group_id == "next"
+        site.port = free_ports(1)[0]
+        reload("")
+        site.until_listed()
+        assert site.serving_worker().isdigit()
 
 
-REMOTE_CLUSTER = "import artemis.client.local_instances as i; i._local_address = lambda nodes: '192.0.2.7'\n"
+def test_gunicorn_keeps_idle_connections_for_longer_than_its_callers(site):
+    source = (
+        FLASK
+        + """
+import gc
+workers = [each for each in gc.get_objects() if type(each).__name__ == "ThreadWorker"]
+print("keepalive", [each.cfg.keepalive for each in workers], flush=True)
+"""
+    )
+    with site.gunicorn(source, "--threads=2") as master:
+        site.until_listed()
+        master.send_signal(signal.SIGHUP)
+        until(lambda: site.log.count("keepalive [") == 2)
+    assert set(re.findall(r"\d+", "".join(re.findall(r"keepalive \[.*", site.log)))) == {"5"}
+
+
+@pytest.mark.parametrize("server", ["hook", "uvicorn"])
+def test_a_server_that_has_restarted_after_a_crash_is_unlisted_before_its_drain(site, server):
+    def start():
+        arguments = "drain_s=600, ttl_ms=600_000"
+        return site.gunicorn(FLASK, arguments=arguments) if server == "hook" else site.asgi(server, arguments=arguments)
+
+    with start():
+        revision = site.until_listed()
+    until(lambda: not accepts(site.port))
+    with start() as process:
+        until(lambda: site.changes_since(revision))
+        check_drain(site, process)
+
+
+REMOTE_CLUSTER = "import artemis.client.local_instances as i; i.local_address = lambda nodes: '192.0.2.7'\n"
 
 
 @pytest.mark.parametrize(
@@ -293,7 +342,7 @@ REMOTE_CLUSTER = "import artemis.client.local_instances as i; i._local_address =
         ({}, [], "zone='a'", "", "Error: artemis: zone: is not a field"),
         ({}, [], "drain_s='3s'", "", "drain_s: must be a number of seconds"),
         ({}, ["--bind=unix:socket"], "", "", "Error: artemis: port: is required"),
-        ({}, [], "", REMOTE_CLUSTER, "Error: artemis: bind: is 127.0.0.1, which other machines cannot reach"),
+        ({}, [], "", REMOTE_CLUSTER, "Error: artemis: bind: is 127.0.0.1, but this machine is 192.0.2.7"),
     ],
 )
 def test_a_wrong_variable_or_argument_stops_gunicorn_at_start(site, variables, options, arguments, prelude, message):
@@ -323,6 +372,60 @@ def test_uvicorn_is_listed_and_drained(site):
     with site.asgi("uvicorn", arguments="drain_s=600") as server:
         site.until_listed()
         check_drain(site, server)
+
+
+def test_a_uvicorn_that_cannot_bind_its_port_leaves_the_running_one_listed(site):
+    with site.asgi("uvicorn"):
+        revision = site.until_listed()
+        arguments = ["uvicorn", f"--port={site.port}", "application:app"]
+        with python_module(site.directory, site.variables, *arguments, log_name="second") as second:
+            assert second.wait(60) != 0
+        assert site.changes_since(revision) == []
+
+
+def test_a_uvicorn_that_is_stopped_while_its_workers_import_is_never_listed(site):
+    (site.directory / "hold").touch()
+    revision = site.client.lookup(site.service).revision
+    with site.asgi("uvicorn", "--workers=2") as server:
+        until(lambda: len(site.workers()) == 2)
+        server.terminate()
+        until(lambda: site.log.count("Terminated child process") == 2)
+        (site.directory / "hold").unlink()
+        assert server.wait(60) == 0
+    assert site.changes_since(revision) == []
+
+
+OLD_UVICORN = """
+import uvicorn
+from uvicorn.supervisors import multiprocess
+
+uvicorn.__version__ = "0.50.0"
+
+def restart_all(self):
+    # As before version 0.51: stop a worker, start its successor, and go on without waiting for that.
+    for index, worker in enumerate(self.processes):
+        worker.terminate()
+        worker.join()
+        self.processes[index] = multiprocess.Process(self.config, self.sockets)
+        self.processes[index].start()
+
+multiprocess.Multiprocess.restart_all = restart_all
+if __name__ == "__main__":
+    from uvicorn.main import main
+    main()
+"""
+
+
+def test_a_uvicorn_that_stops_workers_before_their_successors_serve_stays_listed(site):
+    (site.directory / "old_uvicorn.py").write_text(OLD_UVICORN)
+    slow_machine = "import artemis.client.supervisor as s; s.NEW_WORKER_S = 2.0\ntime.sleep(2)\n"
+    with site.asgi("old_uvicorn", "--workers=2", arguments="drain_s=0.1, ttl_ms=600_000", extra=slow_machine) as server:
+        revision = site.until_listed()
+        until(lambda: site.log.count("Application startup complete") == 2)
+        (site.directory / "hold").touch()
+        server.send_signal(signal.SIGHUP)
+        until(lambda: len(site.workers()) == 4)
+        assert "delete" not in site.changes_since(revision)
 
 
 def test_the_last_worker_of_uvicorn_unlists_it_before_the_drain(site):

@@ -28,8 +28,8 @@ REQUEST_BYTES_MAX = 1024 * 1024
 SILENT_TICKS_MAX = 10
 """A node that has sent nothing for this long is stalled, and its clients are sent to other members."""
 OUTDATED_TICKS_MAX = 60
-"""A node that may have been out of date for this long closes its port briefly, and again after as long. It cannot tell
-whether it is cut off or the cluster has no quorum: in the first case its clients move, and in the second they return."""
+"""A node that may be out of date closes its port briefly at this interval. It cannot tell whether it is cut off or the
+cluster has no quorum: in the first case its clients move, and in the second they return."""
 MOVE_SECONDS = 2.0
 """How long the port then stays closed. Clients reconnect after about a second."""
 STOP_SECONDS = 0.5

@@ -169,7 +169,7 @@ def test_register_lists_the_server_for_as_long_as_the_application_runs() -> None
 
 
 def test_a_server_on_loopback_is_not_listed_at_another_address(monkeypatch, caplog) -> None:
-    monkeypatch.setattr("artemis.client.local_instances._local_address", lambda nodes: "127.0.0.2")
+    monkeypatch.setattr("artemis.client.local_instances.local_address", lambda nodes: "127.0.0.2")
     monkeypatch.setattr("artemis.client.listings.WARN_AFTER_S", 0)
     with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
         registered = asgi.register("orders", listener.getsockname()[1], client=memory.async_client())
@@ -180,7 +180,16 @@ def test_a_server_on_loopback_is_not_listed_at_another_address(monkeypatch, capl
 
 @pytest.mark.parametrize(
     ("field", "value"),
-    [("port", None), ("drain_s", -1), ("ttl_ms", "20s"), ("checks", "http"), ("client", "n1"), ("group", "next")],
+    [
+        ("port", None),
+        ("drain_s", -1),
+        ("ttl_ms", "20s"),
+        ("ttl_ms", 20),
+        ("url", "127.0.0.1:8000"),
+        ("checks", "http"),
+        ("client", "n1"),
+        ("group", "next"),
+    ],
 )
 def test_register_names_a_wrong_argument(field, value) -> None:
     with pytest.raises(InvalidInput) as caught:
@@ -192,6 +201,7 @@ def test_of_the_workers_that_share_an_instance_only_the_last_unregisters_it(tmp_
     async def serve_and_stop(memory, observer, port):
         async with memory.async_client() as client:
             listing = SharedListing(client, instance, ServerOptions(0, None, ()))
+            await listing.join(is_supervised=True)
             await listing.run(Port(["127.0.0.1"], port), None)
             await listing.end(is_replaced=False)
         return len(observer.lookup("orders").instances)

@@ -166,8 +166,10 @@ def test_a_process_without_a_port_is_covered_by_a_pull_out_of_its_host_name():
     assert (instance.instance_id, configured_id(instance)) == (f"{HOST}-{os.getpid()}", HOST.lower())
 
 
-def test_the_address_is_found_while_the_name_of_one_node_does_not_resolve(environment, monkeypatch):
+def test_the_address_is_found_while_the_names_of_nodes_do_not_resolve(environment, monkeypatch):
     def resolve(host, port, **options):
+        if host == HOST:
+            return getaddrinfo(own_address, port, **options)
         if host == "gone.test":
             raise socket.gaierror("no such name")
         return getaddrinfo(host, port, **options)
@@ -177,6 +179,10 @@ def test_the_address_is_found_while_the_name_of_one_node_does_not_resolve(enviro
     environment(SERVERS="gone.test,127.0.0.1")
     assert local_instance("orders", 1).ip == "127.0.0.1"
     environment(SERVERS="gone.test")
+    own_address = "192.0.2.7"
+    assert local_instance("orders", 1).ip == own_address
+    own_address = "127.0.1.1"
+    assert local_instance("scheduler").url == f"process://{HOST}/"
     with pytest.raises(InvalidInput, match=r"^ip: is required"):
         local_instance("orders", 1)
 
