@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -10,17 +11,24 @@ from typing import Any
 import click
 
 from artemis.api.cli.api_client import http, read
-from artemis.api.cli.options import CliCommand, not_blank
+from artemis.api.cli.options import CliCommand
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, show, warn
 from artemis.api.config.addresses import Address, Url
 
 Settings = dict[str, str]
 
 
+def _target(text: str) -> str:
+    """Parse ``--address``: ``HOST:PORT``, or a gRPC target with a scheme of its own. Raises ``BadParameter``."""
+    if text.lower().startswith(("http://", "https://")) or not re.fullmatch(r"\S+:\d+|unix\S*:\S+", text):
+        raise click.BadParameter(f"must be HOST:PORT or a gRPC target such as dns:///xds.example:8502, not {text!r}")
+    return text
+
+
 @click.command("xds-bootstrap", cls=CliCommand, short_help="Print the bootstrap file for gRPC applications.")
 @click.option(
     "--address",
-    type=not_blank,
+    type=_target,
     metavar="TARGET",
     help="One gRPC target for all members, such as a DNS name or load balancer with its port.",
 )
@@ -48,8 +56,13 @@ def xds_bootstrap(address: str | None, ca_file: str | None, cert_file: str | Non
             raise CommandError(f"the member at {url} has no TLS, so it cannot use certificates", EXIT_USAGE)
         uri = address or _address_of(url, settings)
         servers[uri] = {"server_uri": uri, "channel_creds": [credentials], "server_features": ["xds_v3"]}
-    if cert_file is None and any(each["tls_client_certificates"] != "ignored" for each in members.values()):
+    checks_certificates = any(each["tls_client_certificates"] != "ignored" for each in members.values())
+    if cert_file is None and checks_certificates:
         warn("the members require a client certificate for xDS; pass --cert-file and --key-file")
+    elif cert_file is not None and not checks_certificates:
+        warn('the members ignore client certificates; set tls_client_certificates = "accepted" on them')
+    if address is not None and any(each["tls_cert_file"] for each in members.values()):
+        hint("The certificate of each member must name the host of --address; see artemis tls issue.")
     if len(servers) > 1:
         hint("A running channel gets no changes while its member is down. With --address, it moves to another.")
     bootstrap = {"xds_servers": list(servers.values()), "node": {"id": socket.gethostname()}}
@@ -90,6 +103,9 @@ def _xds_members() -> dict[Url, Settings]:
 def _address_of(url: Url, settings: Settings) -> Address:
     """Return where clients reach the xDS server of a member. Its certificate names the host of its URL."""
     listen = Address(settings["xds_listen"])
+    if listen.is_loopback and not url.address.is_loopback:
+        warn(f"the member at {url} serves xDS on {listen}, which other machines cannot reach")
+        return listen
     if listen.is_unspecified or settings["tls_cert_file"]:
         return url.address.with_port(listen.port)
     return listen

@@ -19,7 +19,9 @@ def peer_names(connection: ssl.SSLObject) -> frozenset[str]:
     """Return the common name and the alternative names in the peer's certificate."""
     certificate: dict[str, Any] = connection.getpeercert() or {}
     subject = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
-    return frozenset((*subject, *(value for _kind, value in certificate.get("subjectAltName", ()))))
+    # The value of a directory name is a tuple.
+    alternatives = [value for _kind, value in certificate.get("subjectAltName", ()) if isinstance(value, str)]
+    return frozenset((*subject, *alternatives))
 
 
 def link_error(dialer: ssl.SSLContext, listener: ssl.SSLContext, node_id: str) -> str | None:

@@ -24,6 +24,9 @@ import dns.rrset
 import grpc
 import httpx
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from artemis.api.cli import tools
 from jepsen_lite.cluster import HOST, Cluster, free_ports
@@ -36,6 +39,7 @@ from tests.cluster.calls import checked
 from tests.support import programs
 from tests.support.paths import ROOT
 from tests.support.waiting import until, until_equal
+from tests.support.xds import certificate_pem, key_pem
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -430,6 +434,19 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     expect_refusal("edge", "requires the read permission")
     expect_refusal("former", "the client certificate is revoked")
 
+    # HTTP refuses a weak key in the handshake, but grpcio's TLS library does not.
+    (folder / "weak").mkdir()
+    authority = x509.load_pem_x509_certificate((folder / "ca.pem").read_bytes())
+    authority_key = serialization.load_pem_private_key((folder / "ca-key.pem").read_bytes(), None)
+    key = rsa.generate_private_key(65537, 1024)
+    (folder / "weak" / "key.pem").write_bytes(key_pem(key))
+    (folder / "weak" / "cert.pem").write_bytes(certificate_pem("billing", key, authority.subject, authority_key))
+    expect_refusal("weak", "RSA key of 1024 bits")
+
+    # Failed handshakes, which anybody can cause, are not logged.
+    with socket.create_connection((HOST, xds_port), 10) as plain, contextlib.suppress(ssl.SSLError):
+        ssl.create_default_context().wrap_socket(plain, server_hostname="other.example")
+
     # The node gets a new certificate.
     scenario.artemis(f"tls issue {folder} n1 {HOST}")
     scenario.artemis("config reload")
@@ -444,7 +461,7 @@ def test_a_secure_cluster_serves_only_those_with_a_valid_certificate_and_token(s
     scenario.expect(["envoy"], b=1)
     scenario.expect(["grpcio", "go"], a=1, b=1)
     assert scenario.failures() == []
-    assert not re.search("Traceback|has rejected a response", node.log_path.read_text())
+    assert not re.search("Traceback|has rejected a response|other.example", node.log_path.read_text())
 
 
 def served_certificate(port, folder):

@@ -6,14 +6,17 @@ import contextlib
 import grpc
 import httpx
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
+from artemis.api.cli import tools
 from artemis.api.config.settings import AccessSettings, HttpSettings
 from artemis.api.protocols.xds import process, publisher, server, service, streams
-from artemis.api.protocols.xds.messages import NAMES_MAX
+from artemis.api.protocols.xds.messages import NAMES_MAX, TlsSettings
 from artemis.api.protocols.xds.resources import CLUSTER, ENDPOINTS, LISTENER
 from tests.support.http import ADMIN, Api, snake_instance, snake_key
 from tests.support.loopback import LoopbackCluster
-from tests.support.xds import AdsStream, eventually, resources_of, weights_of, xds_server
+from tests.support.xds import AdsStream, certificate_pem, eventually, resources_of, weights_of, xds_server
 
 pytestmark = pytest.mark.anyio
 
@@ -142,6 +145,24 @@ async def test_the_primary_has_a_name_unless_a_service_has_taken_it(site):
     assert await stream.follow("primary.orders") == [{"10.0.0.2:80": 1}]
     await site.register(instance(3, "primary.orders"))
     assert await stream.weights() == [{"10.0.0.3:80": 1}]
+
+
+async def test_a_primary_needs_no_weight(site):
+    await site.register(instance(1), instance(2, metadata={"tags": "primary", "weight": "0"}))
+    assert await site.stream().follow("primary.orders") == [{"10.0.0.2:80": 1}]
+
+
+async def test_an_ipv4_mapped_address_is_sent_as_ipv4(site):
+    await site.register(instance(1), instance(2, ip="::FFFF:10.0.0.1", url="grpc://10.0.0.1"))
+    assert await site.stream().follow("orders") == [{"10.0.0.1:80": 2}]
+
+
+async def test_one_connection_carries_the_streams_of_many_targets(site):
+    await site.register(instance(1))
+    with grpc.insecure_channel(f"127.0.0.1:{site.port}") as channel, contextlib.ExitStack() as stack:
+        for _ in range(110):
+            stream = stack.enter_context(contextlib.closing(AdsStream(channel)))
+            assert await stream.follow("orders") == [{"10.0.0.1:80": 1}]
 
 
 async def test_envoy_learns_all_clusters_and_keeps_one_for_a_while(site, monkeypatch):
@@ -339,3 +360,24 @@ async def test_responses_wait_for_room_instead_of_being_dropped(unstarted, monke
         await stream.follow("orders")
     await unstarted.register(instance(1))
     assert [await stream.weights() for stream in followers] == [[{"10.0.0.1:80": 1}]] * 3
+
+
+@pytest.mark.parametrize(
+    ("new_key", "is_supported"),
+    [
+        (lambda: ec.generate_private_key(ec.SECP384R1()), True),
+        (lambda: ec.generate_private_key(ec.SECP521R1()), False),
+        (ed25519.Ed25519PrivateKey.generate, False),
+    ],
+)
+def test_a_key_that_grpcio_cannot_use_is_logged(new_key, is_supported, caplog):
+    issuer = x509.Name.from_rfc4514_string("CN=authority")
+    certificate = certificate_pem("n1", new_key(), issuer, ec.generate_private_key(ec.SECP256R1()))
+    process._check_key(TlsSettings(certificate, b"", None, b""))
+    assert ("every xDS handshake will fail" not in caplog.text) == is_supported
+
+
+@pytest.mark.parametrize("address", ["8502", "xds.example", "http://xds.example:8502", " "])
+def test_the_bootstrap_command_refuses_what_is_no_target(address, capsys):
+    assert tools.main(["xds-bootstrap", "--address", address]) == 2
+    assert "must be HOST:PORT" in capsys.readouterr().err

@@ -7,8 +7,11 @@ import contextlib
 import queue
 import socket
 from collections import defaultdict
+from datetime import UTC, datetime, timedelta
 
 import grpc
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.config.listener.v3.listener_pb2 import Listener
@@ -137,3 +140,23 @@ async def xds_server(app, host="127.0.0.1"):
         await asyncio.gather(node_side, return_exceptions=True)
         writer.close()
         await server
+
+
+def certificate_pem(name, key, issuer, issuer_key):
+    """Issue a certificate for any kind of key."""
+    now = datetime.now(UTC)
+    builder = x509.CertificateBuilder(
+        issuer_name=issuer,
+        subject_name=x509.Name.from_rfc4514_string(f"CN={name}"),
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=now - timedelta(hours=1),
+        not_valid_after=now + timedelta(hours=1),
+    )
+    return builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def key_pem(key):
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )

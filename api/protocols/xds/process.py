@@ -42,6 +42,13 @@ BATCH_PAUSE_SECONDS = 0.01
 _decoder = msgspec.msgpack.Decoder[ToNode](ToNode)
 
 
+def _check_key(tls: TlsSettings) -> None:
+    from artemis.api.protocols.xds.certificates import has_supported_key
+
+    if not has_supported_key(tls.certificate):
+        logger.error("every xDS handshake will fail: tls_cert_file must have an RSA, P-256 or P-384 key")
+
+
 class XdsProcess:
     """Manages the xDS child process of a node."""
 
@@ -60,8 +67,8 @@ class XdsProcess:
         await self.child.supervise(lambda: self.child.converse(self._spawn, self.talk))
 
     def _spawn(self, node_fd: int) -> None:
-        # By default, grpcio writes a line to stderr for each failed handshake, so anybody could flood the log.
-        environment = {"GRPC_VERBOSITY": os.environ.get("GRPC_VERBOSITY", "ERROR")}
+        # grpcio writes a line to stderr for each failed handshake, even as an error, so anybody could flood the log.
+        environment = {"GRPC_VERBOSITY": os.environ.get("GRPC_VERBOSITY", "NONE")}
         self.child.spawn([msgspec.json.encode(self.setup(node_fd)).decode()], [node_fd], environment)
 
     def setup(self, node_fd: int) -> XdsServerSettings:
@@ -130,6 +137,7 @@ class XdsProcess:
         sent_tls = None
         while True:
             if (tls := self._tls()) is not None and tls != sent_tls:
+                _check_key(tls)
                 send(tls)
                 sent_tls = tls
             status = self._deps.node.serving_status()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
+from ipaddress import IPv6Address
 from typing import NoReturn
 
 import msgspec
@@ -46,13 +47,22 @@ LINGER_SECONDS = 600.0
 def _line(endpoint: Endpoint) -> bytes:
     if not endpoint.weight:
         return b""  # clients reject a weight of 0
-    region = endpoint.region[:LOCALITY_CHARACTERS_MAX]
-    zone = (endpoint.instance.zone_id or "")[:LOCALITY_CHARACTERS_MAX]
-    return msgspec.json.encode(Target(endpoint.host, endpoint.port, endpoint.weight, region, zone)) + b"\n"
+    return _encode_target(endpoint, endpoint.weight)
 
 
 def _primary_line(endpoint: Endpoint) -> bytes:
-    return _line(endpoint) if PRIMARY_TAG in map(canonical, endpoint.tags) else b""
+    if PRIMARY_TAG not in map(canonical, endpoint.tags):
+        return b""
+    return _encode_target(endpoint, max(1, endpoint.weight))  # a weight of 0 keeps other calls away from a primary
+
+
+def _encode_target(endpoint: Endpoint, weight: int) -> bytes:
+    host = endpoint.host
+    if host.startswith("::ffff:"):
+        host = str(IPv6Address(host).ipv4_mapped or host)  # Envoy cannot connect to an IPv4-mapped address
+    region = endpoint.region[:LOCALITY_CHARACTERS_MAX]
+    zone = (endpoint.instance.zone_id or "")[:LOCALITY_CHARACTERS_MAX]
+    return msgspec.json.encode(Target(host, endpoint.port, weight, region, zone)) + b"\n"
 
 
 VIEW = View("xds", _line, skip_if=frozenset(("no-port", "host-name")))

@@ -41,7 +41,8 @@ OPTIONS = {
     # When a member dies, all its clients arrive at once. By default, grpcio cancels some once 1,000 are waiting.
     "grpc.server.max_pending_requests": STREAMS_MAX,
     "grpc.server.max_pending_requests_hard_limit": STREAMS_MAX + 1_000,
-    "grpc.max_concurrent_streams": 100,
+    # grpcio has one connection for all its targets. Beyond this number it would queue them, and get no refusal.
+    "grpc.max_concurrent_streams": STREAMS_MAX + 1_000,
     "grpc.server_handshake_timeout_ms": 10_000,
     "grpc.max_connection_idle_ms": 10_000,
     "grpc.keepalive_time_ms": 60_000,

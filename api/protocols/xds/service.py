@@ -115,6 +115,10 @@ class AggregatedDiscovery:
         for pem in properties.get("x509_pem_cert", ()):
             if self.revoked is not None and self.revoked.covers(ssl.PEM_cert_to_DER_cert(pem.decode())):
                 raise StreamError("UNAUTHENTICATED", "the client certificate is revoked")
+            from artemis.api.protocols.xds.certificates import weakness  # only TLS needs its 10 MB
+
+            if reason := weakness(b"\n".join([pem, *properties.get("x509_pem_cert_chain", ())])):
+                raise StreamError("UNAUTHENTICATED", f"the client certificate or its issuer {reason}")
         names = (*properties.get("x509_common_name", ()), *properties.get("x509_subject_alternative_name", ()))
         return sorted({name.decode(errors="replace") for name in names})
 
