@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -18,6 +19,7 @@ from artemis.api.cli.authority import CA_DAYS, CertificateAuthority
 from artemis.client.connection.certificates import tls_context
 from artemis.consensus.tls.certificates import Certificates, ClientCertificates, TlsFiles, TlsPolicy
 from artemis.consensus.tls.connection import CHUNK_BYTES, RECORD_BYTES, Defer, TlsConnection
+from artemis.consensus.tls.validation import peer_names
 from artemis.errors import InvalidInput
 from tests.support.cycles import freed_at_once
 from tests.support.transports import ToldTransport
@@ -405,3 +407,9 @@ async def test_a_long_answer_is_encrypted_as_the_client_reads_it(files: Files, c
     assert talk.hear() == b"".join(pieces) + b"next"
     assert talk.tcp.is_closing() == closes
     assert (protocol.pause_writing.call_count, protocol.resume_writing.call_count) == (1, not closes)
+
+
+def test_a_directory_name_is_no_name_of_a_peer():
+    alternatives = (("DirName", ((("commonName", "other"),),)), ("DNS", "billing.example"))
+    certificate = {"subject": ((("commonName", "billing"),),), "subjectAltName": alternatives}
+    assert peer_names(SimpleNamespace(getpeercert=lambda: certificate)) == {"billing", "billing.example"}
