@@ -29,6 +29,8 @@ pytestmark = pytest.mark.cluster
 
 FLAVORS = ("sync", "async")
 FOREGROUND = {
+    "from_env",
+    "local_instance",
     *("lookup", "services", "members", "pull_out", "bring_back", "history", "why", "request", "close", "keys"),
     *("keys.get", "keys.list", "keys.put", "keys.delete", "keys.delete_prefix", "keys.transaction"),
 }
