@@ -117,8 +117,8 @@ func (c *python) send(node int, path, headers, body string, timeoutMs int, timeo
 	}
 	conn.SetDeadline(time.Now().Add(timeout))
 	fmt.Fprintf(conn, "%s /artemis/api/%s HTTP/1.1\r\nHost: %s\r\nAccept-Encoding: gzip, deflate\r\nConnection: keep-alive\r\n"+
-		"User-Agent: %s\r\n%sx-artemis-timeout-ms: %d\r\naccept: application/json\r\n%s\r\n%s",
-		method, path, nodes[node], userAgent, authorization, timeoutMs, headers, body)
+		"User-Agent: %s\r\nx-artemis-timeout-ms: %d\r\naccept: application/json\r\n%s%s\r\n%s",
+		method, path, nodes[node], userAgent, timeoutMs, authorization, headers, body)
 	response, err := http.ReadResponse(conn.reader, nil)
 	if err != nil {
 		conn.Close()
