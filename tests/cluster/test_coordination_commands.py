@@ -85,6 +85,9 @@ def test_lock_shares_the_terminal_in_a_pipeline(client, service, line, typed):
         os.write(ours, typed)
         until(lambda: shows(b"got it"))
     finally:
+        # For the report of a failure.
+        sys.stdout.write(f"the terminal shows {bytes(screen)!r}\n")
+        subprocess.run(["ps", "-s", str(shell.pid), "-o", "pid,ppid,pgid,tpgid,stat,args"], check=False)
         client.request("/api/locks/revoke", body={"name": service})  # ends the program
         shell.kill()
         shell.wait()
