@@ -122,14 +122,17 @@ def _lifespan(client: AsyncArtemisClient, new_listing: Callable[[], Listing], po
             registering = asyncio.create_task(_list_when_started(listing, port, supervisor, server))
             signals = _StopSignals(listing, registering, supervisor, drain_s)
             signals.is_stop = getattr(server, "should_exit", False)  # a signal has arrived during the import
+            is_replaced = False
             try:
                 with signals.installed():
                     yield
-            finally:
                 registering.cancel()
-            # The server has closed this worker's sockets, so an open port is the supervisor's or another worker's.
-            may_be_replaced = supervisor is not None and not (signals.is_stop or supervisor.has_stopped_listening())
-            await listing.end(is_replaced=may_be_replaced and await port.accepts())
+                # The server has closed this worker's sockets, so an open port is the supervisor's or another worker's.
+                may_be_replaced = supervisor is not None and not (signals.is_stop or supervisor.has_stopped_listening())
+                is_replaced = may_be_replaced and await port.accepts()
+            finally:  # also after an error in the application's own lifespan
+                registering.cancel()
+                await listing.end(is_replaced=is_replaced)
 
     return run
 

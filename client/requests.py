@@ -90,7 +90,7 @@ class ServiceAdapter(HTTPAdapter):
         self._router = ServiceRouter(prefer_zone, strategy, rule)
         self._pid = os.getpid()
         self._inherited_pools: list[object] = []
-        """Those of the parent process. Closing them, even by garbage collection, takes locks that it may have held."""
+        """The parent process's pools. Closing them, even by garbage collection, takes locks that it may have held."""
         super().__init__(pool_connections=pool_connections, pool_maxsize=pool_maxsize, pool_block=pool_block)
         self._pool_arguments = (pool_connections, pool_maxsize, pool_block)
 

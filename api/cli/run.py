@@ -80,6 +80,10 @@ def run(
         )
     fields = instance_fields(service, instance, given, needs_address=not primary)
     checks = [Check(**check) for check in check_fields(given, fields["url"])]
+    has_address = given["port"] or given["url"]
+    probes_instance = any(each.type != "ttl" and each.url in (None, "/") and not each.address for each in checks)
+    if probes_instance and not has_address:  # the cluster would refuse it, and the candidate would wait for ever
+        raise CommandError("--check needs --port, or an address of its own such as tcp=HOST:PORT", EXIT_USAGE)
     ttl_ms = round(ttl * 1000)
     with SignalRelay() as signals:
         with connect() as client:  # first, so that a bad option does not leave the program running unsupervised

@@ -153,6 +153,8 @@ def test_a_program_without_a_port_runs_once_also_on_one_machine(start, artemis, 
     pid_in(tmp_path / "b")
     until(lambda: view.primary is not None and view.primary.instance_id.endswith(f"-{second.pid}"))
     assert artemis("run", service, "--", "true")[0] == 2  # any other program still needs an address
+    for check in ("http", "tcp", "grpc"):
+        assert "--check needs --port" in artemis("run", service, "--primary", "--check", check, "--", "true")[2]
 
 
 def test_the_cluster_chooses_and_moves_a_primary(artemis, client, service):

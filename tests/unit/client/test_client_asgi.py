@@ -168,6 +168,19 @@ def test_register_lists_the_server_for_as_long_as_the_application_runs() -> None
             assert observer.lookup("orders").instances == ()
 
 
+def test_register_unlists_a_server_whose_own_lifespan_fails() -> None:
+    async def fail(registered):
+        async with registered(None):
+            await asyncio.to_thread(until, lambda: observer.lookup("orders").instances)
+            raise ZeroDivisionError
+
+    with registry() as memory, memory.client() as observer, socket.create_server(("127.0.0.1", 0)) as listener:
+        registered = asgi.register("orders", listener.getsockname()[1], client=memory.async_client(), ip="127.0.0.1")
+        with pytest.raises(ZeroDivisionError):
+            asyncio.run(fail(registered))
+        assert observer.lookup("orders").instances == ()
+
+
 def test_a_server_on_loopback_is_not_listed_at_another_address(monkeypatch, caplog) -> None:
     monkeypatch.setattr("artemis.client.local_instances.local_address", lambda nodes: "127.0.0.2")
     monkeypatch.setattr("artemis.client.listings.WARN_AFTER_S", 0)
