@@ -41,14 +41,18 @@ class Installation:
     environment: dict = field(default_factory=lambda: {"PYTHONPATH": ""})
     """An inherited ``PYTHONPATH`` could make a release run the current code."""
 
-    def run(self, program, *arguments, cwd=None, **environment):
+    def variables(self, **extra):
+        """The environment of a process that uses this installation."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("ARTEMIS_")}
         path = {"PATH": f"{self.bin}{os.pathsep}{os.environ['PATH']}"}
+        return inherited | path | self.environment | extra
+
+    def run(self, program, *arguments, cwd=None, **environment):
         return subprocess.run(
             [program, *arguments],
             # Not the repository, from which Python would import the current ``artemis``.
             cwd=cwd or self.bin,
-            env=inherited | path | self.environment | environment,
+            env=self.variables(**environment),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -67,9 +71,10 @@ class Installation:
         return f"command artemis {name}" in self.declared
 
     @contextlib.contextmanager
-    def node(self, directory, ports, *flags):
+    def node(self, directory, ports, *flags, without=None):
         """Run a single-node cluster on the data in ``directory / "n1"``, and kill it at the end."""
         known = [flag for flag in FLAGS if f"flag artemis-node {flag.partition('=')[0]}" in self.declared]
+        known = [flag for flag in known if flag.partition("=")[0] != without]
         cluster = LocalCluster(directory, ports[:1], ports[1:2])
         cluster.start("n1", self.bin / "artemis-node", *known, *flags, environment=self.environment)
         try:
