@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from jepsen_lite.cluster import HOST, ClusterError
+from jepsen_lite.forwarding import aborting, race, serve
 from jepsen_lite.proxy import CHUNK_BYTES, SeverableCluster
 
 NETWORK = "10.77.0"
@@ -193,33 +194,13 @@ class _Door:
     def _serve(self) -> None:
         try:
             _enter(self._namespace)
-            self._loop.run_until_complete(self._until_stopped())
+            self._loop.run_until_complete(race(self._stop.wait(), serve(self._listener, self._forward)))
         finally:
             self._loop.close()
 
-    async def _until_stopped(self) -> None:
-        server = await asyncio.start_server(self._forward, sock=self._listener)
-        await self._stop.wait()
-        server.close()
-        forwarding = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
-        for task in forwarding:
-            task.cancel()
-        await asyncio.gather(*forwarding, return_exceptions=True)
-
     async def _forward(self, near_reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
-        try:
-            far_reader, far = await asyncio.open_connection(HOST, self._port)
-        except OSError:
-            near.transport.abort()
-            return
-        pumps = [asyncio.ensure_future(_pump(near_reader, far)), asyncio.ensure_future(_pump(far_reader, near))]
-        try:
-            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for pump in pumps:
-                pump.cancel()
-            for writer in (near, far):
-                writer.close()
+        with aborting(await asyncio.open_connection(HOST, self._port)) as (far_reader, far):
+            await race(_pump(near_reader, far), _pump(far_reader, near))
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -25,10 +25,12 @@ import subprocess
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 from jepsen_lite.cluster import HOST, Cluster, free_ports
+from jepsen_lite.forwarding import aborting, cancel, race, serve
 
 TAPE_BYTES = 64 * 1024
 TAPES_MAX = 64
@@ -52,7 +54,7 @@ class Proxies:
         self._targets: dict[str, int] = {}
         self._open = defaultdict[Pair, asyncio.Event](_open_gate)
         self._delay_s = defaultdict[Pair, float](float)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._servers: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
         self._thread = threading.Thread(target=self._serve, name="proxies", daemon=True)
@@ -60,6 +62,8 @@ class Proxies:
     def start(self, targets: Mapping[str, int]) -> None:
         """Forward to these Raft ports, node id -> port, from now on."""
         self._targets = dict(targets)
+        for pair in self._listeners:
+            self._start_server(pair)
         self._thread.start()
 
     def port(self, dialer: str, node: str, target: int) -> int:
@@ -70,7 +74,7 @@ class Proxies:
 
             def listen() -> None:
                 self._listeners[pair] = _bound(self.ports[pair])
-                self._tasks.add(self._loop.create_task(self._accept(pair, self._listeners[pair])))
+                self._start_server(pair)
 
             self._on_loop(listen)
         return self.ports[pair]
@@ -126,51 +130,31 @@ class Proxies:
         self._loop.run_until_complete(self._until_stopped())
 
     async def _until_stopped(self) -> None:
-        servers = [self._loop.create_task(self._accept(pair, sock)) for pair, sock in self._listeners.items()]
         await self._stop.wait()
-        for task in (*servers, *self._tasks):
-            task.cancel()
-        await asyncio.gather(*servers, *self._tasks, return_exceptions=True)
+        await cancel(self._servers)
 
-    async def _accept(self, pair: Pair, listener: socket.socket) -> None:
-        while True:
-            accepted, _ = await self._loop.sock_accept(listener)
-            task = self._loop.create_task(self._forward(pair, accepted))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    def _start_server(self, pair: Pair) -> None:
+        self._servers.add(self._loop.create_task(serve(self._listeners[pair], partial(self._forward, pair))))
 
-    async def _forward(self, pair: Pair, accepted: socket.socket) -> None:
+    async def _forward(self, pair: Pair, near_reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
         """One connection from its dial to its end."""
         dialer, listener = pair
-        near_reader, near = await asyncio.open_connection(sock=accepted)
-        try:
-            if dialer == ANYONE:
-                owner = await asyncio.to_thread(self._owner, accepted.getpeername()[1], self.ports[pair])
-                if owner is None:
-                    raise ConnectionAbortedError("the dialer is gone")
-                dialer = owner
-            await self._open[dialer, listener].wait()
-            far_reader, far = await asyncio.open_connection(HOST, self._targets[listener])
-        except OSError:
-            near.transport.abort()
-            return
-        except asyncio.CancelledError:  # the proxies are closed during a cut
-            near.transport.abort()
-            raise
-        tape = bytearray()
-        if pair in self.tapes and len(self.tapes[pair]) < TAPES_MAX:
-            self.tapes[pair].append(tape)
-        there = self._loop.create_task(self._pump(near_reader, far, (dialer, listener), tape))
-        back = self._loop.create_task(self._pump(far_reader, near, (listener, dialer), None))
-        try:
+        if dialer == ANYONE:
+            source = near.get_extra_info("socket").getpeername()[1]
+            owner = await asyncio.to_thread(self._owner, source, self.ports[pair])
+            if owner is None:  # the dialer is gone
+                return
+            dialer = owner
+        await self._open[dialer, listener].wait()
+        with aborting(await asyncio.open_connection(HOST, self._targets[listener])) as (far_reader, far):
+            tape = bytearray()
+            if pair in self.tapes and len(self.tapes[pair]) < TAPES_MAX:
+                self.tapes[pair].append(tape)
             # The nodes close a connection whole, never one half: the end of one direction is the end of both.
-            await asyncio.wait([there, back], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in (there, back):
-                task.cancel()
-            await asyncio.gather(there, back, return_exceptions=True)
-            for writer in (near, far):
-                writer.transport.abort()
+            await race(
+                self._pump(near_reader, far, (dialer, listener), tape),
+                self._pump(far_reader, near, (listener, dialer), None),
+            )
 
     async def _pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pair: Pair, tape: bytearray | None
@@ -200,7 +184,6 @@ def _bound(port: int) -> socket.socket:
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     listener.bind((HOST, port))
     listener.listen(128)
-    listener.setblocking(False)
     return listener
 
 

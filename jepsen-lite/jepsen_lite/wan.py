@@ -11,9 +11,11 @@ import contextlib
 import socket
 import threading
 from collections.abc import Iterable
+from functools import partial
 from typing import NamedTuple, Self
 
 from jepsen_lite.cluster import HOST
+from jepsen_lite.forwarding import aborting, cancel, race, serve
 from jepsen_lite.proxy import CHUNK_BYTES
 
 WINDOW_CHUNKS = 64
@@ -62,40 +64,15 @@ class Wan:
             self._loop.call_soon_threadsafe(gate.set)
 
     async def _serve(self) -> None:
-        connections = set[asyncio.Task[None]]()
+        await race(self._stop.wait(), *(serve(each.listener, partial(self._forward, each)) for each in self._routes))
 
-        async def accept(route: Route) -> None:
-            route.listener.setblocking(False)
-            while True:
-                accepted, _ = await self._loop.sock_accept(route.listener)
-                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                task = asyncio.create_task(self._forward(route, accepted))
-                connections.add(task)
-                task.add_done_callback(connections.discard)
-
-        accepting = [asyncio.create_task(accept(route)) for route in self._routes]
-        await self._stop.wait()
-        await _cancel(accepting)
-        await asyncio.sleep(0)  # a task that is cancelled before its first step would not close its socket
-        await _cancel([*connections])
-        await asyncio.sleep(0)  # transports release their sockets one iteration after they are closed
-
-    async def _forward(self, route: Route, accepted: socket.socket) -> None:
+    async def _forward(self, route: Route, near_reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
+        near.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         gate = self._open[route.name]
-        near_reader, near = await asyncio.open_connection(sock=accepted)
-        with contextlib.closing(near), contextlib.suppress(OSError):
-            await asyncio.sleep(self._round_trip_s)  # the handshake of TCP
-            await gate.wait()
-            far_reader, far = await asyncio.open_connection(HOST, route.port)
-            with contextlib.closing(far):
-                directions = [
-                    asyncio.create_task(self._carry(near_reader, far, gate)),
-                    asyncio.create_task(self._carry(far_reader, near, gate)),
-                ]
-                try:
-                    await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    await _cancel(directions)
+        await asyncio.sleep(self._round_trip_s)  # the handshake of TCP
+        await gate.wait()
+        with aborting(await asyncio.open_connection(HOST, route.port)) as (far_reader, far):
+            await race(self._carry(near_reader, far, gate), self._carry(far_reader, near, gate))
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate: asyncio.Event) -> None:
         """Deliver each chunk, and the end of the stream, half a round trip after it was sent."""
@@ -118,10 +95,4 @@ class Wan:
                 writer.write(data)
                 await writer.drain()
         finally:
-            await _cancel([receiving])
-
-
-async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel([receiving])
