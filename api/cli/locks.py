@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli import programs
 from artemis.api.cli.api_client import REQUEST_ID, connect, read, write
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import CliCommand, CliGroup, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, duration, hint, printable, show, table, time_of, warn
-from artemis.api.cli.relay import SignalRelay
+from artemis.api.cli.wrapper import programs
+from artemis.api.cli.wrapper.relay import SignalRelay
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, li
 
     Example: artemis lock reports/nightly -- ./report.sh
     """
-    from artemis.api.cli.guard import EXIT_LOCK_LOST, GuardedProgram
+    from artemis.api.cli.wrapper.guard import EXIT_LOCK_LOST, GuardedProgram
     from artemis.client import exit_on_sigterm
 
     with SignalRelay() as signals:

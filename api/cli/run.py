@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from artemis.api.cli import programs
 from artemis.api.cli.api_client import connect
 from artemis.api.cli.checks import check_fields, check_options
 from artemis.api.cli.completion import service_names
 from artemis.api.cli.options import CliCommand, seconds, seconds_or_zero
 from artemis.api.cli.output import EXIT_USAGE, CommandError, hint, printable
 from artemis.api.cli.register import instance_fields, instance_options
-from artemis.api.cli.relay import ENDING, Received, SignalRelay
+from artemis.api.cli.wrapper import programs
+from artemis.api.cli.wrapper.relay import ENDING, Received, SignalRelay
 from artemis.errors import ArtemisError
 
 if TYPE_CHECKING:
@@ -171,7 +171,7 @@ class _Candidate:
 
     def run(self) -> int:
         """Compete until the program exits by itself or a signal ends the wait. Return the exit code."""
-        from artemis.api.cli import guard
+        from artemis.api.cli.wrapper import guard
 
         if shutil.which(self._command[0]) is None:  # rather now than at the first failover
             raise CommandError(
@@ -203,7 +203,7 @@ class _Candidate:
 
     def _serve(self, lock: Lock) -> int | None:
         """Run the program for one term. Return its exit code, or None if the instance was deposed."""
-        from artemis.api.cli.guard import GuardedProgram
+        from artemis.api.cli.wrapper.guard import GuardedProgram
 
         hint(f"artemis: elected with the token {lock.token}")
         registration: Registration | None = None

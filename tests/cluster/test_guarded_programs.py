@@ -25,7 +25,7 @@ STUBBORN = "trap '' TERM; echo $$ > pid; for n in $(seq 3000); do echo $n >> log
 # Three ways to leave the process group, and to lose the parent.
 ESCAPING = 'timeout 300 sh -c \'(setsid sh -c "$0" &); sleep 300\' "$0"; echo done'
 CLEANS_UP = "trap 'sleep 0.5; echo clean > result; exit' TERM; echo $$ > pid; sleep 300 & wait"
-SHORT_LEFTOVER_TIME = "from artemis.api.cli import guard; guard.LEFTOVER_S = 3"
+SHORT_LEFTOVER_TIME = "from artemis.api.cli.wrapper import guard; guard.LEFTOVER_S = 3"
 
 
 @pytest.fixture

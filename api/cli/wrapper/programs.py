@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from artemis.api.cli.options import options
 from artemis.api.cli.output import CommandError
-from artemis.api.cli.relay import SignalRelay
 from artemis.api.cli.watchdog import execute
+from artemis.api.cli.wrapper.relay import SignalRelay
 from artemis.api.server import stderr
 from artemis.errors import ArtemisError, Unavailable
 

@@ -18,10 +18,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Self
 
-from artemis.api.cli import programs, watchdog
+from artemis.api.cli import watchdog
 from artemis.api.cli.output import CommandError, hint, warn
-from artemis.api.cli.relay import ENDING, SignalRelay
 from artemis.api.cli.watchdog import Channel, Process, ProcessTree
+from artemis.api.cli.wrapper import programs
+from artemis.api.cli.wrapper.relay import ENDING, SignalRelay
 from artemis.api.server import stderr
 from artemis.client.coordination.keeper import MARGIN
 from artemis.client.coordination.locks import LockHandle

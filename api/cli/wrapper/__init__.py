@@ -1,0 +1,1 @@
+"""Process supervision for ``artemis run`` and ``artemis lock``."""
