@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 import subprocess
+import sysconfig
 import threading
 import tomllib
 
@@ -19,12 +20,13 @@ from tools.local_cluster import free_ports
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-PYTHON_PAGES = ("README.md", "client.md")
+PYTHON_PAGES = ("README.md", "client.md", "python-client.md")
 SHELL_PAGES = ("README.md", "watch.md", "command-line.md")
 FOLDERS = (".", "docs", "docs/reference")
 """Where a release may keep a page. The reference has its own folder from 0.4.0 on."""
 RUN_SNIPPETS = """
 import json, sys
+sys.path.append(sys.argv[2])  # the application's own libraries, such as requests, which a release does not install
 for snippet in json.loads(sys.argv[1]):
     exec(snippet, {"__name__": "__main__"})
     print("---")
@@ -56,15 +58,16 @@ def manual(release, pages, node):
     """Return the text of a release's pages, with the node's URL in place of the example cluster's."""
     paths = [release.source / folder / page for page in pages for folder in FOLDERS]
     text = "\n".join(path.read_text("utf-8") for path in paths if path.exists())
-    return re.sub(r"http://127\.0\.0\.1:808\d", node.url, text)
+    return re.sub(r"127\.0\.0\.1:808\d", node.url.removeprefix("http://"), text)
 
 
 def python_output(release, client, node, backend, cwd):
     text = re.sub(r"10\.0\.0\.\d+:8080", backend, manual(release, PYTHON_PAGES, node))
-    snippets = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    # A block that begins with a file name needs its server, such as gunicorn.
+    snippets = re.findall(r"^```python\n(?!# \S+\.py\n)(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(snippets) >= 8
     cwd.mkdir()
-    done = client.run("python", "-c", RUN_SNIPPETS, json.dumps(snippets), cwd=cwd)
+    done = client.run("python", "-c", RUN_SNIPPETS, json.dumps(snippets), sysconfig.get_path("purelib"), cwd=cwd)
     assert (done.returncode, done.stderr) == (0, "")
     # Revisions and ports differ between runs. The manual prints error texts after "|", and their wording may change.
     return re.sub(r"\d+(\.\d+)?|(?<= \| ).*", "N", done.stdout).split("---\n")
